@@ -51,7 +51,7 @@ def allocate(
 def scratch(num_elements: int) -> torch.Tensor:
     """An uninitialized flat float32 tensor for a single step; large ones are on huge pages, which are faster to get."""
     large = num_elements * torch.float32.itemsize >= MMAP_BYTES
-    return allocate(num_elements, torch.float32) if large else torch.empty(num_elements)
+    return allocate(num_elements, torch.float32) if large else torch.empty(num_elements, dtype=torch.float32)
 
 
 def touch(memory: torch.Tensor) -> None:

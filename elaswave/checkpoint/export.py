@@ -55,7 +55,7 @@ def write_parameter(
     for kind, tensor in tensors.items():
         values = {"cat_dim": 0, "param": tensor.view(shape).clone()}
         torch.save(values, place / f"{WEIGHTS if kind == MASTER else kind}.pt")
-    torch.save(torch.tensor(float(step)), place / "step.pt")
+    torch.save(torch.tensor(float(step), dtype=torch.float32), place / "step.pt")
 
 
 def finish(aside: Path, rest: Rest) -> Path:
@@ -195,7 +195,7 @@ def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Man
     found, wanted, named = folders.read_manifest(folder), list[Piece](), dict[str, torch.Tensor]()
     for name, shape in found.shapes.items():
         size = math.prod(shape)
-        tensors = {kind: torch.empty(size) for kind in (MASTER, *state)}
+        tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}
         wanted += pieces([(name, 0, size)], [(0, size)], tensors)
         named |= {name if kind == MASTER else f"{name}.{kind}": one.view(shape) for kind, one in tensors.items()}
     read_into(folder, wanted)

@@ -79,7 +79,7 @@ def mean(pieces: np.ndarray, weight: float) -> None:
                 total += part if part.dtype is torch.int64 else _fixed(part, shift)
             found = (total.double() * unit).float() / divisor
         else:
-            found = torch.zeros(size)
+            found = torch.zeros(size, dtype=torch.float32)
             for part in parts:
                 found += part * (1 / divisor)
         _there(place, 4, size).copy_(found)
@@ -188,7 +188,8 @@ def why_not(device: torch.device) -> str:
 def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     """Name a kernel whose bits differ from those of the torch operations; empty if none does."""
     random = torch.Generator().manual_seed(1)
-    values = (torch.randn(TRIED, generator=random) * torch.logspace(-12, 1.5, TRIED)).to(device)
+    sizes = torch.logspace(-12, 1.5, TRIED, dtype=torch.float32)
+    values = (torch.randn(TRIED, dtype=torch.float32, generator=random) * sizes).to(device)
     table, blocks = (torch.randint(-(1 << 62), 1 << 62, (size,), generator=random).to(device) for size in (1 << 12, 19))
 
     # gradients of stacked or summed parameters have gaps
@@ -205,7 +206,7 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
         return found
 
     def converted(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        out = [torch.zeros(len(one), device=device) for one in (table, blocks, table)]
+        out = [torch.zeros(len(one), dtype=torch.float32, device=device) for one in (table, blocks, table)]
         by.to_float([table, blocks], out[:2], exponents[:2])
         by.to_float([table.int()], out[2:], exponents[:1])
         return out

@@ -122,7 +122,7 @@ class ModelHandle:
             return
         engine.migration.finish()  # a recovery moves parts of the state in the background
         layout, own = engine.holding.layout, engine.holding.optimizer.state(member.step).tensors[MASTER]
-        flat = torch.empty(layout.num_elements)
+        flat = torch.empty(layout.num_elements, dtype=torch.float32)
         member.world().all_gather(own, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
         self._collected = member.step, flat
         self.stage.mirror.fill(self._values())

@@ -215,11 +215,11 @@ def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor
     pieces, impressions = list[torch.Tensor](), list[int]()
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
         wanted = intersect(own, [(start, stop)])
-        values = layers.initial(unit) if wanted else torch.empty(0)
+        values = layers.initial(unit) if wanted else torch.empty(0, dtype=torch.float32)
         pieces += [values[a - start : b - start] for a, b in wanted]
         impressions += impression(values)
     compare_impressions(layers, group, impressions)
-    return torch.cat(pieces) if pieces else torch.empty(0)
+    return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
 def _origin(engine: "LayersEngine", decision: Decision, survey: Survey) -> Origin:

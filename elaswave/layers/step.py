@@ -266,7 +266,8 @@ def _add_up(engine: "LayersEngine", elsewhere: torch.Tensor | None, via: Via) ->
         only = gradients.sums[buckets[0][1]]  # one owner: the shard is the bucket
         return only.source if on_device else only.buffer
     there = engine.stage.device if on_device else CPU
-    out, places = torch.empty(held.optimizer.num_elements, device=there), dict(held.layout.pieces(held.index))
+    out = torch.empty(held.optimizer.num_elements, dtype=torch.float32, device=there)
+    places = dict(held.layout.pieces(held.index))
     for number, key, group in buckets:
         size = BLOCK if engine.stage.device == CPU else block_of(group.size)
         parts, own = blocks(held.layout.spans(number), size), blocks([places[number]], size)

@@ -46,7 +46,7 @@ def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport])
     if not members[0][2]:
         given.loaded = {}
     elif not given.loaded:
-        given.loaded = {index: torch.zeros(shapes[index]) for index in layers.unlisted()}
+        given.loaded = {index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted()}
     listed = [given.initial(parameter) for parameter in given.parameters()]
     _spread(group, [*listed, *given.loaded.values()], 0)
 

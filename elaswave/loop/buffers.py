@@ -296,7 +296,7 @@ class Statistics:
 
     def _flat(self) -> torch.Tensor:
         parts = [one.detach().reshape(-1) for one in self._now()]
-        return torch.cat(parts).to(self._dtype) if parts else torch.empty(0)
+        return torch.cat(parts).to(self._dtype) if parts else torch.empty(0, dtype=self._dtype)
 
     def begin(self) -> None:
         self._known = self._now()

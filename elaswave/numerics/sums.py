@@ -303,7 +303,7 @@ class Sums(Scaled):
                 place.copy_(gradient)
         if self._is_exact:
             found = [loops.add_fixed(one, at, scale, is_first=old is None) for at, old, one, scale in rows]
-            return [([*gradients], torch.tensor(found))]
+            return [([*gradients], torch.tensor(found, dtype=torch.float32))]
         if some := [(place, gradient) for place, old, gradient, _ in rows if old is not None]:
             torch._foreach_add_(*map(list, zip(*some, strict=True)))
         return []
@@ -468,7 +468,8 @@ class Sums(Scaled):
         stream = self._stream if held is not self._held else None
         total = self._packed(some, held)
         with on(stream, total):
-            spans, every = equal_spans(len(total), crew.size), torch.empty(len(total), device=self.device)
+            spans = equal_spans(len(total), crew.size)
+            every = torch.empty(len(total), dtype=torch.float32, device=self.device)
             part, ((start, stop),) = total, spans[crew.rank]
             if crew.size > 1:
                 total = total.int() if self._is_compact else total

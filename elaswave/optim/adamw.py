@@ -73,7 +73,7 @@ class AdamW(torch.optim.Optimizer):
     def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
         state = self.state[parameter]
         if not state:
-            state["step"] = torch.tensor(0.0)
+            state["step"] = torch.tensor(0.0, dtype=torch.float32)
             state.update((moment, torch.zeros_like(parameter)) for moment in MOMENTS)
         return state
 

@@ -123,7 +123,7 @@ class Layers:
         """Initial values of a unit, flat float32; builds the layer that defines it, unless the script has listed it."""
         parameters = self.table.of_unit(unit)
         if not parameters:
-            return torch.empty(0)
+            return torch.empty(0, dtype=torch.float32)
         number = parameters[0].uses[0][0]
         if (given := self.listed.modules.get(number)) is not None:
             values = {name: self.listed.initial(one) for name, one in given.named_parameters()}

@@ -390,7 +390,7 @@ class Mirror:
         here = set(map(id, self._shared))
         for parameter, _ in self._places.values():
             if id(parameter) not in here:
-                parameter.data = torch.tensor(torch.nan).expand(parameter.shape)
+                parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
         for number, module in self._given.modules.items():
             self._mark(number, module, absent=any(id(parameter) not in here for parameter in module.parameters()))
         self.note()

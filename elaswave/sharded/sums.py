@@ -131,7 +131,7 @@ class CutSums(Scaled):
                         if address and rank == crew.rank:
                             parts.append(rows[own])
                         elif address:
-                            parts.append(torch.empty(size))
+                            parts.append(torch.empty(size, dtype=torch.float32))
                             there = np.array([[address + width * size * own, width * size]])
                             others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
                     return self._add_up(parts, places)
@@ -146,7 +146,7 @@ class CutSums(Scaled):
     def _add_up(self, parts: Sequence[torch.Tensor], places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
         size = len(parts[0]) if parts else max((stop for *_, stop in places), default=0)
         if not self._is_exact:
-            return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size)
+            return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size, dtype=torch.float32)
         found = torch.zeros(size, dtype=torch.int64, device=parts[0].device if parts else None)
         add = loops.add_fixed if found.is_cpu else in_torch.add_fixed
         for part in parts:
@@ -166,7 +166,8 @@ class CutSums(Scaled):
                 continue
             mean = total
             if self._is_exact:
-                loops.to_float(total, mean := torch.empty(len(total), device=total.device), self.exponents[index])
+                mean = torch.empty(len(total), dtype=torch.float32, device=total.device)
+                loops.to_float(total, mean, self.exponents[index])
             if self._divisor != 1.0:
                 mean.div_(torch.tensor(self._divisor, dtype=torch.float32, device=mean.device))
             if math.isinf(largest[index]):

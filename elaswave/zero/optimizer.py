@@ -50,7 +50,7 @@ def as_float(gradient: torch.Tensor) -> torch.Tensor:
     """A reduced gradient as float32, converted if it is fixed-point sums."""
     if gradient.dtype is not torch.int64:
         return gradient
-    found = torch.empty(gradient.shape, device=gradient.device)
+    found = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
     to_float(gradient, found)
     return found
 
@@ -81,9 +81,9 @@ class ShardedOptimizer:
         self._places, self._current = self._make_places(), 0
         found = [runs(self.ranges, spans) for spans in rule.groups.spans]
         # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
-        self._sentinels = [nn.Parameter(torch.zeros(1)) for _ in found]
+        self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in found]
         for sentinel in self._sentinels:
-            sentinel.grad = torch.zeros(1)
+            sentinel.grad = torch.zeros(1, dtype=torch.float32)
         in_place = not isinstance(rule.make_optimizer([[one] for one in self._sentinels]), StepsShard)
         rest = [runs(self.ranges, rule.groups.rest)] if rule.groups.rest else []
         self.stretches = [torch.tensor(some, dtype=torch.int64).view(-1, 2) for some in (*found, *rest)]

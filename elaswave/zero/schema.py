@@ -194,7 +194,7 @@ class _Trial:
     ) -> None:
         self._make, self._options, self._device = make, options, device
         self.random = torch.Generator().manual_seed(0)
-        values = torch.randn(sum(lengths), generator=self.random).to(device)
+        values = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(device)
         self.parameters = [[nn.Parameter(part.clone()) for part in values.split(lengths)] for _ in options]
         self.optimizer = self._made(self.parameters)
         self.before = [dict(group) for group in self.optimizer.param_groups]
@@ -213,7 +213,7 @@ class _Trial:
     def step(self) -> None:
         for parameters in self.parameters:
             lengths = [p.numel() for p in parameters]
-            gradient = torch.randn(sum(lengths), generator=self.random).to(self._device)
+            gradient = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(self._device)
             for parameter, part in zip(parameters, gradient.split(lengths), strict=True):
                 parameter.grad = part.clone()
         try:

@@ -81,6 +81,17 @@ def test_a_run_has_the_same_bits_where_nothing_was_compiled(monkeypatch: pytest.
     assert train(modules(), AdamW, loss=loss) == compiled
 
 
+@pytest.mark.parametrize("default", [torch.float64, torch.bfloat16])
+@pytest.mark.parametrize("kind", [torch.optim.AdamW, AdamW])
+def test_the_default_dtype_of_the_script_changes_no_bit(default: torch.dtype, kind: type[AdamW]) -> None:
+    expected, model = train(modules(), kind, loss=loss), modules()
+    torch.set_default_dtype(default)
+    try:
+        assert train(model, kind, loss=loss) == expected
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
 def test_layers_may_be_made_where_they_are_needed() -> None:
     specs = [LayerSpec(partial(nn.Linear, 8, 16)), LayerSpec(nn.Tanh), LayerSpec(partial(nn.Linear, 16, 4))]
     assert train(specs, loss=loss) == train(specs, loss=loss)
