@@ -77,6 +77,7 @@ class Kept:
         self._checked: set[int] = set()
         self._stored: dict[Any, Any] = {}
         self._apart: dict[str, nn.Parameter] = {}
+        self._in_loop: list[nn.Parameter] = []
         self._begun: dict[Key, Any] = {}
         self._changed: set[Key] = set()
 
@@ -213,9 +214,15 @@ class Kept:
         self._changed |= self._differing(facts)
         self._begun = facts
         named = self.named().items()
+        self._in_loop = [one for _, one in named]
         self._apart = {
             name: one for name, one in named if (name.startswith(LOOSE) or one.dtype in wide) and not is_cut(one)
         }
+
+    def discard_gradients(self) -> None:
+        """A step begins without gradients, also of frozen parameters: an optimizer would go on applying theirs."""
+        for parameter in (*self._in_loop, *self.parameters()):
+            parameter.grad = None
 
     def note_buffers(self) -> None:
         """The buffers have become those of another worker."""

@@ -366,6 +366,8 @@ class Step(Shared):
         if loop.gives_up:
             yield self._any_batch()
             return
+        if not self.passes:
+            loop.kept.discard_gradients()
         sums, buffers = loop.gradients.open(), loop.buffers
         self.passes, self.whole, self._handed_out = self.passes + 1, False, False
         loop.changes.shown.clear()

@@ -97,6 +97,21 @@ def bfloat16_by_default_and_a_float32_model(training):
     torch.set_default_dtype(torch.bfloat16)
 
 
+@feature
+def a_layer_frozen_midway(training):
+    training.train(training.model, momentum=0.9, weight_decay=0.1)
+    training.before = lambda number: training.model[0].requires_grad_(number < 4)
+
+
+@feature
+def layers_trained_in_turns(training):
+    def before(number):
+        training.model[0].requires_grad_(number % 2 == 0)
+        training.model[2].requires_grad_(number % 2 == 1)
+
+    training.before = before
+
+
 # -- the test --------------------------------------------------------------------------------------------------------
 
 
