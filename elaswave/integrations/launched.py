@@ -46,6 +46,7 @@ WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agre
 DEVICES = "CUDA_VISIBLE_DEVICES"
 FSDP = "ACCELERATE_USE_FSDP"
 NO_FSDP = "is not elastic; for a model that doesn't fit, write a loop of your own with fully_shard, see docs/sharded.md"
+OWN_GROUP = "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
 
 _hidden: dict[str, str] = {}
 _is_main: bool | None = None
@@ -64,7 +65,7 @@ def hide() -> None:
     """Make this process look as if it had no launcher: its script is elastic, and doesn't keep its processes."""
     global device_index, idle
     idle = False
-    if not in_job():
+    if not in_job() or is_hidden():
         return
     if mark := os.environ.pop(OWN_PROCESSES, ""):
         with suppress(OSError):
@@ -80,6 +81,10 @@ def hide() -> None:
         if torch._C._cuda_getDeviceCount() != 1:  # the driver has read the variable before, for another package
             device_index = int(local_rank) % count
             torch.cuda.set_device(device_index)
+
+
+def is_hidden() -> bool:
+    return bool(_hidden)
 
 
 def own_device(visible: str, count: int, local_rank: int) -> str:
@@ -100,7 +105,9 @@ def shown() -> Iterator[None]:
 
 
 def check() -> None:
-    """Refuse workers that a launcher has started without a common job."""
+    """Refuse workers that a launcher has started without a common job, or that have a process group already."""
+    if unedited and in_job() and torch.distributed.is_initialized():
+        raise ConfigError("torch.distributed", "the default process group", OWN_GROUP)
     if not in_job() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")

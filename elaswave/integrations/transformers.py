@@ -20,11 +20,11 @@ import transformers
 from accelerate.data_loader import SeedableRandomSampler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import IterableDataset
-from transformers import TrainingArguments
 from transformers.trainer_callback import ExportableState, TrainerCallback, TrainerControl
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.job import Job, loop_of
 from elaswave.loop.loop import Step
 from elaswave.numerics.digests import digest_of_all, flat
@@ -32,7 +32,6 @@ from elaswave.numerics.digests import digest_of_all, flat
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide()  # before a script makes its TrainingArguments
-launched.tell(TrainingArguments, ("should_log", "should_save"), main_process_first=launched.first)
 
 OWN = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
@@ -185,19 +184,6 @@ def saved_scales(checkpoint: str | None) -> dict[str, Any]:
     known = json.loads(path.read_text()).get("stateful_callbacks", {})
     return known.get(Scales.__name__, {}).get("attributes", {})
 
-
-def choose_device(args: Any) -> torch.device:
-    """Replaces a method of the TrainingArguments, which takes the first GPU for the model, and counts all."""
-    device = _choose_device(args)
-    if device.type != "cuda" or launched.device_index is None:
-        return device
-    args._n_gpu = 1
-    torch.cuda.set_device(launched.device_index)
-    return torch.device("cuda", launched.device_index)
-
-
-_choose_device = TrainingArguments._setup_devices.func
-TrainingArguments._setup_devices.func = choose_device
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "fsdp": (bool, launched.NO_FSDP),

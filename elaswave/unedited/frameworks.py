@@ -12,7 +12,7 @@ import importlib.abc
 import importlib.util
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from pathlib import Path
 from types import ModuleType
@@ -26,87 +26,109 @@ from elaswave.errors import ConfigError
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every door imports it
-DOORS = {"accelerate": "accelerate", "transformers.trainer": "transformers", "lightning": "lightning"}
-"""By a framework's module, after whose import it can be replaced: the module here that does it."""
+DOORS = {
+    "accelerate": f"{INTEGRATIONS}.accelerate",
+    "transformers.training_args": f"{INTEGRATIONS}.training_arguments",
+    "transformers.trainer": f"{INTEGRATIONS}.transformers",
+    "transformers.trainer_seq2seq": f"{INTEGRATIONS}.transformers",
+    "lightning": f"{INTEGRATIONS}.lightning",
+}
+"""By a framework's module: the module with the classes that replace its own. Doors are opened in this order."""
 
 _names_accelerate = True  # the user's own code imports it, and not only another package
 
 
 def install(words: Sequence[str]) -> None:
     """Make this worker's `SCRIPT` or `-m MODULE` elastic, unless it or a module of the user's imports elaswave."""
-    if not is_worker() or (found := started_script.read(words, sys.path)).elastic:
+    if not is_worker() or (imports := started_script.read(words, sys.path)).elastic:
         return
-    may_become_elastic = _mark() and not found.has_group
+    may_become_elastic = _mark() and not imports.has_group
     global _names_accelerate
-    _names_accelerate = found.accelerate
-    follow(TORCH, *(DOORS if may_become_elastic else ()))
+    _names_accelerate = imports.accelerate
+    _AfterImport([TORCH], _watch_groups).begin()
+    if may_become_elastic:
+        follow()
 
 
 def follow(*modules: str) -> None:
     """Replace what is to be replaced in some modules, by default the frameworks', as soon as they are imported."""
     modules = modules or tuple(DOORS)
-    doors = [f"{INTEGRATIONS}.{DOORS[name]}" for name in modules if name in DOORS]
-    waiting = _After(*modules, *doors, *([LAUNCHED] if doors else []))
-    for name in [name for name in modules if name in sys.modules]:  # imported already, perhaps by the fork server
-        waiting.names.discard(name)
-        _imported(sys.modules[name])
-    sys.meta_path.insert(0, waiting)
+    # A door imports its framework. If the script imports a door itself, that import has to end first, too.
+    ours = [LAUNCHED, *(DOORS[name] for name in modules)]
+    _AfterImport([*modules, *ours], _open_door).begin()
 
 
-class _After(importlib.abc.MetaPathFinder):
-    def __init__(self, *names: str) -> None:
-        self.names = set(names)
+class _AfterImport(importlib.abc.MetaPathFinder):
+    """Calls `then` once with the name of each of these modules, in their order, when it has been imported.
+
+    The modules import each other, so calls wait until none of them is half done.
+    """
+
+    def __init__(self, names: Sequence[str], then: Callable[[str], None]) -> None:
+        self._waiting = list(dict.fromkeys(names))
+        self._then = then
+        self._sought: set[str] = set()  # the other finders are looking for these
+        self._unfinished = 0  # imports and calls that are under way
+
+    def begin(self) -> None:
+        sys.meta_path.insert(0, self)
+        self._call_for_imported()  # perhaps by the fork server
 
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname not in self.names:
+        if fullname not in self._waiting or fullname in self._sought:
             return None
-        self.names.discard(fullname)
-        spec = importlib.util.find_spec(fullname)
-        self.names.add(fullname)  # until it runs: packages also look for others without importing them
+        self._sought.add(fullname)
+        try:
+            spec = importlib.util.find_spec(fullname)
+        finally:
+            self._sought.discard(fullname)
         loader: Any = spec and spec.loader
         if loader is None:
             return spec
         run = loader.exec_module
 
         def exec_module(module: ModuleType) -> None:
-            run(module)
-            self.names.discard(fullname)
-            _imported(module)
+            with self._under_way():
+                run(module)
+            self._call_for_imported()
 
         loader.exec_module = exec_module
         return spec
 
+    @contextlib.contextmanager
+    def _under_way(self) -> Iterator[None]:
+        self._unfinished += 1
+        try:
+            yield
+        finally:
+            self._unfinished -= 1
 
-def _imported(module: Any) -> None:
-    name = module.__name__
-    if name == TORCH:
-        _watch(module)
+    def _call_for_imported(self) -> None:
+        while not self._unfinished and (imported := [name for name in self._waiting if name in sys.modules]):
+            self._waiting.remove(imported[0])
+            with self._under_way():
+                self._then(imported[0])
+
+
+def _open_door(name: str) -> None:
+    """Give the module of a framework the elastic classes."""
+    if name not in DOORS:
         return
-    begun: Any = sys.modules.get(LAUNCHED)
-    if name == LAUNCHED:
-        name = "accelerate"
-    elif name == "accelerate" and begun and begun.__spec__._initializing:
-        return  # this is called again when `LAUNCHED` is complete
+    launched: Any = importlib.import_module(LAUNCHED)
+    launched.unedited = os.path.basename(sys.argv[0])
     if name == "accelerate" and not _names_accelerate:
-        launched: Any = importlib.import_module(LAUNCHED)
         launched.idle = True
-    if name in DOORS:
-        door: Any = importlib.import_module(f"{INTEGRATIONS}.{DOORS[name]}")
-        if door.__spec__._initializing:
-            return  # the script has imported it, and it the framework: this is called again when it is complete
-    else:
-        door, name = module, next(one for one in DOORS if name == f"{INTEGRATIONS}.{DOORS[one]}")
-    door.launched.unedited = os.path.basename(sys.argv[0])
-    for elastic in [getattr(door, one) for one in door.__all__]:
+    door = importlib.import_module(DOORS[name])
+    for elastic in [getattr(door, exported) for exported in door.__all__]:
         plain = next((base for base in elastic.__mro__[1:] if base.__name__ == elastic.__name__), None)
         if plain is not None:
             replace(plain, elastic)
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
         kinds = trainer.Accelerator.__mro__
-        trainer.Accelerator = next(one for one in kinds if one.__module__.startswith("accelerate."))
+        trainer.Accelerator = next(kind for kind in kinds if kind.__module__.startswith("accelerate."))
 
 
 def replace(plain: type, elastic: type) -> None:
@@ -144,16 +166,30 @@ def _mark() -> bool:
     return not again
 
 
-def _watch(module: Any) -> None:
-    """Tell the user when this worker creates torch's default process group; `module` is `TORCH`."""
-    find_others = module.rendezvous
+def _watch_groups(name: str) -> None:
+    """Notice when this worker creates torch's default process group, or misses it; `name` is `TORCH`."""
+    module: Any = sys.modules[name]
+    find_others, default_group = module.rendezvous, module._get_default_group
 
     def rendezvous(*arguments: Any, **options: Any) -> Any:
         if is_worker() and HERE.epoch < 0:
+            _refuse_group_if_elastic()
             _creates_group()
         return find_others(*arguments, **options)
 
-    module.rendezvous = rendezvous
+    def get_default_group() -> Any:
+        if not module.is_initialized() and is_worker():
+            _refuse_group_if_elastic()
+        return default_group()
+
+    module.rendezvous, module._get_default_group = rendezvous, get_default_group
+
+
+def _refuse_group_if_elastic() -> None:
+    """A framework that has become elastic creates no process group, and has hidden what one is created from."""
+    launched: Any = sys.modules.get(LAUNCHED)
+    if launched is not None and launched.is_hidden():
+        raise ConfigError("torch.distributed", "the default process group", launched.OWN_GROUP)
 
 
 def _creates_group() -> None:

@@ -514,8 +514,8 @@ def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_device
     monkeypatch.setattr(torch._C, "_cuda_getDeviceCount", lambda: seen, raising=False)
     launched.hide()
     assert (launched.device_index, os.environ[launched.DEVICES]) == (index, "2")
-    monkeypatch.setattr("elaswave.integrations.transformers._choose_device", lambda args: torch.device("cuda:0"))
+    monkeypatch.setattr("elaswave.integrations.training_arguments._choose_device", lambda args: torch.device("cuda:0"))
     arguments = type("Arguments", (), {"_n_gpu": seen})()
-    assert elastic_transformers.choose_device(arguments) == torch.device("cuda", index or 0)
+    assert Lazy("elaswave.integrations.training_arguments").choose_device(arguments) == torch.device("cuda", index or 0)
     assert arguments._n_gpu == 1
     assert chosen == ([] if index is None else [index, index])

@@ -54,8 +54,13 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
         "import sys; from importlib.util import find_spec; frameworks.follow('accelerate');"
         "assert find_spec('accelerate') and 'accelerate' not in sys.modules;"
         "from accelerate import Accelerator; assert Accelerator.__module__ == 'elaswave.integrations.accelerate'",
+        pytest.param(
+            "import elaswave.auto; from transformers import Seq2SeqTrainer, Trainer;"
+            "assert Seq2SeqTrainer.__module__ == Trainer.__module__ == 'elaswave.integrations.transformers'",
+            marks=pytest.mark.slow,
+        ),
     ],
-    ids=["lightning brings accelerate with it", "others have only looked for it"],
+    ids=["lightning brings accelerate with it", "others have only looked for it", "a module that imports another"],
 )
 def test_a_framework_is_replaced_when_it_is_imported(text: str):
     subprocess.run([sys.executable, "-c", f"from elaswave.unedited import frameworks; {text}"], check=True)

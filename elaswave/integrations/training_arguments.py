@@ -1,0 +1,29 @@
+"""The TrainingArguments of transformers in a job. Scripts may make them before they import the Trainer.
+
+Models import their module, too. So nothing is hidden from a script until it makes them.
+"""
+
+from typing import Any
+
+import torch
+from transformers import TrainingArguments
+
+from elaswave.integrations import launched
+
+__all__ = ["TrainingArguments"]
+
+
+def choose_device(args: Any) -> torch.device:
+    """Replaces the method that would create a process group, take the first GPU for the model, and count all."""
+    launched.hide()
+    device = _choose_device(args)
+    if device.type != "cuda" or launched.device_index is None:
+        return device
+    args._n_gpu = 1
+    torch.cuda.set_device(launched.device_index)
+    return torch.device("cuda", launched.device_index)
+
+
+_choose_device = TrainingArguments._setup_devices.func
+TrainingArguments._setup_devices.func = choose_device
+launched.tell(TrainingArguments, ("should_log", "should_save"), main_process_first=launched.first)
