@@ -21,6 +21,10 @@ class ConfigError(ElasWaveError, ValueError):
         return type(self), (self.key, self.value, self.remedy)
 
 
+class WorkersDiffer(ConfigError):
+    """Workers that must have the same value have different ones, so they can't train together."""
+
+
 class LaunchError(ElasWaveError):
     """The job could not start, or has failed: too few workers, or members were lost in the same step each time."""
 

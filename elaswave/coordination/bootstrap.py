@@ -102,11 +102,18 @@ def main() -> None:
 VARIABLE = "GLIBC_TUNABLES"
 _TUNABLE = "glibc.malloc.tcache_count"
 
+# The order of a set of strings depends on this seed, and scripts number their labels by `list(set(names))`. A constant
+# is the same on all hosts, and in a run that resumes.
+HASH_SEED = "PYTHONHASHSEED"
+
 
 def variables(environment: Mapping[str, str]) -> dict[str, str]:
-    """Variables to add to the environment that a worker inherits; none when the user has set the tunable."""
-    given = environment.get(VARIABLE, "")
-    return {} if _TUNABLE in given else {VARIABLE: ":".join(filter(None, (given, f"{_TUNABLE}=0")))}
+    """Variables to add to the environment that a worker inherits; what the user has set stays."""
+    added = {} if environment.get(HASH_SEED) else {HASH_SEED: "0"}
+    tunables = environment.get(VARIABLE, "")
+    if _TUNABLE not in tunables:
+        added[VARIABLE] = ":".join(filter(None, (tunables, f"{_TUNABLE}=0")))
+    return added
 
 
 if __name__ == "__main__":

@@ -59,7 +59,7 @@ FILE_MAX = 1 << 20
 class LastWords(Place):
     error: str  # the last line of the traceback; for an ElasWave error, only the message
     trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
-    refused: bool = False  # the script asks for something that a job doesn't do
+    refused: bool = False  # the script asks for something that is not elastic; never that workers differ
 
 
 def is_worker() -> bool:
@@ -121,7 +121,7 @@ def end(error: BaseException) -> None:
 
 def words_of(error: BaseException) -> LastWords:
     if status_of(error) is not None:
-        refused = isinstance(error, errors.ConfigError | errors.RefusedError)
+        refused = isinstance(error, errors.ConfigError) and not isinstance(error, errors.WorkersDiffer)
         return LastWords(error=str(error)[:TEXT_MAX], refused=refused, **asdict(HERE))
     line = "".join(traceback.format_exception_only(error)).strip()
     trace = "".join(traceback.format_exception(error))

@@ -29,7 +29,7 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.config import ENDLESS
 from elaswave.coordination.run_folder import VARIABLE
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import PLAIN, Outputs, called_by
 from elaswave.integrations.launched import once
@@ -178,7 +178,7 @@ class Progress:
         for name, digest in job.on_main(lambda: digests).items():
             if digests.get(name) != digest:
                 why = "change it only by values that are the same on all, not by single batches"
-                raise ConfigError("checkpoint", name, f"differs between workers: {why}")
+                raise WorkersDiffer("checkpoint", name, f"differs between workers: {why}")
 
     def resume(self) -> None:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""

@@ -20,7 +20,7 @@ from elaswave.communicator.group import Group, GroupSpec
 from elaswave.communicator.inbox import Handle
 from elaswave.coordination.last_words import HERE
 from elaswave.coordination.node_client import NodeClient
-from elaswave.errors import ConfigError, DeadlineExceeded, Differs, Dismissed, LaunchError, PeerLost, Unrecoverable
+from elaswave.errors import DeadlineExceeded, Differs, Dismissed, LaunchError, PeerLost, Unrecoverable, WorkersDiffer
 from elaswave.event_fields import Left, RecoveryFields
 from elaswave.events import BY_SCRIPT, Phase
 from elaswave.loop import taking_over
@@ -133,7 +133,7 @@ class Crew:
         for _, identity in rows:
             if names := [name for name, value in rows[0][1].items() if identity.get(name) != value]:
                 why = "workers begin it with different values; start every worker with the same"
-                raise ConfigError(", ".join(names[:NAMED_MAX]), training, why)
+                raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
         return rows[0][0]
 
     def _first_loop(self) -> int:

@@ -77,6 +77,21 @@ for x, in [next(batches), next(batches)]:  # as scripts do that count the tokens
 print("processes:", accelerator.num_processes)
 """
 
+TRAINER = """
+import os
+os.environ["PYTORCH_ALLOC_CONF"] = ""  # so that workers aren't forked, which would give them one seed of hashes anyway
+import torch
+from transformers import TrainingArguments
+{before}
+arguments = TrainingArguments("out", max_steps=2, learning_rate={rate}, save_strategy="no", use_cpu=True)
+{between}
+from transformers import GPT2Config, GPT2LMHeadModel, Trainer
+rows = [torch.tensor([ord(letter)] * 4) for letter in set("abcdefghijklmnop")]
+model = GPT2LMHeadModel(GPT2Config(vocab_size=128, n_embd=8, n_layer=1, n_head=1))
+Trainer(model, arguments, train_dataset=[dict(input_ids=row, labels=row) for row in rows]).train()
+"""
+AGAIN = "The script begins again as under torchrun"
+
 
 def train(job: ToyJob, name: str, kills: str = "none", workers: int = 3) -> tuple[str, bytes]:
     """What a job shows, and the snapshot that it leaves."""
@@ -139,8 +154,8 @@ def test_a_signal_reaches_the_script(begin, number, left, job: ToyJob):
         ),
         ("import sys\nsys.exit(3)", 3, "error: exit code 3"),
         (REFUSED, 0, "processes: 2 restarts: 0"),
-        (COUNTS, 0, "The script begins again as under torchrun"),
-        (AHEAD, 0, "The script begins again as under torchrun"),
+        (COUNTS, 0, AGAIN),
+        (AHEAD, 0, AGAIN),
     ],
     ids=["raises", "exits", "refused", "refused later", "refused at once"],
 )
@@ -149,6 +164,24 @@ def test_a_script_ends_as_under_torchrun(text, status, told, job: ToyJob):
     assert job.ended(agent) == status, job.story()
     assert told in job.output(agent)
     assert job.output(agent).count("Traceback") == (status == 1), "once, however often it is tried"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("parts", "status", "told"),
+    [
+        ({}, 0, "trains elastically as it is"),
+        ({"rate": "1 / os.getpid()"}, 1, "this worker cannot train with the others"),
+        ({"before": "__import__('accelerate').PartialState(cpu=True)"}, 0, AGAIN),
+        ({"between": "torch.distributed.barrier()"}, 0, AGAIN),
+    ],
+    ids=["arguments first", "workers differ", "has a process group", "needs a process group"],
+)
+def test_a_trainer_begins_again_only_for_what_is_not_elastic(parts, status, told, job: ToyJob):
+    agent = start(job, TRAINER.format(**{"before": "", "between": "", "rate": 0.1} | parts))
+    assert job.ended(agent, timeout_s=200) == status, job.story()
+    assert told in job.output(agent)
+    assert ("keeps its 2 processes" in job.output(agent)) is (told == AGAIN)
 
 
 def test_a_script_without_torch_is_told_that_each_process_runs_alone(job: ToyJob):

@@ -1,4 +1,4 @@
-"""Workers get the allocator's setting, unless the user has made one."""
+"""Workers get the allocator's setting and one seed of hashes, unless the user has set them."""
 
 import pytest
 
@@ -19,3 +19,8 @@ def test_what_the_user_has_set_stays(given: str | None, wanted: str | None):
     added = bootstrap.variables(inherited)
     assert added.get(bootstrap.VARIABLE) == wanted
     assert bootstrap.variables({**inherited, **added}) == {}
+
+
+@pytest.mark.parametrize(("given", "wanted"), [("", "0"), ("7", None), ("random", None)])
+def test_all_workers_order_their_sets_alike(given: str, wanted: str | None):
+    assert bootstrap.variables({bootstrap.HASH_SEED: given}).get(bootstrap.HASH_SEED) == wanted

@@ -2,8 +2,9 @@
 
 import pytest
 
-from elaswave.coordination.last_words import LastWords
+from elaswave.coordination.last_words import LastWords, words_of
 from elaswave.coordination.supervise import Action
+from elaswave.errors import ConfigError, Differs, RefusedError, WorkersDiffer
 from elaswave.unedited import workers
 
 WRONG = LastWords(error="KeyError: 'nothing'")
@@ -34,3 +35,9 @@ def test_all_begin_again_unless_the_script_itself_is_wrong(ends, limit, why):
 def test_a_killed_process_or_the_oldest_error_is_the_cause():
     assert workers.first_of({0: 1, 1: -9, 2: 1}, {0: 5.0, 2: 6.0}) == 1
     assert workers.first_of({0: 1, 1: 1, 2: 3}, {0: 7.0, 1: 6.0}) == 1
+
+
+def test_workers_that_differ_never_begin_again_where_nothing_compares_them():
+    assert words_of(ConfigError("fsdp", True, "is not elastic")).refused
+    for error in (RefusedError("other samples"), WorkersDiffer("weight", 1, "differs"), Differs("another loop")):
+        assert not words_of(error).refused
