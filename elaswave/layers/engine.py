@@ -22,6 +22,7 @@ from elaswave.member.engine import Engine
 from elaswave.member.identity import everything, shapes_identity
 from elaswave.member.life import Life
 from elaswave.member.member import Member
+from elaswave.numerics.digests import combine
 from elaswave.numerics.scales import FIRST, Scales
 from elaswave.pipeline.executor import Operation, Passes, operations, passes_of
 from elaswave.pipeline.stage import Stage
@@ -231,16 +232,26 @@ class LayersEngine(Engine):
                 restored.migration.progress()
                 if not member.config.elasticity.background_migration:
                     restored.migration.arrive()
+                # a step counts as committed only with all its copies, so that further workers may be lost after it
+                digests = self._await_layout(restored.held, restored.migration) if restored.commits else None
             with member.phase(Phase.RESUME, times):
                 if not restored.calm:
                     member.world().barrier()
                 resume(self, restored)
+                if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
+                    self.state.check_arrived(restored.version, digests)
                 self.pacing.plan_clocks(member.plan, member.index)
         except PeerLost:
             restored.migration.abandon()
             raise
         self._warn_at_risk(restored)
         return self._outcome(restored)
+
+    def _await_layout(self, held: Holding, migration: Migration) -> tuple[int, ...]:
+        """Wait until all members have their shards and copies in a new layout; returns the digests of the shards."""
+        migration.arrive()
+        held.pool.finish()
+        return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
 
     def _land(self) -> None:
         """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
@@ -311,9 +322,8 @@ class LayersEngine(Engine):
     def finish(self) -> None:
         """Also proves a layout that was entered after the last step, which no vote has proved."""
         if self.migration.pending:
-            self.migration.finish()
-            rows = gather_rows(self.member.world(), [signed(self.migration.digest)])
-            self.state.check_arrived(self.member.step, tuple(unsigned(row[0]) for row in rows))
+            self.state.check_arrived(self.member.step, self._await_layout(self.holding, self.migration))
+        self.migration.finish()
         self.complete()
         self.save()
         self.trainee.hand_back()
@@ -340,7 +350,7 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
     """All members have what they need: start to compute in the new layout."""
     if engine.state.entered and restored.version == engine.member.step + 1:
         announce(engine, restored.version, restored.digest)
-    engine.state.enter(restored.held, restored.migration, restored.digest, restored.truth)
+    engine.state.enter(restored.held, restored.migration, restored.digest, restored.truth, restored.source)
     engine.member.step = restored.version
     engine.stage.bind()
     engine.open_step.resume(restored.salvage.spent, keeps_sums=not restored.salvage.forget)

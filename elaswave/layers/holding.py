@@ -453,10 +453,14 @@ class ShardedState:
         for held in self.holdings():
             held.pool.settle()
 
-    def enter(self, held: Holding, migration: Migration, state_digest: int, truth: tuple[int, ...]) -> None:
-        """Switch to a new layout, which the migration fills; the old one is kept if it was complete."""
-        if self._held is not None and self._held.whole:
-            self._before = self._held
+    def enter(
+        self, held: Holding, migration: Migration, state_digest: int, truth: tuple[int, ...], source: Holding | None
+    ) -> None:
+        """Switch to a new layout, which the migration fills from `source`; another fault goes back to that one.
+
+        It need not be the newest that is complete here: a loss may have kept the proof of that from other members.
+        """
+        self._before = source
         self._held, self._migration = held, migration
         self._digest, self.truth = state_digest, truth
 

@@ -120,6 +120,7 @@ class Origin:
 
     Attributes:
         holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
+        source: this worker's part of the layout, if it has one.
         announced: digest of the whole state at its commit; None until it is known.
         moved: the new layout is filled already.
         calm: no member was lost and nothing is damaged: all members are at this version, and have all weights of the
@@ -132,6 +133,7 @@ class Origin:
     servers: Sequence[str]
     parts: Mapping[int, Part]
     scalars: Scalars
+    source: Holding | None = None
     announced: int | None = None
     name: str = "the members"
     moved: bool = False
@@ -240,6 +242,7 @@ def _origin(engine: "LayersEngine", decision: Decision, survey: Survey) -> Origi
         servers=decision.servers,
         parts=parts,
         scalars=survey.scalars[decision.version],
+        source=source,
         announced=survey.totals.get(decision.version),
     )
 
@@ -266,15 +269,19 @@ class Restored:
     """Result of phase RESTORE: the new layout, what a migration brings there, and what is left of the step after that.
 
     Attributes:
+        source: this worker's part of the layout that the state comes from, if it has one.
+        commits: a loss has interrupted the restored step after its vote, and this recovery commits it on some member.
         calm: members need not wait for each other, as all come to the same result.
     """
 
     held: Holding
+    source: Holding | None
     version: int
     digest: int
     truth: tuple[int, ...]
     migration: Migration
     salvage: Salvage
+    commits: bool
     calm: bool
 
     @property
@@ -335,11 +342,13 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
     assert origin.announced is not None
     return Restored(
         held=held,
+        source=origin.source,
         version=origin.version,
         digest=origin.announced,
         truth=truth,
         migration=_migrate(engine, held, origin, aside, weight_bytes),
         salvage=left,
+        commits=survey.lags_behind(origin.version),
         calm=origin.calm,
     )
 

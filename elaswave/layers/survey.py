@@ -127,6 +127,10 @@ class Survey:
     given: tuple[BufferReport, ...]
     calm: bool
 
+    def lags_behind(self, version: int) -> bool:
+        """Whether a member that has state, unlike a newcomer, has not committed this step."""
+        return any(offers and done.step < version for offers, done in zip(self.offers.values(), self.done, strict=True))
+
 
 def take(engine: "LayersEngine", layout: int, bad: set[Offer]) -> Survey:
     """Report what this worker holds, except known bad shards, and gather the same from all."""

@@ -63,6 +63,14 @@ def test_a_committed_step_is_never_computed_again(
     assert {one.step for one in history.recovered if one.lost} == {3}
 
 
+def test_a_step_that_a_recovery_commits_has_all_its_copies(
+    starter: Starter, folder: Path, reference: dict[int, str]
+) -> None:
+    """The second victim has the only copy of the first one's shard, and is lost before the next vote."""
+    faults = fault([1], "commit", 3) + fault([2], "forward", 4)
+    check(run(starter, folder, faults, replace=False, overrides=["--snapshot.copies", "1"]), reference)
+
+
 @pytest.mark.parametrize(("phase", "second"), every_second(PHASES, [0, 3]))
 def test_another_one_in_every_phase_of_the_recovery(
     starter: Starter, folder: Path, reference: dict[int, str], phase: str, second: int

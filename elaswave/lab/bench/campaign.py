@@ -77,8 +77,8 @@ class Schedule:
 def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: int = 2) -> Schedule:
     """Draw a schedule; seeds in a row go through all points of steps and recoveries.
 
-    At no time are more members lost than copies make up for: what is lost from the beginning of a step to its vote
-    counts together. One member is never lost. Needs at least 2 workers and 4 steps.
+    At no time are more members lost than copies make up for: what is lost from one commit to the next counts
+    together. One member is never lost. Needs at least 2 workers and 4 steps.
     """
     author = _Author(random.Random(f"{seed} {workers} {steps}"), seed, workers, steps, faults, copies)
     for author.step in range(1, steps + 1):

@@ -63,6 +63,7 @@ def resume(job: Any, version: int, *, forget: bool = False) -> Any:
         held=object(),
         digest=77,
         truth=(),
+        source=None,
         migration=object(),
         salvage=SimpleNamespace(forget=forget, tasks=("some",), spent="all", scales="newest"),
     )

@@ -48,10 +48,12 @@ class Moving:
         self.abandoned = True
 
 
-def entered(state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0) -> tuple[Any, Any]:
+def entered(
+    state: ShardedState, number: int = 5, *, pending: bool = True, copies: int = 0, source: Any = None
+) -> tuple[Any, Any]:
     held: Any = Held(number, whole=not pending, copies=copies)
     moving: Any = Moving(pending=pending)
-    state.enter(held, moving, combine(DIGESTS), UNITS)
+    state.enter(held, moving, combine(DIGESTS), UNITS, source)
     if not pending:
         held.record(STEP, DIGESTS)
     return held, moving
@@ -106,11 +108,13 @@ def test_damage_of_one_step_is_forgiven_a_few_times_and_that_of_another_starts_a
     assert not isinstance(caught.value, Damaged)
 
 
-def test_until_a_commit_the_last_whole_layout_is_kept():
+@pytest.mark.parametrize("proved_here", [False, True])
+def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here: bool):
+    """A loss in the middle of a vote proves the second layout on some members only."""
     state = ShardedState(Snapshot())
     first, _ = entered(state, 5, pending=False)
-    second, _ = entered(state, 6)
-    third, moving = entered(state, 7)
+    second, _ = entered(state, 6, pending=not proved_here, source=first)
+    third, moving = entered(state, 7, source=first)
     assert state.holdings() == [third, first]
     state.release()
     assert moving.abandoned
