@@ -57,13 +57,13 @@ def announce(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def resume(job: Any, version: int, *, forget: bool = False) -> Any:
+def resume(job: Any, version: int, *, forget: bool = False, source: Any = None) -> Any:
     restored: Any = SimpleNamespace(
         version=version,
         held=object(),
         digest=77,
         truth=(),
-        source=None,
+        source=source,
         migration=object(),
         salvage=SimpleNamespace(forget=forget, tasks=("some",), spent="all", scales="newest"),
     )
@@ -97,13 +97,10 @@ def test_nothing_is_announced_twice_or_by_one_that_has_just_come(step: int, vers
     assert job.announced == []
 
 
-def test_the_last_layout_that_was_whole_is_kept_until_the_new_one_is():
+def test_the_layout_that_the_state_comes_from_is_kept():
     whole, partial = layout(whole=True), layout(whole=False)
-    job = job_of(2, whole)
-    restored = resume(job, 2)
-    assert job.state.holdings() == [restored.held, whole]
     job = job_of(2, partial, whole)
-    restored = resume(job, 2)
+    restored = resume(job, 2, source=whole)
     assert job.state.holdings() == [restored.held, whole]
 
 
