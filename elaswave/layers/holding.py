@@ -279,6 +279,7 @@ class Migration:
         self.pending, self.digest, self.waited_s = True, 0, 0.0
         self._begun = self._packed = self._sent = self._taking = self._arrived = False
         self._chores, self._to_copy = Chores(thread), list[Chore]()
+        self._touches, self._to_touch = Chores(thread), held.rooms()  # apart, as the shard doesn't wait for them
 
     @property
     def bytes_received(self) -> int:
@@ -288,7 +289,7 @@ class Migration:
         """Start the transfer, or handle what has arrived; doesn't wait.
 
         Work without messages starts only at the second call, when all members compute: until a pipeline is full, every
-        delay delays all.
+        delay delays all. But a step may have few calls, so each one starts all that can start.
         """
         if not self._begun:
             self._begin()
@@ -299,13 +300,17 @@ class Migration:
         self._begun = True
         if self._shards is not None:
             self._shards.ask()
-            self._chores.add(self._pack)
+            if self._shards.is_contiguous:
+                self._pack()
+                self._send()
+            else:
+                self._chores.add(self._pack)
             self._to_copy = self._shards.keeping()
 
     def _goes_on(self) -> bool:
+        self._start_chores()
         if self._shards is None:
             return True
-        self._copy()
         self._send()
         if self._sent and not self._taking and self._shards.ready:
             self._taking = True
@@ -319,8 +324,8 @@ class Migration:
         start = SYSTEM.monotonic()
         if not self._begun:
             self._begin()
+        self._start_chores()
         if self._shards is not None:
-            self._copy()
             self._chores.finish(self._travel)
             self._send()
             if not self._taking:
@@ -333,16 +338,18 @@ class Migration:
         """Wait for the shard, as `arrive` does, and for the memory that the next step will fill."""
         self.arrive()
         start = SYSTEM.monotonic()
-        self._chores.finish()
+        self._touches.finish()
         self.waited_s += SYSTEM.monotonic() - start
 
     def abandon(self) -> None:
         """Give up after a member was lost. No background work writes any more when this returns."""
         self._chores.drop()
+        self._touches.drop()
 
-    def _copy(self) -> None:
+    def _start_chores(self) -> None:
         self._chores.add(*self._to_copy)
-        self._to_copy = []
+        self._touches.add(*self._to_touch)
+        self._to_copy, self._to_touch = [], []
 
     def _pack(self) -> None:
         assert self._shards is not None
@@ -372,7 +379,6 @@ class Migration:
         if self._shards is None:
             self.digest = self._held.digest(self._held.index, self._version)
         self._arrived = True
-        self._chores.add(*self._held.rooms())
         self._held.pool.start(self._held.optimizer.state())
 
     def take_sums(self) -> torch.Tensor | None:

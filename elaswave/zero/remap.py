@@ -80,6 +80,7 @@ class Remap:
         self._receives: list[_Receive] = []
         self.bytes_sent = self.bytes_kept = 0
         self._incoming = [t for t in plan if t.destination == self._me != t.source]
+        self._outgoing = self._by_peer([t for t in plan if t.source == self._me != t.destination], "destination")
         self.bytes_received = self._element_bytes * _size(self._incoming)
 
     def start(self) -> Self:
@@ -99,10 +100,18 @@ class Remap:
                 handle = self._group.irecv(message, peer, self._tag)
                 self._receives.append(_Receive(handle, kind, message, transfers if place is None else ()))
 
+    @property
+    def is_contiguous(self) -> bool:
+        """Whether every message lies in one piece in its shard, so that `pack` copies nothing."""
+        return all(
+            _in_place(self._sources[transfers[0].shard], kind, dtype, transfers) is not None
+            for transfers in self._outgoing.values()
+            for kind, dtype in self._kinds.items()
+        )
+
     def pack(self) -> None:
         known: dict[object, torch.Tensor] = {}
-        outgoing = [t for t in self._plan if t.source == self._me != t.destination]
-        for peer, transfers in self._by_peer(outgoing, "destination").items():
+        for peer, transfers in self._outgoing.items():
             for kind, dtype in self._kinds.items():
                 key = (kind, *((t.shard, t.start, t.stop) for t in transfers))
                 if key not in known:

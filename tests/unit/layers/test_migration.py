@@ -18,7 +18,7 @@ class Arrival:
     """Something on its way, which somebody may be lost over."""
 
     def __init__(self, log: list[str], name: str, *, lost: bool = False) -> None:
-        self.ready, self.lies_packed, self.bytes_received = False, False, 100
+        self.ready, self.is_contiguous, self.bytes_received = False, False, 100
         self._log, self._name, self._lost = log, name, lost
 
     def ask(self) -> None:
@@ -105,6 +105,24 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread):
     assert log[-3:] == TAKEN
     assert moving.digest == 3004
     assert moving.pending, "only a vote proves that all shards are there"
+
+
+def test_what_needs_no_packing_is_sent_without_the_background_thread(thread):
+    log: list[str] = []
+    shards = Arrival(log, "shards")
+    shards.is_contiguous = True
+    thread.shutdown()
+    migration(log, thread, shards=shards).progress()
+    assert log == ["ask for shards", "pack shards", "send shards"]
+
+
+def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
+    """A step may end right after the shard has arrived, and would then wait for the kernel."""
+    moving = migration([], thread, shards=Arrival([], "shards"))
+    for _ in range(2):
+        moving.progress()
+    thread.shutdown()
+    assert moving._held.memory.tolist() == [0.0] * 4
 
 
 def test_it_arrives_once(thread):
