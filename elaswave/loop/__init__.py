@@ -8,6 +8,7 @@ __all__ = [
     "checkpoints",
     "crew",
     "epochs",
+    "generators",
     "holders",
     "kept",
     "loop",

@@ -17,11 +17,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, sampler
 
+from elaswave.config import ENDLESS
 from elaswave.device import Owed, settle
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.events import StepPart
 from elaswave.loop import states, streams
 from elaswave.loop.epochs import BEHIND, DATA, EVALUATION, Place, kept_by, seed_all
+from elaswave.loop.generators import OwnGenerators, restoring
+from elaswave.loop.order import Order
 from elaswave.loop.places import digest_of
 from elaswave.loop.streams import Ahead, Coming, Lanes, Whole, without_batches
 from elaswave.rng import key_of
@@ -33,16 +36,36 @@ PROBES = 4  # samples hashed into the identity of a data set, together with its 
 
 
 class Seeded:
-    """Seeds all generators by the place of a batch, which comes before its indices; `collate_fn` uses them next."""
+    """Loads a batch, with all generators seeded by its place; each process of a loader has its own copy."""
 
-    def __init__(self, dataset: Any, seed: int) -> None:
-        self._dataset, self._seed, self._own = dataset, seed, list(kept_by([dataset]))
+    def __init__(self, loader: Any, seed: int) -> None:
+        self._dataset, self._collate, self._seed = loader.dataset, loader.collate_fn, seed
+        self._attributes = list(kept_by([self._dataset]))
+        self._others: OwnGenerators | None = None
 
-    def __getitems__(self, wanted: Sequence[Any]) -> list[Any]:
+    def __getitems__(self, wanted: Sequence[Any]) -> Any:
+        """The batch of a place, which comes before its indices."""
         place, *indices = wanted
-        seed_all(self._seed, DATA, *place, own=self._own)
+        return self._drawing(place, lambda: self._collate(self._samples(indices)))
+
+    def probe(self, index: int) -> list[Any]:
+        return self._drawing((0, index), lambda: self._samples([index]))
+
+    def _samples(self, indices: Sequence[Any]) -> list[Any]:
         together = getattr(self._dataset, "__getitems__", None)
         return together(indices) if together else [self._dataset[index] for index in indices]
+
+    def _drawing(self, place: Place, load: Callable[[], Any]) -> Any:
+        if self._others is None:  # not before: `worker_init_fn` may make generators, and so may the first batch
+            others = self._others = OwnGenerators()
+            roots = {"dataset": self._dataset, "collate_fn": self._collate}
+            others.find(roots, self._attributes)
+            batch = self._drawing(place, load)
+            if not others.find(roots, self._attributes):
+                return batch
+        seed_all(self._seed, DATA, *place, own=self._attributes)
+        with self._others.seeded(self._seed, DATA, *place):
+            return load()
 
 
 class Batches:
@@ -62,7 +85,7 @@ class Batches:
         if not is_stream and loader.batch_sampler is None:
             raise ConfigError("loader", "batch_size=None", "a step is divided into batches; give batch_size")
         self._loader, self._seed, self._ahead = loader, seed, ahead
-        self._epoch, self._order = -1, list[Any]()
+        self._order: Order | None = None
         self._loading: Ahead | None = None
         self._loads, self._copied = -1, ""
         self._per_step, self._by_end = per_step, by_end
@@ -78,30 +101,40 @@ class Batches:
     def reseed(self, seed: int) -> None:
         if seed != self._seed:
             self.close()
-            self._seed, self._epoch, self._loading = seed, -1, None
+            self._seed, self._order, self._loading = seed, None, None
             self.stream = self.stream and self._open_stream()
 
-    def size(self, epoch: int) -> int | None:
-        """Batches of an epoch, by the sampler as it is now; None when the length of the data is unknown."""
+    def size(self, epoch: int, needed: range = range(0)) -> int | None:
+        """Batches of an epoch, by the sampler as it is now; None when the length of the data is unknown.
+
+        `needed`: the batches of the next step; see `Order.size`.
+        """
         if self.stream:
             return None
         loader = self._loader
         is_plain = type(loader.batch_sampler) is BatchSampler and type(loader.sampler).__module__ == sampler.__name__
-        if self._epoch != epoch and is_plain:  # other samplers may decide anew each time how many batches there are
+        is_drawn = self._order is not None and self._order.epoch == epoch
+        # Other samplers may decide anew each time how many batches there are; within an epoch, its order is needed.
+        if is_plain and not is_drawn and not 0 < needed.start < len(loader):
             return len(loader)
-        return len(self._order_of(epoch))
+        return self._order_of(epoch).size(needed)
+
+    def whole_size(self) -> int | None:
+        """Batches of the first epoch, if their exact number is known."""
+        size = self.size(0)
+        return size if size is not None and size < ENDLESS else None
 
     def identity(self) -> str:
         """Digest by which workers notice different data; for iterable data only the name of its class."""
         if self.stream:
             return f"{type(self._loader.dataset).__name__} (iterable)"
-        data, size = Seeded(self._loader.dataset, self._seed), len(cast(Sized, self._loader.dataset))
+        data, size = Seeded(self._loader, self._seed), len(cast(Sized, self._loader.dataset))
         probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
-        now, order = (self._epoch, self._order), self._order_of(0)
-        self._epoch, self._order = now if now[0] >= 0 else (0, order)
-        found = hashlib.sha256(f"{size} {order[0]} {order[-1]}".encode())
+        present, (first, last) = self._order, self._order_of(0).ends
+        self._order = present or self._order
+        found = hashlib.sha256(f"{size} {first} {last}".encode())
         for number in probes:
-            for leaf in tree_leaves(data.__getitems__([(0, number), number])):
+            for leaf in tree_leaves(data.probe(number)):
                 found.update(_bytes_of(leaf))
         return found.hexdigest()[:16]
 
@@ -109,8 +142,8 @@ class Batches:
         if self.stream:
             return self.stream.get(place)
         if self._loading is None:
-            loader, data = self._loader, Seeded(self._loader.dataset, self._seed)
-            self._loading = Ahead(loader, data, loader.collate_fn, self._ahead, self._wanted, self._needs_new_processes)
+            data = Seeded(self._loader, self._seed)
+            self._loading = Ahead(self._loader, data, self._coming, self._wanted, self._needs_new_processes)
         return self._loading.get(place)
 
     def close(self) -> None:
@@ -131,42 +164,46 @@ class Batches:
         is_plain = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
         if self.stream or (is_plain and type(self._loader.batch_sampler) is BatchSampler):
             return None
-        indices = [*itertools.chain.from_iterable(self._order)]
+        if self._order is None or not self._order.is_listed:
+            return None
+        epoch, batches = self._order.epoch, self._order.batches
+        indices = [*itertools.chain.from_iterable(batches)]
         are_numbers = set(map(type, indices)) <= {int}
-        return [self._epoch, [*map(len, self._order)], torch.tensor(indices).long() if are_numbers else indices]
+        return [epoch, [*map(len, batches)], torch.tensor(indices).long() if are_numbers else indices]
 
     def redraw(self) -> None:
         """Forget the order of the present epoch, as the sampler or the data have changed."""
-        self._epoch = -1
+        self._order = None
 
     def resume(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state; states without `stream` are of iterable data that every worker read whole."""
         self.redraw()
         if state.get("order"):
-            self._epoch, sizes, indices = state["order"]
+            epoch, sizes, indices = state["order"]
             each = iter(indices.tolist() if isinstance(indices, torch.Tensor) else indices)
-            self._order = [[*itertools.islice(each, size)] for size in sizes]
+            self._order = Order(epoch, [[*itertools.islice(each, size)] for size in sizes])
         if self.stream and "stream" in state:
             self.stream.resume(state["stream"])
         elif self.stream:
             self.stream.close()
             self.stream = Whole(self._loader, self._seed, self._per_step)
 
-    def _order_of(self, epoch: int) -> list[Any]:
-        """The sample indices of all batches of an epoch; the same on every worker."""
-        if self._epoch != epoch:
-            given = self._loader.sampler, self._loader.batch_sampler
-            inner = [getattr(one, "sampler", None) for one in given]  # a batch sampler may contain another sampler
-            samplers = [one for one in (*given, *inner) if one is not None]
-            seed_all(self._seed, DATA, epoch, own=kept_by([self._loader, *samplers]))
-            for one in samplers:
-                if hasattr(one, "set_epoch"):
-                    one.set_epoch(epoch)
-            self._epoch, self._order = epoch, list(self._loader.batch_sampler or ())
+    def _order_of(self, epoch: int) -> Order:
+        if self._order is None or self._order.epoch != epoch:
+            self._order = Order.drawn(self._loader, self._seed, epoch)
         return self._order
 
+    def _coming(self, place: Place) -> Iterator[Place]:
+        """What this worker will need after a place; a sampler without a length may end before."""
+        order = self._order_of(place[0])
+        return itertools.takewhile(lambda later: order.get(later[1]) is not None, self._ahead(place))
+
     def _wanted(self, place: Place) -> list[Any]:
-        return [place, *self._order_of(place[0])[place[1]]]
+        epoch, number = place
+        indices = self._order_of(epoch).get(number)
+        if indices is None:
+            raise ConfigError("loader.sampler", f"epoch {epoch}", f"has no batch {number}, though its length says so")
+        return [place, *indices]
 
     def _needs_new_processes(self, place: Place) -> bool:
         """Whether the script has perhaps changed what the loader's processes have a copy of."""
@@ -366,8 +403,10 @@ class Evaluation(Shared):
             loop.member.keep_pace()
             batch = self._get(number)
             self._begin_batch()
-            loop.draw_for(loop.member.step, EVALUATION, self._number, number)
-            yield batch
+            place = loop.member.step, EVALUATION, self._number, number
+            loop.draw_for(*place)
+            with loop.generators.seeded(loop.seed, *place):
+                yield batch
             loop.check_members()
             loop.buffers.fold(-1)  # undoes changes to the statistics of a model that is in train() mode
             if loop.shares.counts:
@@ -385,8 +424,8 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
         return ((0, number) for number in loop.shares.missing() if number > place[1])
 
     found = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.evaluations), ahead)
-    if (size := found.size(0)) is None:
-        why = "is iterable and has no known length, so it can't be shared out; loop over it on every worker"
+    if (size := found.whole_size()) is None:
+        why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
         raise ConfigError("job.share", type(found).__name__, why)
     return Evaluation(loop, size, lambda number: found.get((0, number)), found.close)
 
@@ -408,7 +447,9 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
     for parameter, _ in gradients:
         parameter.grad = None
     loop.buffers.begin()
-    yield copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
+    batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
+    with restoring(loop.generators.keys):
+        yield batch
     for parameter, gradient in gradients:
         parameter.grad = gradient
     loop.buffers.fold(-1)

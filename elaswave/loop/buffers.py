@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from elaswave.device import Owed, bring
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.loop import states
 from elaswave.loop.kept import LOOSE, is_cut, put_beside
 from elaswave.numerics.digests import Digests, combine, flat
@@ -399,7 +399,7 @@ class Alike:
                 "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
                 "or decide by a value that is the same on every worker, such as step['loss']"
             )
-            raise ConfigError("job.keep", self._first_difference(), why)
+            raise WorkersDiffer("job.keep", self._first_difference(), why)
         return len({one["buffers"] for one in rows}) == 1
 
     def _first_difference(self) -> str:

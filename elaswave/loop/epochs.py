@@ -15,6 +15,7 @@ import torch
 from elaswave import device
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
+from elaswave.loop import generators
 from elaswave.rng import key_of
 
 if TYPE_CHECKING:
@@ -113,12 +114,15 @@ class Wanted:
             by_end=steps is None and size is None,
         )
 
-    def place_after(self, steps: int, per_step: int, size_of: Callable[[int], int | None]) -> Place:
+    def place_after(self, steps: int, per_step: int, size_of: Callable[[int, range], int | None]) -> Place:
         """Place of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
         epoch = self.first
-        while (size := self.sized(size_of(epoch))) is not None and steps >= (here := math.ceil(size / per_step)) > 0:
-            epoch, steps = epoch + 1, steps - here
-        return epoch, steps * per_step
+        while True:
+            number = steps * per_step
+            size = self.sized(size_of(epoch, range(number, number + per_step)))
+            if not size or steps < math.ceil(size / per_step):
+                return epoch, number
+            epoch, steps = epoch + 1, steps - math.ceil(size / per_step)
 
 
 class Shares:
@@ -221,13 +225,7 @@ def seed_all(seed: int, *place: int, own: Iterable[Generator] = ()) -> None:
     random.seed(key)
     np.random.seed(key & 0xFFFFFFFF)
     for number, generator in enumerate(own):
-        mine = key_of(key, number)
-        if isinstance(generator, torch.Generator):
-            generator.manual_seed(mine)
-        elif isinstance(generator, random.Random):
-            generator.seed(mine)
-        else:
-            generator.bit_generator.state = type(generator.bit_generator)(mine).state
+        generators.seed(generator, key_of(key, number))
 
 
 def remember(seed: int) -> None:
@@ -238,7 +236,10 @@ def remember(seed: int) -> None:
 
 
 def kept_by(things: Iterable[Any]) -> Iterator[Generator]:
-    """Generators among the attributes of modules, data sets and similar objects, each once."""
+    """Generators among the attributes of modules, data sets and similar objects, each once.
+
+    These are seeded together with the global ones, also between the batches; for all others see `generators`.
+    """
     seen = set()
     for thing in things:
         for part in thing.modules() if isinstance(thing, torch.nn.Module) else (thing,):

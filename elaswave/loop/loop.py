@@ -24,6 +24,7 @@ from elaswave.loop import states
 from elaswave.loop.batches import Alone, Batches, Shared, connected, owed, together
 from elaswave.loop.buffers import Alike, Buffers
 from elaswave.loop.epochs import BEFORE, BEHIND, Epochs, Generator, Place, Wanted, kept_by, remember, seed_all
+from elaswave.loop.generators import OwnGenerators, script_variables
 from elaswave.loop.kept import Kept
 from elaswave.loop.reports import Files, Reports
 from elaswave.loop.whole_state import WholeState
@@ -57,6 +58,7 @@ class Loop(WholeState):
         self.computing = self.by_closure = self.stepped = False
         self.evaluations = self._first = 0
         self._own: list[Generator] = []
+        self.generators = OwnGenerators()
         self._hook: RemovableHandle | None = None
         self._open: tuple[Step, float] | None = None
         self._left = False
@@ -92,6 +94,7 @@ class Loop(WholeState):
         self.buffers = Buffers(self.kept.modules, self.kept.parameters())
         self.kept.begin()
         self._own = list(kept_by([*self.kept.modules, loader.dataset]))
+        self.generators.find({"modules": self.kept.modules, **script_variables()}, self._own)
         size = self.batches.size(wanted.first)
         self.epochs, self.place = wanted.begun(member.step, size), mark.get("place") if mark else None
         try:
@@ -138,7 +141,7 @@ class Loop(WholeState):
         assert self.place is not None
         epoch, number = self.place
         while epoch != self.epochs.until:
-            size = wanted.sized(self.batches.size(epoch))
+            size = wanted.sized(self.batches.size(epoch, range(number, number + wanted.batches_per_step)))
             if size is None or number < size:
                 break
             if not size and self.epochs.until is None:
@@ -440,12 +443,17 @@ class Step(Shared):
 
     def _hand_out(self, number: int, batch: Any, *, watched: bool = False) -> Iterator[Any]:
         """Let the script compute a batch; if `watched`, it may not communicate."""
-        self._loop.draw_for(self.number, self.passes, number)
-        self._loop.member.liveness.begins(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
+        loop = self._loop
+        loop.draw_for(self.number, self.passes, number)
+        loop.member.liveness.begins(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
         self._handed_out = True
-        with self._loop.member.part(StepPart.FORWARD, micro_batch=number), Alone() if watched else nullcontext():
+        with (
+            loop.member.part(StepPart.FORWARD, micro_batch=number),
+            loop.generators.seeded(loop.seed, self.number, self.passes, number),
+            Alone() if watched else nullcontext(),
+        ):
             yield batch
-        self._loop.check_members()
+        loop.check_members()
 
     def _close(self, sums: Sums) -> bool:
         """Reduce the results of all workers; false when something is left to compute."""

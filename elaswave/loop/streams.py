@@ -3,7 +3,7 @@
 import copy
 import os
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import Any
 
@@ -12,10 +12,10 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from elaswave.coordination import notices
 from elaswave.coordination.bootstrap import die_with_parent
-from elaswave.data.torch_dataset import GENERATORS
 from elaswave.errors import ConfigError
 from elaswave.loop import states
 from elaswave.loop.epochs import DATA, Place, seed_all
+from elaswave.loop.generators import GLOBAL, OwnGenerators, restoring, state_text
 from elaswave.numerics.threads import are_flushed, flush
 
 REPORT_EVERY = 8  # batches of a lane, or steps, after which workers report the position of a stream
@@ -56,7 +56,7 @@ class Ahead:
     """Loads what a worker needs next, in advance.
 
     Args:
-        data: map-style; it gets what `wanted` returns for a place.
+        data: its `__getitems__` makes a batch of what `wanted` returns for a place.
         renews: place -> whether to start the loader's processes anew there.
     """
 
@@ -64,12 +64,11 @@ class Ahead:
         self,
         loader: Any,
         data: Any,
-        collate: Callable[[Any], Any],
         ahead: Coming,
         wanted: Callable[[Place], list[Any]] = lambda place: [place],
         renews: Callable[[Place], bool] = lambda place: True,
     ) -> None:
-        self._script, self._data, self._collate = loader, data, collate
+        self._script, self._data = loader, data
         self._ahead, self._wanted, self._renews = ahead, wanted, renews
         self._places: Iterator[Place] = iter(())
         self._coming: deque[Place] = deque()
@@ -110,7 +109,7 @@ class Ahead:
             names = *names, "prefetch_factor", "multiprocessing_context", "persistent_workers"
         more: Any = {name: getattr(old, name) for name in names}
         more["worker_init_fn"] = Tied(old.worker_init_fn) if old.num_workers else None
-        return DataLoader(self._data, batch_sampler=self, collate_fn=self._collate, **more)
+        return DataLoader(self._data, batch_sampler=self, collate_fn=_as_it_is, **more)
 
 
 class Stream:
@@ -177,7 +176,7 @@ class Lanes(Stream):
     def __init__(self, loader: Any, seed: int, ahead: Coming, lanes: int) -> None:
         super().__init__()
         self._reader, self._lanes, self._new = Reader(loader, seed, lanes), lanes, dict[str, Any]()
-        self._loading = Ahead(loader, self._reader, _as_it_is, ahead)
+        self._loading = Ahead(loader, self._reader, ahead)
         self.resume({})
 
     def get(self, place: Place) -> Any:
@@ -219,24 +218,39 @@ class Reader:
         self._data, self._seed, self._lanes = loader.dataset, seed, lanes
         self._size, self._drops, self._collate = loader.batch_size, loader.drop_last, loader.collate_fn
         self._open: dict[int, Lane] = {}
+        self._generators: OwnGenerators | None = None
 
     def __getitems__(self, wanted: Sequence[Place]) -> tuple[Any, Any]:
         """A batch, and the state after it if that is to be reported."""
         ((epoch, number),) = wanted
         depth, index = divmod(number, self._lanes)
+        generators = self._own_generators()
         lane = self._open.get(index)
         if lane is None or lane.epoch != epoch or lane.depth > depth:
             at = [one for one in self.known.get(str(index), []) if one[0] == epoch and one[1] <= depth]
             lane = self._open[index] = Lane(self._data, index, self._lanes, epoch, at[-1][1:] if at else None)
-        while True:
-            key = DATA, epoch, index, lane.depth
-            seed_all(self._seed, *key)
-            samples = lane.read(self._size or 1, drops=self._drops)
-            if lane.depth > depth:
-                break
-        state = lane.state() if lane.depth % REPORT_EVERY == 0 else None
-        seed_all(self._seed, *key, 1)  # draws for the batch must not depend on what was read ahead
-        return self._collate(samples if self._size else samples[0]), state
+        with restoring(generators.keys):
+            while True:
+                key = DATA, epoch, index, lane.depth
+                seed_all(self._seed, *key)
+                generators.seed(self._seed, *key)
+                samples = lane.read(self._size or 1, generators.keys, drops=self._drops)
+                if lane.depth > depth:
+                    break
+            state = lane.state() if lane.depth % REPORT_EVERY == 0 else None
+            seed_all(self._seed, *key, 1)  # draws for the batch must not depend on what was read ahead
+            generators.seed(self._seed, *key, 1)
+            return self._collate(samples if self._size else samples[0]), state
+
+    def _own_generators(self) -> OwnGenerators:
+        """Those of the script's functions; the stream's own generators belong to its state."""
+        if self._generators is None:
+            functions = [
+                (getattr(part, "function", None), getattr(part, "fn_kwargs", None)) for part in _parts(self._data)
+            ]
+            self._generators = OwnGenerators()
+            self._generators.find({"functions": functions, "collate_fn": self._collate})
+        return self._generators
 
 
 class Lane:
@@ -260,9 +274,10 @@ class Lane:
             self._part.load_state_dict(state)
         self._samples = iter(self._part)
 
-    def read(self, size: int, *, drops: bool) -> list[Any]:
-        generators = GENERATORS if self._batched and self._exact else ()
-        before = [one.state() for one in generators]
+    def read(self, size: int, own: Iterable[Any], *, drops: bool) -> list[Any]:
+        """The samples of the next batch; `own`: the script's generators."""
+        watched = [*GLOBAL, *own] if self._batched and self._exact else []
+        before = [*map(state_text, watched)]
         while not (samples := list(islice(self._samples, size))) or (drops and len(samples) < size):
             if not self._found:  # all shards of this lane are empty: read all shards instead
                 if self._whole:
@@ -271,7 +286,7 @@ class Lane:
             self._passes, self._found = self._passes + 1, False
             self._begin()
         # a batched map function would draw other random numbers after a resume
-        self._exact &= all(one.same(was, one.state()) for one, was in zip(generators, before, strict=True))
+        self._exact &= before == [*map(state_text, watched)]
         self._found, self.depth = True, self.depth + 1
         return samples
 

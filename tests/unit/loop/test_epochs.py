@@ -39,7 +39,7 @@ def test_a_place_is_a_batch_whatever_the_size_of_a_step():
     ("steps", "place"), [(0, (2, 0)), (2, (2, 6)), (3, (3, 0)), (4, (3, 3)), (5, (4, 0)), (6, (4, 3))]
 )
 def test_the_place_after_some_steps_counts_each_epoch_as_long_as_it_is(steps, place):
-    assert wanted(epoch=2).place_after(steps, 3, {2: 7, 3: 5, 4: 7}.__getitem__) == place
+    assert wanted(epoch=2).place_after(steps, 3, lambda epoch, _: {2: 7, 3: 5, 4: 7}[epoch]) == place
 
 
 def test_batches_are_loaded_ahead_until_the_epoch_ends():
