@@ -180,7 +180,9 @@ class Job(Handle, _Inner):
         member, is_main = self.member, self.member.engine.is_main
         if is_main is not None:
             return is_main
-        return member.view is None or member.rank == member.view.members[0].rank
+        if member.view is None or (member.stay is not None and type(member.engine) is Engine):
+            return member.starts_as_main
+        return member.rank == member.view.members[0].rank
 
     # -- a training loop of your own ---------------------------------------------------------------------------
 

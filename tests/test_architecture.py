@@ -96,13 +96,14 @@ def test_every_module_says_what_it_is_for():
 
 
 def test_a_package_names_the_modules_that_others_may_use():
-    """`__all__` of a package has them, also for unit tests; its other modules may change without a word to anybody."""
+    """`__all__` of a package has them, or names from them; its other modules may change without a word to anybody."""
     faces = {}
     for folder in {path.parent for path in MODULES} - set(FRONT_DOORS):
         tree = parse(folder / "__init__.py")
         lists = [ast.literal_eval(node.value) for node in tree.body if isinstance(node, ast.Assign)]
         faces[folder] = set(lists[0]) if lists else set()
-        assert [name for name in faces[folder] if not (folder / f"{name}.py").exists()] == []
+        imported = {one.name for node in tree.body if isinstance(node, ast.ImportFrom) for one in node.names}
+        assert [name for name in faces[folder] - imported if not (folder / f"{name}.py").exists()] == []
     wrong = []
     for path in [*MODULES, *(ROOT / "tests/unit").rglob("*.py")]:
         for name in imports_of(path):

@@ -4,6 +4,7 @@ Workers use `node_client`, and torchrun `rendezvous`; the packages below decide 
 """
 
 __all__ = [
+    "arrival",
     "bootstrap",
     "detector",
     "last_words",

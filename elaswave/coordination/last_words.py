@@ -16,7 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
-from elaswave import errors
+from elaswave import errors, seal
 from elaswave.clock import SYSTEM
 from elaswave.coordination import bootstrap
 
@@ -77,6 +77,7 @@ def _hook(
     before: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        seal.show_output()
         status = status_of(error)
         if status is None:
             if not tell(error):

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Self
 
 from elaswave.clock import Deadline
+from elaswave.coordination.arrival import is_spare, unseal_if_first
 from elaswave.coordination.last_words import HERE
 from elaswave.coordination.processes import Life
 from elaswave.coordination.protocol import messages as msg
@@ -68,7 +69,6 @@ NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 RUN_ID = "ELASWAVE_RUN_ID"
 NODE_ID = "ELASWAVE_NODE_ID"
 WORKER_ID = "ELASWAVE_WORKER_ID"
-SPARE = "ELASWAVE_SPARE"
 BIND = "ELASWAVE_BIND"
 """The address on which a worker listens for other workers: the node's own, configured or detected."""
 CONTEXT = b"worker"
@@ -132,7 +132,7 @@ class NodeClient(NodeClientCore):
     def _introduce(self, deadline: Deadline) -> None:
         while not self._stream.channel.ready:
             self._pump(deadline, "authenticate")
-        spare = os.environ.get(SPARE) == "1"
+        spare = is_spare()
         local_rank = given_local_rank()
         hello = msg.WorkerHello(
             version=msg.VERSION,
@@ -182,7 +182,7 @@ class NodeClient(NodeClientCore):
         failed, and Fenced when the node declared this worker dead.
         """
         self._post(msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
-        if os.environ.get(SPARE) == "1":
+        if is_spare():
             self._wait_activated()
             deadline = Deadline(deadline.timeout_s)
         while self.view is None:
@@ -194,7 +194,7 @@ class NodeClient(NodeClientCore):
 
         A spare waits until it is needed or dismissed, or `until` is true; then it has no rank yet, and gets -1.
         """
-        if os.environ.get(SPARE) != "1":
+        if not is_spare():
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         if self.local_rank is None:
             self._post(msg.Standby())
@@ -202,6 +202,7 @@ class NodeClient(NodeClientCore):
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))
+        unseal_if_first()
         return self.local_rank, True
 
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:

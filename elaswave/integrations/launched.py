@@ -27,10 +27,8 @@ from packaging.requirements import Requirement
 from elaswave import session
 from elaswave.clock import Deadline
 from elaswave.config import Config
-from elaswave.coordination import last_words
+from elaswave.coordination import arrival, last_words
 from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
-from elaswave.coordination.node_client import SPARE
-from elaswave.coordination.run_folder import began
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.job import Job, loop_of
 from elaswave.member.joining import leave_job, take_place
@@ -71,7 +69,7 @@ def hide() -> None:
         with suppress(OSError):
             Path(mark).rename(mark + ELASTIC)
     count = torch.cuda.device_count()
-    if count > 1 and os.environ.get(SPARE) == "1" and LOCAL_RANK not in os.environ:
+    if count > 1 and arrival.is_spare() and LOCAL_RANK not in os.environ:
         take_place()
     _hidden.update({name: os.environ.pop(name) for name in NAMES if name in os.environ})
     local_rank = _hidden.get("LOCAL_RANK", "0")
@@ -164,7 +162,7 @@ def place_in(job: Job) -> dict[str, Any]:
 
 def starts_first() -> bool:
     """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
-    return _hidden.get("RANK", "0") == "0" and os.environ.get(SPARE) != "1" and not began(run_folder())
+    return _hidden.get("RANK", "0") == "0" and not arrival.is_late()
 
 
 @contextmanager

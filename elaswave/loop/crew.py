@@ -395,7 +395,8 @@ class Crew:
         leave = None
         if self.is_first and member.run_folder is not None and self._loop.computes_alone:
             leave = taking_over.leaver(self._loop, member.run_folder)
-        begin_stay(Stay(member.training + 1, member.client, member.mesh, member.course, known, leave, self.has_state))
+        links = member.client, member.mesh, member.course
+        begin_stay(Stay(member.training + 1, *links, known, leave, self.has_state, is_main=self.is_first))
         member.stays = True
 
 

@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
+from elaswave import seal
 from elaswave.config import Denormals
 from elaswave.device import CPU, give_back, keep_freed, settle
 from elaswave.errors import ConfigError, Dismissed, LaunchError, PeerLost, is_failure
@@ -215,6 +216,7 @@ class Loop(WholeState):
             return False
         if not crew.has_state and not crew.receive(self.index):
             return False
+        seal.end()
         crew.share(lambda: self._begin(after, mark))
         mark_denormals(self.kept.optimizers, member)
         self.restored, self.is_new, self.stepped = None, False, False

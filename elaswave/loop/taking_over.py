@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 FILE = "ended.pt"
 """State at the end of a training, in the run folder: new workers run through the script's code behind it, too."""
 COPIED_MAX = 16 << 20  # size of the tensors that `Undo` copies at most
+CLOCK_MAX_S = 1e12
 NAMES_MAX = 12  # places that one line of output names
 FREE_S = 0.25  # what all comparisons may take together in a short job
 SHARE = 0.01  # the same as a part of a longer job's time
@@ -256,7 +257,7 @@ class Changes:
     def _is_clock(self, value: Any) -> bool:
         """Whether a value is what a clock has shown since the first loop began; such values are a worker's own."""
         value = value.timestamp() if type(value) is datetime else value
-        if type(value) is not float:
+        if type(value) is not float or not abs(value) < CLOCK_MAX_S:
             return False
         is_count = abs(value * 1e9 - round(value * 1e9)) < 1e-2  # of nanoseconds
         is_uptime = is_count and self._began[1] <= value <= self._clock.monotonic()

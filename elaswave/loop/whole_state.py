@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from elaswave import seal
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Denormals
 from elaswave.errors import Dismissed
@@ -88,6 +89,8 @@ class WholeState(Engine):
 
     @property
     def is_main(self) -> bool:
+        if not self.main:  # the training has not begun
+            return self.member.starts_as_main
         return self.crew.has_state and self.main == self.crew.me
 
     def keep(self, thing: Any, copies: int | None) -> None:
@@ -177,6 +180,7 @@ class WholeState(Engine):
         if self.main not in self.crew.worker_ids:
             before, self.main = self.main, self.crew.worker_ids[0]
             if before and self.is_main:
+                seal.move_to_ends()
                 self.trackers.take_over()
 
     def replace_holders(self, staying: tuple[str, ...]) -> Callable[[], None] | None:

@@ -95,6 +95,7 @@ class Stay:
     known: Any
     leave: Callable[[], None] | None  # leaves the state of the ended training to new workers; None in most members
     has_state: bool  # it has trained to the end; a new worker has only followed the script
+    is_main: bool  # it is the main worker when the next training begins
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
 
 

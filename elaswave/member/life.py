@@ -13,6 +13,7 @@ from typing import TypeVar
 
 import torch
 
+from elaswave import seal
 from elaswave.clock import Deadline
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.communicator.inbox import Handle
@@ -130,6 +131,7 @@ class Life:
         try:
             self._engine.prepare()
             take_rank(member)
+            seal.end()
             self._engine.begin()
             self.enter("start")
             while not member.departed:

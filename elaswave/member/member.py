@@ -16,6 +16,7 @@ from elaswave.communicator.group import Group
 from elaswave.communicator.mesh import Mesh
 from elaswave.communicator.torch_group import check
 from elaswave.config import ENGINE, Collectives, Config, Elasticity, Numerics
+from elaswave.coordination import arrival
 from elaswave.coordination.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.coordination.last_words import HERE, status_of, words_of
 from elaswave.coordination.run_folder import VARIABLE, mark_begun
@@ -147,11 +148,17 @@ def run_folder() -> Path | None:
     return Path(folder) if (folder := os.environ.get(VARIABLE)) else None
 
 
+def _is_first_process(client: "Client") -> bool:
+    is_alone = client.fileno() is None
+    return is_alone or (os.environ.get("RANK", "0") == "0" and not arrival.is_late())
+
+
 class Member:
     """One worker in a job: its connections (see `joining.connect`), what it trains, and how far it is.
 
     Attributes:
         stay: of this process since its last training; None if this is its first.
+        starts_as_main: this worker prints and writes for all until the training begins.
         stays: the training has ended, and this process is still a member.
         step: the last committed step; 0 before the first.
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
@@ -176,6 +183,7 @@ class Member:
         self.run_folder = run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder)
         self.stay, self.stays = stay, False
+        self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
         self.training = 0 if stay is None else stay.training
         self.course, self.corpus = Course() if stay is None else stay.course, ""
         self.plan = NOBODY

@@ -8,14 +8,11 @@ Importing this module must stay cheap, and must not import torch: a script may s
 """
 
 import contextlib
-import importlib.abc
-import importlib.util
+import importlib
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from importlib.machinery import ModuleSpec
+from collections.abc import Sequence
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from elaswave.coordination.last_words import HERE, is_worker
@@ -23,6 +20,7 @@ from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
 from elaswave.coordination.launcher import started_script
 from elaswave.coordination.run_folder import VARIABLE
 from elaswave.errors import ConfigError
+from elaswave.import_hooks import AfterImport
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every door imports it
@@ -45,7 +43,7 @@ def install(words: Sequence[str]) -> None:
     may_become_elastic = _mark() and not imports.has_group
     global _names_accelerate
     _names_accelerate = imports.accelerate
-    _AfterImport([TORCH], _watch_groups).begin()
+    AfterImport([TORCH], _watch_groups).begin()
     if may_become_elastic:
         follow()
 
@@ -55,61 +53,7 @@ def follow(*modules: str) -> None:
     modules = modules or tuple(DOORS)
     # A door imports its framework. If the script imports a door itself, that import has to end first, too.
     ours = [LAUNCHED, *(DOORS[name] for name in modules)]
-    _AfterImport([*modules, *ours], _open_door).begin()
-
-
-class _AfterImport(importlib.abc.MetaPathFinder):
-    """Calls `then` once with the name of each of these modules, in their order, when it has been imported.
-
-    The modules import each other, so calls wait until none of them is half done.
-    """
-
-    def __init__(self, names: Sequence[str], then: Callable[[str], None]) -> None:
-        self._waiting = list(dict.fromkeys(names))
-        self._then = then
-        self._sought: set[str] = set()  # the other finders are looking for these
-        self._unfinished = 0  # imports and calls that are under way
-
-    def begin(self) -> None:
-        sys.meta_path.insert(0, self)
-        self._call_for_imported()  # perhaps by the fork server
-
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if fullname not in self._waiting or fullname in self._sought:
-            return None
-        self._sought.add(fullname)
-        try:
-            spec = importlib.util.find_spec(fullname)
-        finally:
-            self._sought.discard(fullname)
-        loader: Any = spec and spec.loader
-        if loader is None:
-            return spec
-        run = loader.exec_module
-
-        def exec_module(module: ModuleType) -> None:
-            with self._under_way():
-                run(module)
-            self._call_for_imported()
-
-        loader.exec_module = exec_module
-        return spec
-
-    @contextlib.contextmanager
-    def _under_way(self) -> Iterator[None]:
-        self._unfinished += 1
-        try:
-            yield
-        finally:
-            self._unfinished -= 1
-
-    def _call_for_imported(self) -> None:
-        while not self._unfinished and (imported := [name for name in self._waiting if name in sys.modules]):
-            self._waiting.remove(imported[0])
-            with self._under_way():
-                self._then(imported[0])
+    AfterImport([*modules, *ours], _open_door).begin()
 
 
 def _open_door(name: str) -> None:

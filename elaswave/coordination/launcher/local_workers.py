@@ -17,6 +17,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 
 from elaswave.clock import SYSTEM, Deadline
 from elaswave.coordination import bootstrap, last_words
+from elaswave.coordination.arrival import SPARE
 from elaswave.coordination.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.coordination.last_words import LastWords
 from elaswave.coordination.launcher import fork_server, started_script
@@ -48,7 +49,6 @@ class WorkerHandler(SubprocessHandler):
 
 
 WORKER_ID = "ELASWAVE_WORKER_ID"
-SPARE = "ELASWAVE_SPARE"
 
 RETRY_START_S = 1.0
 

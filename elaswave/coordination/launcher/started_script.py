@@ -9,6 +9,7 @@ import builtins
 import contextlib
 import importlib
 import linecache
+import logging
 import os
 import re
 import runpy
@@ -20,6 +21,7 @@ from pathlib import Path
 from types import ModuleType
 
 from elaswave.config.loading import load_command
+from elaswave.coordination import arrival
 from elaswave.coordination.launch_settings import TRAINER
 from elaswave.errors import ConfigError
 from elaswave.optim.late_compiler import COMPILER
@@ -225,6 +227,8 @@ def _read(path: Path | None) -> bytes | None:
 
 
 def run(words: Sequence[str]) -> None:
+    logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
+    arrival.seal_if_late()
     if words[0] != "-m":
         sys.argv = list(words)
         _run_script(words[0])

@@ -1,0 +1,57 @@
+"""How a worker's process comes into its job: with the first ones, or later, and then sealed."""
+
+import os
+import time
+from pathlib import Path
+
+from elaswave import seal
+from elaswave.coordination.last_words import ERROR_FILE, is_worker
+from elaswave.coordination.launch_settings import OWN_PROCESSES
+from elaswave.coordination.run_folder import LATER, VARIABLE, began
+
+SPARE = "ELASWAVE_SPARE"
+LOOK_S = 0.05
+
+
+def is_spare() -> bool:
+    return os.environ.get(SPARE) == "1"
+
+
+def _first_folder() -> Path | None:
+    """The run folder of the script's first training."""
+    folder = os.environ.get(VARIABLE, "")
+    first, _, number = folder.rpartition(LATER)
+    return Path(first if first and number.isdigit() else folder) if folder else None
+
+
+def is_late() -> bool:
+    """Whether other workers run the script's code before this process, and have done or will do all that it does."""
+    return is_spare() or began(_first_folder())
+
+
+def job_paths() -> list[str]:
+    """Beginnings of the paths that elaswave writes, also in a sealed process."""
+    error_file = os.environ.get(ERROR_FILE, os.devnull)
+    paths = [_first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
+    return [str(path) for path in paths if path]
+
+
+def seal_if_late() -> None:
+    """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
+    if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
+        seal.begin(job_paths(), before_creating=wait_for_first_step)
+
+
+def unseal_if_first() -> None:
+    """A spare has got a rank; before the first step, that makes it one of the first workers."""
+    if not began(_first_folder()):
+        seal.end()
+
+
+def wait_for_first_step() -> None:
+    """Let the first workers create what the script needs: they may not expect another process to do so.
+
+    The node ends a process that takes longer than `elasticity.start_timeout_s` to get ready.
+    """
+    while (folder := _first_folder()) is not None and not began(folder):
+        time.sleep(LOOK_S)

@@ -1,0 +1,64 @@
+"""Do something to modules as soon as a script has imported them."""
+
+import contextlib
+import importlib.abc
+import importlib.util
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+from typing import Any
+
+
+class AfterImport(importlib.abc.MetaPathFinder):
+    """Calls `then` once with the name of each of these modules, in their order, when it has been imported.
+
+    The modules import each other, so calls wait until none of them is half done.
+    """
+
+    def __init__(self, names: Sequence[str], then: Callable[[str], None]) -> None:
+        self._waiting = list(dict.fromkeys(names))
+        self._then = then
+        self._sought: set[str] = set()  # the other finders are looking for these
+        self._unfinished = 0  # imports and calls that are under way
+
+    def begin(self) -> None:
+        sys.meta_path.insert(0, self)
+        self._call_for_imported()  # perhaps by the fork server
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if fullname not in self._waiting or fullname in self._sought:
+            return None
+        self._sought.add(fullname)
+        try:
+            spec = importlib.util.find_spec(fullname)
+        finally:
+            self._sought.discard(fullname)
+        loader: Any = spec and spec.loader
+        if loader is None:
+            return spec
+        run = loader.exec_module
+
+        def exec_module(module: ModuleType) -> None:
+            with self._under_way():
+                run(module)
+            self._call_for_imported()
+
+        loader.exec_module = exec_module
+        return spec
+
+    @contextlib.contextmanager
+    def _under_way(self) -> Iterator[None]:
+        self._unfinished += 1
+        try:
+            yield
+        finally:
+            self._unfinished -= 1
+
+    def _call_for_imported(self) -> None:
+        while not self._unfinished and (imported := [name for name in self._waiting if name in sys.modules]):
+            self._waiting.remove(imported[0])
+            with self._under_way():
+                self._then(imported[0])
