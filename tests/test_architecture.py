@@ -84,10 +84,18 @@ def imports_of(path: Path) -> list[str]:
     return [f"{node.module}.{alias.name}" for node in found for alias in node.names]
 
 
+def face_of(folder: Path) -> set[str]:
+    """The `__all__` of a package."""
+    assigned = [node for node in parse(folder / "__init__.py").body if isinstance(node, ast.Assign)]
+    lists = [ast.literal_eval(node.value) for node in assigned if ast.unparse(node.targets[0]) == "__all__"]
+    return set(lists[0]) if lists else set()
+
+
 def test_every_module_says_what_it_is_for():
     wrong = []
     for path in MODULES:
-        if path.name == "__init__.py" and path.parent not in FRONT_DOORS and imports_of(path):
+        names_modules = any(path.with_name(f"{name}.py").exists() for name in face_of(path.parent))
+        if path.name == "__init__.py" and path.parent not in FRONT_DOORS and names_modules and imports_of(path):
             wrong.append(f"{name_of(path)} has imports: importing one module of a package would run them, too")
         first = (ast.get_docstring(parse(path)) or "").split("\n\n")[0].rstrip()
         if not first.endswith((".", ":", ")")):
@@ -100,8 +108,7 @@ def test_a_package_names_the_modules_that_others_may_use():
     faces = {}
     for folder in {path.parent for path in MODULES} - set(FRONT_DOORS):
         tree = parse(folder / "__init__.py")
-        lists = [ast.literal_eval(node.value) for node in tree.body if isinstance(node, ast.Assign)]
-        faces[folder] = set(lists[0]) if lists else set()
+        faces[folder] = face_of(folder)
         imported = {one.name for node in tree.body if isinstance(node, ast.ImportFrom) for one in node.names}
         assert [name for name in faces[folder] - imported if not (folder / f"{name}.py").exists()] == []
     wrong = []

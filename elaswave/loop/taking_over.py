@@ -3,7 +3,6 @@
 `places` finds, chooses and sets it; here the workers exchange it.
 """
 
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from datetime import datetime
 from operator import is_not
@@ -13,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import torch
 
+from elaswave import seal
 from elaswave.clock import Clock
 from elaswave.communicator.group import Group
 from elaswave.config import ScriptState
@@ -266,10 +266,10 @@ class Changes:
     def _take(self, survey: Survey, places: Sequence[Any], left: Sequence[str], *, tells: bool) -> None:
         taken, failed = take(survey, places)
         if taken and tells:
-            sys.stderr.write(f"elaswave: takes over what the script has changed: {listed(taken)}\n")
+            seal.tell(f"takes over what the script has changed: {listed(taken)}")
         if (missing := [*left, *failed]) and tells:
             why = "keep what the training needs of it, as in job.keep(model, optimizer, values)"
-            sys.stderr.write(f"elaswave: can't take over what the script has changed: {listed(missing)}; {why}\n")
+            seal.tell(f"can't take over what the script has changed: {listed(missing)}; {why}")
 
 
 def is_measured(value: Any) -> bool:

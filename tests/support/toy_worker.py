@@ -16,6 +16,7 @@ import sys
 from pathlib import Path
 from typing import TextIO
 
+from elaswave import seal
 from elaswave.clock import Deadline
 from elaswave.coordination.node_client import NodeClient
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
@@ -43,6 +44,7 @@ def tell_view(rank: int, view: View) -> None:
 
 
 def work(agent: NodeClient, view: View) -> None:
+    seal.end()
     rank = agent.rank
     say(sys.stdout, f"toy of rank {rank} with pid {os.getpid()} is in")  # first: who is told of it may end this process
     tell("joined", rank=rank, spare="ELASWAVE_SPARE" in os.environ, run_folder=os.environ.get("ELASWAVE_RUN_FOLDER"))
