@@ -98,8 +98,8 @@ def finish(aside: Path, rest: Rest) -> Path:
     return final
 
 
-def newest(path: str | Path) -> Path | None:
-    return folders.newest(path, LATEST, _whole)
+def newest(path: str | Path, damage: folders.Damage = folders.unchecked) -> Path | None:
+    return folders.newest(path, LATEST, _whole, damage)
 
 
 def prune(parent: Path, keep: int) -> None:

@@ -14,9 +14,10 @@ import os
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
+from itertools import chain
 from pathlib import Path
 from typing import IO, Any
 from urllib.parse import urlsplit
@@ -28,6 +29,8 @@ from elaswave.config import LOOP, Config, Denormals
 from elaswave.errors import ConfigError
 
 FILE = "elaswave.json"
+KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
+METADATA = ".metadata"  # torch's list of the pieces of sharded tensors
 FORMAT = 1
 BYTES_MAX = 64 << 20
 
@@ -248,12 +251,37 @@ def of_training(parent: Path, number: int) -> Path:
     return parent / f"training-{number + 1}" if number else parent
 
 
-def _newest_of_training(parent: Path, number: int) -> Path | None:
-    """The newest checkpoint of a training; None if there is none, or the training before it was repeated since."""
+def _found_of_training(parent: Path, number: int) -> list[Path]:
+    """The checkpoints of a training, oldest first; none if the training before it was repeated since."""
     own, before = (found(of_training(parent, max(0, one))) for one in (number, number - 1))
     if not own or _age(run_of(before[-1]) if before else "") > _age(run_of(own[-1])):
-        return None
-    return own[-1]
+        return []
+    return own
+
+
+Damage = Callable[[Path], str]
+"""Says what is wrong with a checkpoint; empty if nothing is."""
+
+
+def unchecked(_folder: Path) -> str:
+    return ""
+
+
+def _newest_whole(
+    newest_first: Iterable[Path], damage: Damage, is_complete: Callable[[Path], bool] = lambda _: True
+) -> Path | None:
+    """None if there are no checkpoints. Raises ConfigError if all are damaged: a job never starts over in silence."""
+    damaged: list[tuple[Path, str]] = []
+    for folder in newest_first:
+        if why := damage(folder):
+            damaged.append((folder, why))
+        elif is_complete(folder):
+            return folder
+    if damaged:
+        folder, why = damaged[0]
+        remedy = "restore it from a backup, or delete it to begin with step 1"
+        raise ConfigError(KEY, str(folder), f"is damaged, and there is no older whole checkpoint: {why}; {remedy}")
+    return None
 
 
 def _age(run: str | None) -> tuple[str, int, str]:
@@ -264,8 +292,8 @@ def _age(run: str | None) -> tuple[str, int, str]:
     return (match["began"], len(match["name"]), match["name"]) if match else ("", 0, "")
 
 
-def resolve(path: str, run_folder: Path | None = None) -> Path:
-    """The newest checkpoint that a setting refers to, by its real path, as links such as `latest` change.
+def resolve(path: str, run_folder: Path | None = None, damage: Damage = unchecked) -> Path:
+    """The newest whole checkpoint that a setting refers to, by its real path, as links such as `latest` change.
 
     `path` is that of a checkpoint, of a folder of checkpoints, or of a run. If it leads to the present run, as `latest`
     does by then, the run before it is meant.
@@ -275,11 +303,9 @@ def resolve(path: str, run_folder: Path | None = None) -> Path:
         folder = earlier[0]
     if (folder / FILE).is_file():
         return folder
-    for parent in (folder, folder / SUBFOLDER):
-        if steps := found(parent):
-            return steps[-1]
-    if steps := _elsewhere(folder):
-        return steps[-1]
+    steps = found(folder) or found(folder / SUBFOLDER) or _elsewhere(folder)
+    if (chosen := _newest_whole(reversed(steps), damage)) is not None:
+        return chosen
     if not folder.exists():
         beside = Path("runs") / path
         raise ConfigError(KEY, path, f"no such folder; did you mean {beside}?" if beside.exists() else "no such folder")
@@ -313,16 +339,20 @@ def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
 
 
 def find_resumable(
-    config: Config, run_folder: Path | None, differs: Callable[[Manifest], str], number: int = 0
+    config: Config,
+    run_folder: Path | None,
+    differs: Callable[[Manifest], str],
+    number: int = 0,
+    damage: Damage = unchecked,
 ) -> Path | None:
     """The checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
 
-    It is the newest in `checkpoint.folder`. Without that setting, it is the newest checkpoint of the newest earlier run
-    in the same parent folder with the same name and the same training. `differs` says what shows that a checkpoint is
-    of another training; empty if nothing does.
+    It is the newest whole one in `checkpoint.folder`. Without that setting, it is the newest whole one of the earlier
+    runs in the same parent folder with the same name and the same training. `differs` says what shows that a checkpoint
+    is of another training; empty if nothing does.
     """
     if config.checkpoint.folder:
-        newest = _newest_of_training(at(config.checkpoint.folder), number)
+        newest = _newest_whole(reversed(_found_of_training(at(config.checkpoint.folder), number)), damage)
         if newest is None:
             return None
         whole = read_manifest(newest)
@@ -333,20 +363,32 @@ def find_resumable(
         return newest
     if run_folder is None:
         raise ConfigError(KEY, AUTO, "this job has no run folder; name the place in checkpoint.folder")
+    return _newest_whole(_of_earlier_runs(config, run_folder, differs), damage)
+
+
+def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
+    """The checkpoints of the runs with this name and training, newest first; also those that don't tell theirs."""
     for run in runs_before(run_folder, same_name=True):
-        with contextlib.suppress(ConfigError):
-            if steps := found(run / SUBFOLDER):
-                whole = read_manifest(steps[-1])
-                check_manifest(whole, config, steps[-1])
-                if not differs(whole):
-                    return steps[-1]
-    return None
+        for folder in reversed(found(run / SUBFOLDER)):
+            if run_of(folder) is not None and not _is_same_training(folder, config, differs):
+                break
+            yield folder
 
 
-def newest(path: str | Path, latest: str, whole: Callable[[Path], bool]) -> Path | None:
+def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest], str]) -> bool:
+    try:
+        whole = read_manifest(folder)
+        check_manifest(whole, config, folder)
+    except ConfigError:
+        return False
+    return not differs(whole)
+
+
+def newest(path: str | Path, latest: str, whole: Callable[[Path], bool], damage: Damage = unchecked) -> Path | None:
     """The newest `whole` checkpoint of a format that has a file, `latest`, with the name of the newest.
 
-    The named one is tried first, but may be incomplete: its writer may have been killed.
+    The named one is tried first, but may be incomplete: its writer may have been killed. `damage` is asked about that
+    one and about those that look whole.
     """
     folder = at(path, KEY)
     if is_remote(folder):
@@ -359,7 +401,8 @@ def newest(path: str | Path, latest: str, whole: Callable[[Path], bool]) -> Path
         others = [child for child in parent.iterdir() if child.is_dir() and not child.name.startswith(".")]
         others.sort(key=lambda child: child.stat().st_mtime, reverse=True)
         named = [parent / (parent / latest).read_text().strip()] if (parent / latest).is_file() else []
-        if (found := next(filter(whole, [*named, *others]), None)) is not None:
+        candidates = chain(named, (child for child in others if child not in named and whole(child)))
+        if (found := _newest_whole(candidates, damage, whole)) is not None:
             return found
     return None
 

@@ -31,12 +31,11 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.checkpoint import folders
-from elaswave.checkpoint.folders import KEY, Manifest, write_file
+from elaswave.checkpoint.folders import KEY, METADATA, Manifest, write_file
 from elaswave.device import Block
 from elaswave.encoding import Range
 from elaswave.errors import ConfigError
 
-METADATA = ".metadata"
 PATH = 5  # index in a row of a part's JSON file: name of the file with the tensor
 MASTER = "master"
 

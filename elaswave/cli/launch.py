@@ -12,6 +12,7 @@ from pathlib import Path
 
 from elaswave import encoding
 from elaswave.checkpoint import folders
+from elaswave.checkpoint.damage import report_damage
 from elaswave.cli import preflight
 from elaswave.cli.agents import Agents, JobSpec, Onlooker, share
 from elaswave.cli.arguments import Parser, whole_from
@@ -164,7 +165,7 @@ def resolved(config: Config) -> tuple[str, ...]:
     wanted = folders.at(config.checkpoint.resume, "checkpoint.resume")
     if not folders.is_remote(wanted) and (wanted / "latest_universal").exists():
         return (f"--checkpoint.resume={os.path.abspath(config.checkpoint.resume)}",)  # DeepSpeed's; workers check it
-    folder = folders.resolve(config.checkpoint.resume)
+    folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
     found = folders.read_manifest(folder)
     changed = folders.check_manifest(found, config, folder)
     _say(f"resuming after step {found.step} of {config.training.steps}, from {_short(folder)}")

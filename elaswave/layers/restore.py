@@ -34,7 +34,7 @@ from elaswave.layers.survey import (
 )
 from elaswave.layers.vote import Salvage, salvage
 from elaswave.member.carrier import gather_json, signed, unsigned
-from elaswave.member.checkpoints import differs, go_on_from, made
+from elaswave.member.checkpoints import differs, find_whole, go_on_from, made
 from elaswave.member.engine import settle_denormals
 from elaswave.numerics.digests import combine, impression
 from elaswave.numerics.scales import Scales
@@ -61,14 +61,18 @@ def source(engine: "LayersEngine") -> Path | None:
     if wanted != folders.AUTO:
         from elaswave.checkpoint import export  # imports torch's compiler
 
-        return export.newest(wanted) or folders.resolve(wanted, engine.member.run_folder)
+        def newest(damage: folders.Damage) -> Path:
+            return export.newest(wanted, damage) or folders.resolve(wanted, engine.member.run_folder, damage)
+
+        return find_whole(engine.member.world(), newest)
     shapes = {name: tuple(shape) for name, shape in engine.stage.layers.table.shapes().items()}
 
     def other(whole: Manifest) -> str:
         same_model = {name: tuple(one) for name, one in whole.shapes.items()} == shapes
         return differs(engine.member, whole, made(engine.member), same_model=same_model)
 
-    return go_on_from(engine.member, folders.find_resumable(engine.member.config, engine.member.run_folder, other))
+    find = partial(folders.find_resumable, engine.member.config, engine.member.run_folder, other, 0)
+    return go_on_from(engine.member, find_whole(engine.member.world(), find))
 
 
 def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int | None]:

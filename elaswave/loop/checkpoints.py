@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.checkpoint import folders
+from elaswave.checkpoint.damage import report_damage
 from elaswave.checkpoint.folders import Manifest, Outcome
 from elaswave.communicator.group import Group
 from elaswave.device import CPU, mark, unused
@@ -26,7 +27,7 @@ if TYPE_CHECKING:
     from elaswave.member.member import Member
 
 
-FILE = "kept.pt"
+FILE = folders.KEPT_FILE
 
 
 def write(final: Path, state: Mapping[str, Any], whole: Manifest) -> None:
@@ -258,11 +259,11 @@ class Checkpoints:
             return None
         if wanted == folders.AUTO:
             other = partial(self._differs, script_seed)
-            found = folders.find_resumable(member.config, member.run_folder, other, member.training)
+            found = folders.find_resumable(member.config, member.run_folder, other, member.training, report_damage)
             if self.tells:
                 tell_origin(found)
         else:
-            found = folders.resolve(wanted, member.run_folder)
+            found = folders.resolve(wanted, member.run_folder, report_damage)
         if found is None:
             return None
         state, whole = self._read(found), folders.read_manifest(found)

@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from elaswave.checkpoint import folders
+from elaswave.checkpoint.damage import report_damage
 from elaswave.checkpoint.folders import Manifest, Outcome
 from elaswave.clock import SYSTEM
+from elaswave.communicator.group import Group
 from elaswave.config import Config
 from elaswave.coordination.run_folder import stamp
 from elaswave.errors import ConfigError
@@ -169,6 +171,16 @@ class Writer:
         if outcome is not None:
             record(self._recorder, outcome)
         return outcome
+
+
+def find_whole(group: Group, find: Callable[[folders.Damage], Path | None]) -> Path | None:
+    """What `find` returns when it is told which checkpoints are damaged; all members call this, and one reads them."""
+    damages: dict[str, str] = {}
+    if group.rank == 0:
+        with contextlib.suppress(ConfigError):  # all raise it below
+            find(lambda folder: damages.setdefault(str(folder), report_damage(folder)))
+    agreed = gather_json(group, damages)[0]
+    return find(lambda folder: agreed.get(str(folder), ""))
 
 
 def go_on_from(member: "Member", found: Path | None) -> Path | None:

@@ -3,6 +3,7 @@
 import math
 import shutil
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from elaswave.device import Block
 from elaswave.errors import ConfigError
 from elaswave.integrations.deepspeed.state import Kept, give, layout_from, parameters_of, set_numbers, single_numbers
 from elaswave.member.carrier import gather_json, gather_rows
-from elaswave.member.checkpoints import Checkpoints, go_on_from
+from elaswave.member.checkpoints import Checkpoints, find_whole, go_on_from
 from elaswave.member.member import Member
 from elaswave.zero.layout import Layout, Range, count, route
 from elaswave.zero.remap import Part, Remap
@@ -43,17 +44,21 @@ def source(job: Member, engine: Any) -> str | None:
         return wanted or None
     shapes = {name: shape for name, shape, _ in parameters_of(engine.optimizer)}
     if config.checkpoint.folder:
-        found = export.newest(config.checkpoint.folder)
+        found = find_whole(job.world(), partial(export.newest, config.checkpoint.folder))
         if found is not None and _shapes_in(found) != shapes:
             why = "holds checkpoints of another model; name another folder for this run"
             raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
     elif run_folder is None:
         raise ConfigError(KEY, wanted, "this job has no run folder; name the place in checkpoint.folder")
     else:
-        earlier = map(export.newest, folders.runs_before(run_folder, same_name=True))
-        found = next((one for one in earlier if one is not None and _shapes_in(one) == shapes), None)
+        found = find_whole(job.world(), partial(_of_earlier_run, run_folder, shapes))
     found = go_on_from(job, found)
     return None if found is None else str(found)
+
+
+def _of_earlier_run(run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.Damage) -> Path | None:
+    newest = (export.newest(run, damage) for run in folders.runs_before(run_folder, same_name=True))
+    return next((folder for folder in newest if folder is not None and _shapes_in(folder) == shapes), None)
 
 
 def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
@@ -128,7 +133,8 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
     """
     found = {}
-    for is_native, folder in ((True, folders.newest(path, LATEST, _is_whole)), (False, export.newest(path))):
+    native = find_whole(group, partial(folders.newest, path, LATEST, _is_whole))
+    for is_native, folder in ((True, native), (False, find_whole(group, partial(export.newest, path)))):
         if folder is not None:
             known = _load(folder / MODEL) if is_native else export.model_states(folder)
             found[int(known["global_steps"])] = is_native, folder, known

@@ -1,0 +1,90 @@
+"""A job goes on from the newest checkpoint that is whole, and says which ones it has passed over."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import torch
+from support.checkpoint_parts import part_of, slot
+
+from elaswave.checkpoint import export, folders, tensors
+from elaswave.checkpoint.damage import report_damage
+from elaswave.config import from_mapping
+from elaswave.errors import ConfigError
+from elaswave.loop import checkpoints
+
+VALUES = torch.arange(100) + 0.5
+RUN, NEXT_RUN = "20260101-000000-job", "20260101-000001-job"
+
+
+def write_sharded(parent: Path, step: int) -> None:
+    for index in range(2):
+        own = slot(index, step)
+        own.tensors["master"].copy_(VALUES[: own.num_elements])
+        tensors.write(part_of(parent, index, step, keep=2), own)
+
+
+def write_kept(parent: Path, step: int) -> None:
+    manifest = replace(part_of(parent, 0, step).manifest, num_parts=0)
+    checkpoints.write(folders.complete(parent, step), {"kept": [VALUES]}, manifest)
+
+
+def write_universal(parent: Path, step: int) -> None:
+    aside = export.partial(parent, step)
+    export.write_parameter(aside, "w", (100,), {"master": VALUES, "exp_avg": VALUES}, step)
+    export.finish(aside, export.Rest(step=step, samples=0, shapes={"w": (100,)}, module={}))
+
+
+def flip_a_value(file: Path) -> None:
+    content = bytearray(file.read_bytes())
+    content[content.index(VALUES[:4].numpy().tobytes())] ^= 1
+    file.write_bytes(content)
+
+
+def cut_short(file: Path) -> None:
+    file.write_bytes(file.read_bytes()[:-30])
+
+
+CASES = [
+    *((write_sharded, "__1_0.distcp", harm) for harm in (flip_a_value, cut_short, Path.unlink)),
+    *((write_kept, folders.KEPT_FILE, harm) for harm in (flip_a_value, cut_short, Path.unlink)),
+    *((write_universal, "zero/w/exp_avg.pt", harm) for harm in (flip_a_value, cut_short)),
+    (write_sharded, folders.METADATA, cut_short),
+    (write_kept, folders.FILE, cut_short),
+]
+
+
+@pytest.mark.parametrize(("write", "file", "harm"), CASES)
+def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm, tmp_path: Path, capsys):
+    parent = tmp_path / RUN / folders.SUBFOLDER
+    parent.mkdir(parents=True)
+    for step in (2, 4):
+        write(parent, step)
+    older, newest = (folders.complete(parent, step) for step in (2, 4))
+    in_folder = from_mapping({"checkpoint": {"folder": str(parent)}})
+    ways = [
+        lambda: folders.resolve(str(tmp_path / RUN), None, report_damage),
+        lambda: folders.find_resumable(in_folder, None, lambda _: "", 0, report_damage),
+        lambda: folders.find_resumable(from_mapping({}), tmp_path / NEXT_RUN, lambda _: "", 0, report_damage),
+    ]
+    if write is write_universal:
+        ways = [lambda: export.newest(parent, report_damage)]
+    assert {find() for find in ways} == {newest}
+    assert not capsys.readouterr().err
+
+    harm(newest / file)
+    for find in ways:
+        assert find() == older
+        (told,) = capsys.readouterr().err.splitlines()
+        assert f"passing over {newest}, which is damaged: {file}" in told
+
+    folders.remove(older)
+    for find in ways:
+        with pytest.raises(ConfigError, match="is damaged, and there is no older whole checkpoint"):
+            find()
+
+
+def test_one_of_a_newer_release_is_not_damaged(tmp_path: Path):
+    (tmp_path / folders.FILE).write_text(json.dumps({"format": folders.FORMAT + 1}))
+    assert not report_damage(tmp_path)
