@@ -80,3 +80,12 @@ def absent_from(old: View, new: View) -> tuple[Member, ...]:
     """Members of `old` that are not in `new`, whether they died or left as planned."""
     alive = set(new.worker_ids())
     return tuple([member for member in old.members if member.worker_id not in alive])
+
+
+CUT_OFF = "cut off"  # in the reason of a view: members were left out as their node is silent
+LOOPBACK_ONLY = "--rdzv-endpoint names a loopback address, which nodes on other machines can't reach"
+
+
+def is_loopback(host: str) -> bool:
+    """Whether an address or name means the machine that it is used on."""
+    return host in ("localhost", "::1") or host.startswith("127.")

@@ -19,6 +19,7 @@ MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
 _FAULT_SOURCE = {
     "fault": "as it was injected",
     "death": "from the first evidence of the death",
+    "silence": "from the last step before the host fell silent",
     "phase": "from the survivor's first phase",
 }
 

@@ -4,15 +4,19 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from statistics import median
 
+from elaswave.config import Elasticity
 from elaswave.encoding import duration, milliseconds, percent
 from elaswave.event_fields import Commit, Raw, Recovered, Span
 from elaswave.events import PHASES, Kind, Phase
 from elaswave.monitor.history import Fault, History, Membership, history_build
 from elaswave.monitor.state import RunState
+from elaswave.topology import CUT_OFF
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
+NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
 _NEVER = float("inf")
 Commits, Phases = Mapping[str, Sequence[Commit]], Mapping[str, Sequence[Span]]  # by worker
 
@@ -56,7 +60,8 @@ class Recovery:
     lost_ranks: tuple[int, ...]  # of the workers that died; the next one has their ids
     lost_workers: tuple[str, ...]
     fault_t: float | None  # wall seconds of the fault; None: unknown
-    fault_time_source: str  # `fault`: written before it was injected, `death`: earliest evidence, `phase`: a bit late
+    # `fault`: written before it was injected, `death`: earliest evidence, `silence`: a bit early, `phase`: a bit late
+    fault_time_source: str
     committed_t: float | None
     slowest_rank: int | None  # the survivor whose next commit came last
     phases_s: Mapping[str, float]  # the seven phases of that survivor, from the fault on; gaps count to the one before
@@ -237,11 +242,27 @@ def _fault_time(
     if faults := _faults(history, lost_ranks, lost, until):
         return min(fault.t for fault in faults), "fault"
     workers = {member.worker_id for member in lost}
+    if (silent_t := _silent_since(history, workers)) is not None:
+        return silent_t, "silence"
     if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until]:
         return min(deaths), "death"
     epochs = {one.epoch for one in survivors}
     starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
     return (min(starts), "phase") if starts else (None, "unknown")
+
+
+def _silent_since(history: History, workers: set[str]) -> float | None:
+    """The last commit before a view has left these workers out for their node's silence; None if none has.
+
+    Nothing records when a host was cut off or lost power. If that commit is long ago, the script did something else
+    meanwhile, such as an evaluation: then the longest time that the control plane takes to notice counts.
+    """
+    for before, view in pairwise(history.views):
+        if workers & (before.worker_ids() - view.worker_ids()) and CUT_OFF in view.reason:
+            lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
+            committed_t = [commit.t for commit in history.commits if commit.t < view.t]
+            return max([view.t - NOTICED_LEASES * lease_s, *committed_t])
+    return None
 
 
 def _faults(history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float) -> list[Fault]:

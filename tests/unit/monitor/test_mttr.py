@@ -47,6 +47,21 @@ def test_without_any_sign_the_survivors_first_phase_counts():
     assert one.phases_s["detect"] == pytest.approx(PHASES_S["detect"], abs=1e-6)
 
 
+@pytest.mark.parametrize(("silent_s", "counted_s"), [(2.0, 2.0), (600.0, 6.0)], ids=["in a step", "in an evaluation"])
+def test_the_time_in_which_a_silent_host_is_not_noticed_counts(silent_s, counted_s):
+    run = MadeUpRun(kills=[Kill(rank=2, step=8, fault_event=False, death_event=False)])
+    noticed = only(run)
+    fault_t = only(MadeUpRun(kills=[Kill(rank=2, step=8)])).fault_t
+    for event in run.events:
+        if event["t"] >= fault_t:
+            event.update({key: event[key] + silent_s for key in ("t", "t0", "t1") if key in event})
+        if event["kind"] == "view" and event["epoch"] == noticed.epoch:
+            event["reason"] = "cut off rank 2: node 0123456789ab does not respond"
+    one = only(run)
+    assert one.fault_time_source == "silence"
+    assert one.mttr_s == pytest.approx(noticed.mttr_s + counted_s, abs=STEP_S)
+
+
 def test_without_spans_the_phases_that_were_told_are_used():
     run = MadeUpRun(kills=[Kill(rank=2, step=8)])
     run.events = [event for event in run.events if event["kind"] != "span"]
