@@ -297,7 +297,7 @@ class Job(Handle, _Inner):
         return loop_of(self).files.on_main(work)
 
     def on_stop(self, save: Callable[[], str]) -> None:
-        """Let one worker call this when the job is told to stop, instead of writing a checkpoint of ElasWave.
+        """Let one worker call this when the job is told to stop; if ElasWave's checkpoints are on, after the last one.
 
         Args:
             save: saves what is needed, within seconds, and returns a text that says how to continue.

@@ -9,7 +9,7 @@ from pathlib import Path
 from elaswave.checkpoint.folders import AUTO
 from elaswave.config import Config
 from elaswave.coordination import bootstrap, last_words
-from elaswave.coordination.launch_settings import FOLLOWED
+from elaswave.coordination.launch_settings import FOLLOWED, as_launched
 from elaswave.coordination.run_folder import LATER, VARIABLE
 from elaswave.errors import ConfigError
 from elaswave.event_files import JsonlSink
@@ -55,7 +55,7 @@ def join(
         DeadlineExceeded: the node's service did not answer in time.
     """
     prepare()
-    config = config or Config()
+    config = as_launched(config or Config(), os.environ)
     check_resume(config, joining.next_training())
     recorder = open_recorder(config, loggers, callbacks)
     return Job(joining.join(config, recorder=recorder, probe=open_probe(recorder)))

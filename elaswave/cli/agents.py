@@ -14,8 +14,8 @@ from types import FrameType
 
 from elaswave.clock import SYSTEM
 from elaswave.config import Config
-from elaswave.coordination import bootstrap
-from elaswave.coordination.notices import Notice
+from elaswave.coordination import bootstrap, notices
+from elaswave.coordination.protocol import handshake
 from elaswave.event_fields import Ended
 from elaswave.event_files import Follower, JsonlSink
 from elaswave.events import Kind, Recorder
@@ -24,7 +24,6 @@ from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
 from elaswave.monitor.console import Console
 
-_STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _OF_ONE_PROCESS = (
     "ELASWAVE_NODE_SOCKET",
     "ELASWAVE_NODE_ID",
@@ -91,10 +90,12 @@ class Agents:
         self, job: JobSpec, leave_s: float, say: Callable[[str], None], has_steps: Callable[[], bool] = lambda: True
     ) -> None:
         self._leave_s, self._say, self._has_steps = leave_s, say, has_steps
-        self._notice = Notice()
+        self._notice = notices.Notice()
+        notices.outlast_terminal()
         self._kill_at_s = inf
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_PROCESS}
+        environment |= handshake.variables_on_one_machine()
         environment |= {**job.environment, bootstrap.PARENT_PID: str(os.getpid())}
         environment |= bootstrap.variables(environment)  # workers may be forked from an agent that has them
         if job.hosts is not None:
@@ -141,7 +142,7 @@ class Agents:
         """Handle stop signals while the agents run; yields a descriptor that becomes readable at a signal."""
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
-        before = {number: signal.signal(number, self._on_signal) for number in _STOPPING}
+        before = {number: signal.signal(number, self._on_signal) for number in notices.of_launchers()}
         previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         try:
             yield reader
@@ -160,7 +161,7 @@ class Agents:
             self._kill_at_s = SYSTEM.monotonic() + self._leave_s
             when = " after the current step" if self._has_steps() else ""
             self._say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
-            self._send(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)  # a script may tell them apart
+            self._send(notices.passed_on(number))
 
     def _send(self, number: int) -> None:
         for process in self._processes.values():

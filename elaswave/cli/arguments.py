@@ -53,6 +53,10 @@ class Parser(argparse.ArgumentParser):
             raise ConfigError("command line", word, remedy)
         return found, rest + settings
 
+    def _get_option_tuples(self, option_string: str) -> list[Any]:
+        """Settings can't be abbreviated: argparse would call a script's own `--checkpoint` ambiguous."""
+        return [match for match in super()._get_option_tuples(option_string) if "." not in match[1]]
+
     def error(self, message: str) -> NoReturn:
         meant = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
         told = f"{message}; did you mean {', '.join(meant)}?" if meant else f"{message}; see: {self.prog} --help"

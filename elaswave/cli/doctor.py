@@ -33,6 +33,7 @@ from elaswave.kernels.library import LOOPS, SCHEDULING, load
 
 GROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
+CONNECT_TIMEOUT_S = 2.0
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 CLOCK_SOURCE = Path("/sys/devices/system/clocksource/clocksource0/current_clocksource")
 SHARED = Path("/dev/shm")
@@ -229,10 +230,18 @@ def _connect() -> None:
 
 
 def _problem_of_seed(seed: Address) -> str:
-    """Why a node can't be reached, from name lookup and routing table; sends nothing to it."""
+    """Why a node can't be reached. A host that refuses the connection is reached: its node may not have started yet."""
     if problem := _problem(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
-    return "" if reactor.own_address([seed]) else "this host has no route to its address"
+    if not reactor.own_address([seed]):
+        return "this host has no route to its address"
+    try:
+        socket.create_connection(seed, CONNECT_TIMEOUT_S).close()
+    except ConnectionRefusedError:
+        return ""
+    except OSError as error:
+        return f"no answer ({error.strerror or error}): the host is down, or a firewall drops the packets"
+    return ""
 
 
 def _peers_read() -> bool:
@@ -382,10 +391,11 @@ def _network(machine: Machine) -> Iterator[Finding]:
     # a job needs to reach one node; others may not have been started yet
     check = _fails if all(problem for _, problem in machine.endpoint) else _warns
     for node, problem in machine.endpoint:
-        remedy = "use the name that other hosts know, or add it to /etc/hosts; pods get a name when they start"
-        yield check(f"node {node}", problem, remedy, "has an address, and this host has a route to it")
+        remedy = "use a name that all hosts know (pods get theirs when they start), and open the port in the firewall"
+        yield check(f"node {node}", problem, remedy, "its host answers at that port")
     remedy = "set ELASWAVE_SECRET or ELASWAVE_SECRET_FILE, the same for all processes of a job"
-    yield _fails("secret", machine.secret, remedy, "exists, or is created on first use")
+    check = _warns if machine.secret.startswith(handshake.NO_FILE) and not machine.endpoint else _fails
+    yield check("secret", machine.secret, remedy, "exists, or is created on first use")
     if machine.port is not None:
         yield _fails(f"port {machine.port}", machine.port_problem, "use another one in --rdzv-endpoint", "free")
 
@@ -437,7 +447,7 @@ def run(argv: Sequence[str]) -> int:
     about = "Check whether this machine can run jobs, and name remedies."
     parser = Parser("doctor", about, "Exit status: 0 jobs can run here, 1 they cannot, 2 wrong use.")
     parser.number("--port", "P", "also check whether a job can listen on this port")
-    about = "also check whether this host finds these nodes, as --rdzv-endpoint"
+    about = "also check whether this host reaches these nodes, as --rdzv-endpoint"
     parser.add_argument("--endpoint", metavar="HOST:PORT,...", help=about)
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help="parent of all run folders (default: runs)")
     parser.add_argument("--json", action="store_true", help="print one JSON object")

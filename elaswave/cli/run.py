@@ -26,6 +26,12 @@ ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*
 SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
 OWN_PROCESSES = "elaswave.unedited.frameworks"
 UNKNOWN = 10**9  # stands for numbers of steps and batches, which only the script knows
+CHECKPOINT_OPTIONS = {
+    "every_steps": ("N", "steps between checkpoints"),
+    "keep": ("N", "number of checkpoints to keep"),
+    "folder": ("FOLDER", "where they are"),
+    "resume": ("FROM", "checkpoint or run to go on from, or auto"),
+}
 
 EPILOG = """\
 Arguments after SCRIPT are passed to the script:
@@ -50,6 +56,7 @@ def run(argv: Sequence[str]) -> int:
         limits = scenario.limits_of(SILENT, given.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)
         scenario.fit(faults, preflight.read_scenario(faults, "--faults").fault, limits)
+    checkpoints = _checkpoint_variables(given)
     port = preflight.usable_port(given.port)
     folder = run_folder.create(given.runs, given.name or Path(given.script).stem, option="--runs")
     job = JobSpec(
@@ -58,7 +65,7 @@ def run(argv: Sequence[str]) -> int:
         port=port,
         log_dir=str(folder / "logs"),
         command=command,
-        environment=_environment(folder, given.spares, faults),
+        environment=_environment(folder, given.spares, faults) | checkpoints,
     )
     print(f"elaswave: run folder {os.path.relpath(folder)}; starting {workers} workers", flush=True)
     unedited = importlib.import_module(OWN_PROCESSES)
@@ -111,6 +118,13 @@ def usual_workers(devices: Path = Path("/dev")) -> int:
     return torch.accelerator.device_count() or FEW
 
 
+def _checkpoint_variables(given: argparse.Namespace) -> dict[str, str]:
+    """The options `--checkpoint.KEY`, for scripts that don't read settings from their own arguments."""
+    values = {key: value for key in CHECKPOINT_OPTIONS if (value := getattr(given, f"checkpoint.{key}"))}
+    from_mapping({"checkpoint": values})  # raises for a wrong one
+    return {launch_settings.CHECKPOINT + key.upper(): value for key, value in values.items()}
+
+
 def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
     variables = {
         run_folder.VARIABLE: str(folder),
@@ -134,6 +148,8 @@ def _parser() -> Parser:
     about = "parent of all run folders (default: $ELASWAVE_RUNS, or runs)"
     parser.add_argument("--runs", type=Path, default=parent, metavar="FOLDER", help=about)
     parser.number("--port", "P", "loopback port (default: a free one)", 0)
+    for key, (metavar, about) in CHECKPOINT_OPTIONS.items():
+        parser.add_argument(f"--checkpoint.{key}", metavar=metavar, help=f"{about}, unless the script sets it")
     parser.add_argument("-m", dest="module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="Python file, such as one for torchrun")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")

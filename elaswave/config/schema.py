@@ -368,6 +368,8 @@ class Elasticity(Section):
     wait_for_workers_s: Seconds = 120.0
     """How long a paused or starting job waits for missing workers before it gives up. Time in which all of them run,
     and download or load something before the first step, doesn't count: see `start_timeout_s`."""
+    rejoin_timeout_s: Annotated[Seconds, Field(repr=False)] = 1800.0
+    """How long a node that was cut off from the others keeps trying to join its job again."""
     heartbeat_s: Seconds = 0.2
     """Interval between heartbeats."""
     suspicion_s: Seconds = 2.0

@@ -24,6 +24,7 @@ class Timeouts:
     # from the start of a worker's process until it has joined; also how long a starting or paused job waits for such
     # processes
     start_timeout_s: float = 1800.0
+    rejoin_timeout_s: float = 1800.0  # how long a node that was cut off keeps looking for its job
     leave_timeout_s: float = 20.0  # how long a planned leave may take
     young_s: float = 0.0  # a worker lost within this time of joining counts as an early loss; 0: none does
     loss_coalesce_s: float = 0.002  # losses this close together share one view

@@ -9,7 +9,9 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.config import Config, Elasticity, from_mapping, load_command
+from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
+from elaswave.topology import is_loopback
 
 DEFAULT_PORT = 29400
 EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
@@ -19,6 +21,7 @@ PORT_TRIES = 100
 SETTINGS = "ELASWAVE_ELASTICITY"
 """A JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers get both from their agent."""
 SPARES = "ELASWAVE_SPARES"  # warm spares per node; wins over both
+CHECKPOINT = "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in capitals: its value, see `as_launched`
 GRACE = "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
 TRAINER = "elaswave.train"  # the module that trains what a config says
 OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
@@ -62,6 +65,11 @@ def _seed_of(word: str) -> tuple[str, int]:
     if not host or not port.isdigit() or not 0 < int(port) < 65536:
         raise ConfigError("--rdzv-endpoint", word, f"write it as host:port, such as 10.0.0.1:{DEFAULT_PORT}")
     return host.strip("[]"), int(port)
+
+
+def are_loopback(seeds: Sequence[tuple[str, int]]) -> bool:
+    """Whether only nodes of this machine can reach a job at these seeds."""
+    return all(is_loopback(host) for host, _ in seeds)
 
 
 def free_port() -> int:
@@ -108,11 +116,23 @@ def for_workers(settings: Elasticity) -> dict[str, str]:
 
 
 def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
-    """A worker's config with the settings that its launcher was given, which win."""
+    """A worker's config with the settings that its launcher was given.
+
+    Those of `[elasticity]` win, as the node acts on them. Those of `[checkpoint]` hold where the script leaves the
+    default, so that one recipe serves scripts that have chosen and scripts that have not.
+    """
+    if checkpoint := _checkpoint_in(environ):
+        chosen = config.checkpoint.model_dump(exclude_defaults=True)
+        config = config.model_copy(update={"checkpoint": from_mapping({"checkpoint": checkpoint | chosen}).checkpoint})
     if not (given := _in_environment(environ)):
         return config
     known = config.elasticity.model_dump(mode="json", exclude_unset=True)
     return config.model_copy(update={"elasticity": _checked({**known, **given})})
+
+
+def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
+    values = {key: environ.get(CHECKPOINT + key.upper(), "") for key in Checkpoint.model_fields}
+    return {key: value for key, value in values.items() if value}
 
 
 def _in_environment(environ: Mapping[str, str]) -> dict[str, Any]:

@@ -1,16 +1,19 @@
-"""Graceful shutdown of a worker: at SIGTERM or SIGINT it finishes the step, hands over its state, and exits.
+"""Graceful shutdown of a worker: at SIGTERM, SIGINT or SIGUSR1 it finishes the step, hands over its state, and exits.
 
 Clusters send SIGTERM to every process of a job, and some terminals SIGINT. If the workers died at once, the state would
 be lost. A second signal ends the worker at once, and so does the first one before the worker is a member. At the time
 limit of a job Slurm sends SIGTERM twice in a row (`_rpc_timelimit` in its src/slurmd/slurmd/req.c): that counts as one.
 """
 
+import errno
+import io
 import os
 import signal
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -99,7 +102,8 @@ def _heard_by_worker(number: int) -> bool:
     return heard.count(number) > _passed.get(number, 0) and SYSTEM.wall() - at < TOGETHER_S
 
 
-ONE_NOTICE_S = 2.0  # a SIGTERM within this time of the first signal is a repetition of it
+NOTICES = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)  # the last is what Slurm's users ask for before the end
+ONE_NOTICE_S = 2.0  # a signal within this time of the first is a repetition of it, unless a person has pressed Ctrl-C
 _DEFAULTS = (signal.SIG_DFL, signal.default_int_handler)
 
 
@@ -114,7 +118,34 @@ class Notice:
         if self.signal is None:
             self.signal, self._given_s = signal.Signals(number), now
             return False
-        return number != signal.SIGTERM or now - self._given_s >= ONE_NOTICE_S
+        return number == signal.SIGINT or now - self._given_s >= ONE_NOTICE_S
+
+
+def of_launchers() -> tuple[signal.Signals, ...]:
+    """The signals at which a launcher stops its job: also that of a closed terminal, unless `nohup` has started it."""
+    return NOTICES if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*NOTICES, signal.SIGHUP)
+
+
+def passed_on(number: int) -> int:
+    """The signal by which a launcher tells its processes of its own; scripts are not written to save at SIGHUP."""
+    return signal.SIGTERM if number == signal.SIGHUP else number
+
+
+def outlast_terminal() -> None:
+    """Drop what this process prints once its terminal is closed: an error in `print` would end it before it saves."""
+    for stream in (sys.__stdout__, sys.__stderr__):
+        if stream is not None and not stream.closed and stream.isatty():
+            file: Any = getattr(stream.buffer, "raw", stream.buffer)
+            file.write = partial(_write_to_terminal, file)  # on the object: loggers hold the streams already
+
+
+def _write_to_terminal(file: io.FileIO, data: bytes) -> int:
+    try:
+        return type(file).write(file, data)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return len(data)
 
 
 def end_as_first_process() -> None:
@@ -124,11 +155,12 @@ def end_as_first_process() -> None:
 
 
 def heed(leave: Callable[[int], None]) -> Callable[[], None]:
-    """Call `leave` at the first SIGTERM or SIGINT, unless the script handles them; returns a function to end this."""
+    """Call `leave` at the first of the `NOTICES`, unless the script handles it; returns a function to end this."""
     before = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
         return before.clear
 
+    outlast_terminal()
     notice = Notice()
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
@@ -144,7 +176,7 @@ def heed(leave: Callable[[int], None]) -> Callable[[], None]:
         while before:
             signal.signal(*before.popitem())
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in NOTICES:
         if (handler := signal.getsignal(number)) in _DEFAULTS:
             signal.signal(number, on_signal)
             before[number] = handler

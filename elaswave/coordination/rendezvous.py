@@ -28,6 +28,7 @@ from elaswave.coordination import bootstrap, run_folder
 from elaswave.coordination.launcher.output import Monitor
 from elaswave.coordination.notices import end_as_first_process
 from elaswave.errors import ElasWaveError, LaunchError
+from elaswave.topology import LOOPBACK_ONLY
 
 if TYPE_CHECKING:
     from torch.distributed import Store
@@ -39,6 +40,7 @@ WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where to
 WORKERS = "ELASWAVE_WORKERS"
 """For workers: how many workers the job starts with. Unlike WORLD_SIZE it is the same for workers that join later."""
 LOOK_S = 0.2
+SEARCH_TOLD_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
 
 log = logging.getLogger("elaswave.launch")
@@ -50,8 +52,9 @@ def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
-    from elaswave.coordination.launch_settings import FOLLOWED, seeds_of, settings_of
+    from elaswave.coordination.launch_settings import FOLLOWED, are_loopback, seeds_of, settings_of
     from elaswave.coordination.launcher import torch_contract
+    from elaswave.coordination.protocol import handshake
 
     _show_our_errors_plainly()
     end_as_first_process()
@@ -62,6 +65,11 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     command = _command_of_workers()
     settings = settings_of(params.config, os.environ, command[1:] if command[:1] == ["-m"] else [])
     handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
+    if params.max_nodes == 1 or are_loopback(handler.seeds):
+        os.environ.update(handshake.variables_on_one_machine())
+    if params.min_nodes > 1 and are_loopback(handler.seeds):
+        remedy = "unless all run on this one, name a host that all can reach"
+        log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
     found = torch_contract.problems()
     if not found:
         from elaswave.coordination.launcher import fork_server, local_agent
@@ -103,7 +111,7 @@ class ElasticRendezvous(RendezvousHandler):
         self._service: NodeService | None = None
         self._events = JsonlSink()
         self._monitor = Monitor(settings.monitor)
-        self._witness_folder: Path | None = None
+        self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
 
     def get_backend(self) -> str:
         return "elaswave"
@@ -148,11 +156,15 @@ class ElasticRendezvous(RendezvousHandler):
         return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
 
     def enter(self) -> "NodeService":
+        """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
         from elaswave.coordination.launch_settings import for_workers
 
         self._stop_service()  # the fork server stays, for the workers that are started next
-        service = self._service = self._make_service()
+        former_peers = [] if self._service is None else self._service.peers
+        service = self._service = self._make_service(former_peers)
         service.start()
+        if not self._await_admission(service):
+            return service
         folder = self._folder_of(service.job_started)
         self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
         self._monitor.start(folder)
@@ -160,6 +172,17 @@ class ElasticRendezvous(RendezvousHandler):
         os.environ[run_folder.VARIABLE] = str(folder)
         os.environ[bootstrap.PARENT_PID] = str(os.getpid())
         return service
+
+    def _await_admission(self, service: "NodeService") -> bool:
+        """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
+        silence = Deadline(SEARCH_TOLD_S)
+        while not service.wait_admitted(Deadline(LOOK_S)):
+            if self.leaving:
+                return False
+            if silence.passed():
+                silence = Deadline(2 * silence.timeout_s)
+                log.warning("elaswave: %s", service.waits_for())
+        return True
 
     def shutdown(self) -> bool:
         from elaswave.coordination.launcher import fork_server
@@ -181,10 +204,9 @@ class ElasticRendezvous(RendezvousHandler):
             self._service.stop()
 
     def _folder_of(self, started: str) -> Path:
-        run_id = self.get_run_id()
-        return run_folder.known_before_start(run_id, os.environ) or run_folder.of_torchrun(run_id, started, os.environ)
+        return self._known_folder or run_folder.of_torchrun(self.get_run_id(), started, os.environ)
 
-    def _make_service(self) -> "NodeService":
+    def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
         from elaswave.coordination.detector import Timeouts
         from elaswave.coordination.launch_settings import GRACE
         from elaswave.coordination.protocol.handshake import Tls, job_secret
@@ -195,9 +217,8 @@ class ElasticRendezvous(RendezvousHandler):
         if os.environ.get(GRACE) or self._params.max_nodes == 1:  # a single-node job has no other primary
             timeouts = dataclasses.replace(timeouts, grace_s=float(os.environ.get(GRACE) or SINGLE_NODE_GRACE_S))
         run_id = self.get_run_id()
-        if self._witness_folder is None:  # all nodes must derive the same path before they have agreed on anything
-            known = run_folder.known_before_start(run_id, os.environ)
-            self._witness_folder = known or run_folder.parent_of_runs(os.environ)
+        # all nodes must derive the same path before they have agreed on anything
+        witness_folder = self._known_folder or run_folder.parent_of_runs(os.environ)
         return NodeService(
             run_id=run_id,
             secret=job_secret(run_id),
@@ -208,7 +229,8 @@ class ElasticRendezvous(RendezvousHandler):
             max_nodes=self._params.max_nodes,
             folder_of=self._folder_of,
             min_workers=self.settings.min_workers,
-            run_folder=self._witness_folder,
+            run_folder=witness_folder,
+            former_peers=former_peers,
             timeouts=timeouts,
             recorder=Recorder((self._events,), {"pid": os.getpid()}),
             tls=Tls.from_settings(self.settings),

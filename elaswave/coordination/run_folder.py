@@ -56,13 +56,13 @@ def of_torchrun(run_id: str, started: str, environ: Mapping[str, str]) -> Path:
 
 def ensure(folder: Path, index: int) -> Path:
     """Create the run folder of a job that torchrun started, unless another node has; `index` is that of this node."""
-    new = not folder.exists()
     try:
         folder.mkdir(parents=True, exist_ok=True)
+        is_new = not any(folder.iterdir())
     except OSError as error:
         remedy = f"set {PARENT_VARIABLE} to a writable folder"
         raise LaunchError(f"cannot create the run folder {folder}: {error.strerror}; {remedy}") from error
-    if new:
+    if is_new:
         check_space(folder, SPACE_BYTES, f"set {PARENT_VARIABLE} to a folder on another disk")
     if index == 0:
         point_latest(folder)
@@ -79,10 +79,18 @@ def stamp(wall_s: float) -> str:
     return time.strftime("%Y%m%d-%H%M%S", time.gmtime(wall_s))
 
 
-def free_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
-    """The start time of a new job for its folder's name; some seconds later if earlier jobs have these folders."""
-    starts = [stamp(wall_s + later) for later in range(60)]
-    return next((one for one in starts if not folder_of(one).exists()), starts[0])
+def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
+    """Make a new job's folder; returns the start time in its name, some seconds later if other jobs have the first."""
+    for later_s in range(60):
+        started = stamp(wall_s + later_s)
+        try:
+            folder_of(started).mkdir(parents=True)
+        except FileExistsError:
+            continue
+        except OSError:
+            break  # `ensure` tells the user
+        return started
+    return stamp(wall_s)
 
 
 def name_of(folder: Path | None) -> str:

@@ -295,10 +295,9 @@ class WholeState(Engine):
             self.checkpoints.newest = self.member.step
 
     def save(self, timeout_s: float | None = None) -> None:
-        """The job was told to stop: save the state on the first member, unless the script does so in its own way."""
-        if self.on_stop is None:
-            self.save_last()
-        elif self.crew.is_first:
+        """The job was told to stop: save the state on the first member, and let the script do so in its own way."""
+        self.save_last()
+        if self.on_stop is not None and self.crew.is_first:
             self._advice = self.on_stop()
 
     def wait_saved(self, timeout_s: float) -> None:

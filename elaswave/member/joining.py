@@ -185,7 +185,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     mesh = Mesh(
         worker_id=client.worker_id,
         host_id=client.host_id,
-        secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", client.worker_id)),
+        secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", "")) if launched else secrets.token_bytes(32),
         transport=elastic.transport,
         bind=os.environ.get(BIND) or elastic.bind,
         timeout_s=elastic.collective_timeout_s,

@@ -1,10 +1,15 @@
 """How jobs end under torchrun: the script leaves its loop, workers fail, or the job is told to stop."""
 
+import os
 import re
+import shutil
 import signal
 import sys
 from collections.abc import Sequence
 
+import pytest
+from support.agents import TORCHRUN
+from support.terminal import Terminal
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.checkpoint import folders
@@ -79,3 +84,50 @@ def test_a_job_that_is_told_to_stop_saves_the_step_and_says_how_to_go_on(job: Tr
     assert "behind the loop" not in shown
     assert "Traceback" not in shown
     job.check_clean()
+
+
+def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_whole_checkpoint(job: TrainJob):
+    """Under nohup, without a home, its logs cleaned away; the script knows nothing of the settings of checkpoints."""
+    checkpoints = {"ELASWAVE_CHECKPOINT_EVERY_STEPS": "1", "ELASWAVE_CHECKPOINT_RESUME": "auto"}
+    job.environment |= {**checkpoints, "ELASWAVE_SECRET": "", "HOME": "/proc/nobody"}
+    options = ["--rdzv-backend=elaswave", f"--rdzv-id={job.run_id}", "--nproc-per-node=2", "--max-restarts=9"]
+    agent = job.start(["nohup", *TORCHRUN, *options, "--log-dir=logs", "--redirects=1", *command("never")])
+    job.wait_running(1, 2)
+    agent.send_signal(signal.SIGHUP)
+    shutil.rmtree(job.folder / "logs")
+    job.replace_one(2)
+    for pid in job.left_over():
+        os.kill(pid, signal.SIGUSR1)  # as Slurm sends it: to all processes
+    assert job.ended(agent) == 128 + signal.SIGUSR1, job.story()
+    older, newest = folders.found(job.run_folder / "checkpoints")
+    assert f"start the same again with --checkpoint.resume={newest}" in job.output(agent)
+
+    (newest / "__0_0.distcp").write_bytes(b"")
+    job.hurry()
+    again = job.torchrun(2, command=command("never"))
+    assert job.ended(again) == 0, job.story()
+    assert job.output(again).count(f"passing over {newest}, which is damaged") == 1
+    assert f"goes on from {older}" in job.output(again)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "launcher",
+    [
+        [sys.executable, "-m", "elaswave", "run", "--workers=2"],
+        [*TORCHRUN, "--rdzv-backend=elaswave", "--nproc-per-node=2"],
+    ],
+    ids=["run", "torchrun"],
+)
+def test_a_job_whose_terminal_is_closed_saves_its_step(launcher, job: TrainJob):
+    script = command("never", "--checkpoint.every_steps=50", "--run.progress=true")
+    terminal = Terminal([*launcher, *script], cwd=job.folder, env=job.environment)
+    try:
+        job.wait_running(1, 2)
+        terminal.hang_up()
+        status = terminal.process.wait(60)
+    finally:
+        terminal.close()
+    (saved,) = folders.found(job.run_folder / "checkpoints")
+    assert folders.read_manifest(saved).step == max(commit.step for commit in job.history().commits)
+    assert status == 128 + signal.SIGHUP

@@ -87,6 +87,11 @@ class Terminal:
                 return False
         return True
 
+    def hang_up(self) -> None:
+        """Close the window: the command gets SIGHUP, and whatever it prints from now on fails."""
+        with open(os.devnull) as nothing:
+            os.dup2(nothing.fileno(), self._ours)
+
     def close(self) -> None:
         if self.process.poll() is None:
             self.process.kill()

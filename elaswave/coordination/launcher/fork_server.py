@@ -111,6 +111,7 @@ SIGNAL_HANDLERS = {
     signal.SIGINT: signal.default_int_handler,
     signal.SIGTERM: signal.SIG_DFL,
     signal.SIGHUP: signal.SIG_DFL,
+    signal.SIGUSR1: signal.SIG_DFL,
 }
 """Python's defaults."""
 _ARG_START, _ARG_END = 45, 46  # indices of the fields of /proc/self/stat, counted from the state

@@ -1,14 +1,16 @@
-"""torchrun's local agent with three changes: only the dead worker is replaced, SIGTERM is a planned leave, and the
+"""torchrun's local agent with three changes: only the dead worker is replaced, a signal is a planned leave, and the
 whole group is never restarted.
 
 torch kills all local workers when one fails; `PerRankContext` overrides the method that does so.
 """
 
+import contextlib
 import importlib
 import logging
 import os
 import signal
 import threading
+from collections.abc import Iterator
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -19,9 +21,9 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.clock import SYSTEM, Deadline
+from elaswave.coordination import notices
 from elaswave.coordination.launcher.local_workers import LocalWorkers, WorkerHandler, wait_end
 from elaswave.coordination.launcher.output import WaitNotice
-from elaswave.coordination.notices import Notice
 from elaswave.errors import Fenced, LaunchError
 
 if TYPE_CHECKING:
@@ -33,6 +35,7 @@ SPARE_DELAY = "ELASWAVE_SPARE_DELAY_S"
 DEFAULT_SPARE_DELAY_S = 3.0
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
 OTHERS_S = 2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
+TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
 
 log = logging.getLogger("elaswave.launch")
 
@@ -56,11 +59,14 @@ class ElasticAgent(LocalElasticAgent):
         super().__init__(spec, *args, **kwargs)
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         self._handler.local_world_size = spec.local_world_size
-        self._notice = Notice()
+        self._notice = notices.Notice()
+        self._notices = notices.of_launchers()
+        notices.outlast_terminal()
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         processes.get_subprocess_handler = WorkerHandler  # type: ignore[assignment]  # the context starts workers with it
-        pids = super()._start_workers(worker_group)
+        with _hangups_as_before():
+            pids = super()._start_workers(worker_group)
         context = self._pcontext
         if type(context) is SubprocessContext:  # a function entry point keeps torch's own behaviour
             context.__class__ = PerRankContext
@@ -75,7 +81,7 @@ class ElasticAgent(LocalElasticAgent):
                 notice=WaitNotice(SYSTEM.monotonic(), settings.min_workers, wait_s, max_nodes, start_s),
             )
             if threading.current_thread() is threading.main_thread():
-                for number in (signal.SIGTERM, signal.SIGINT):
+                for number in self._notices:
                     signal.signal(number, self._on_notice)
         return pids
 
@@ -100,6 +106,8 @@ class ElasticAgent(LocalElasticAgent):
                 state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
             )
         self._check_membership(context)
+        if self._handler.leaving:  # it was told to while it looked for its job
+            return RunResult(state=WorkerState.HEALTHY)
         self._update_pids(context, worker_group)
         result = super()._monitor_workers(worker_group)
         if result.state is WorkerState.HEALTHY:
@@ -129,7 +137,9 @@ class ElasticAgent(LocalElasticAgent):
             raise error
         log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
         context.workers.end_all()
-        context.workers.start_all(self._handler.enter())
+        service = self._handler.enter()
+        if not self._handler.leaving:
+            context.workers.start_all(service)
 
     def _update_pids(self, context: PerRankContext, worker_group: WorkerGroup) -> None:
         """Copy the pids of replaced workers to the worker group: the base class checks that both lists are equal."""
@@ -141,7 +151,7 @@ class ElasticAgent(LocalElasticAgent):
         if not self._handler.is_below:
             when = "" if context.workers.own_processes else " after the current step"
             log.warning("elaswave: %s: leaving%s (at most %.0f s); repeat it to end at once", name, when, timeout_s)
-        context.workers.ask_to_end(self._notice.signal or signal.SIGTERM, Deadline(timeout_s))
+        context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
         context.workers.end_newcomers()
         self._handler.node().leave(Deadline(timeout_s))
         deadline = Deadline(EXIT_AFTER_LEAVE_S)
@@ -157,6 +167,18 @@ class ElasticAgent(LocalElasticAgent):
         if view is not None and view.members:
             return self._handler.settings.leave_status
         return 128 + (self._notice.signal or signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def _hangups_as_before() -> Iterator[None]:
+    """Go on ignoring SIGHUP if `nohup` has asked for that, although torch sets its handlers while it starts workers."""
+    is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    if is_ignored and TORCH_SIGNALS in os.environ:
+        names = [name for name in os.environ[TORCH_SIGNALS].split(",") if name.strip() != signal.SIGHUP.name]
+        os.environ[TORCH_SIGNALS] = ",".join(names)
+    yield
+    if is_ignored and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:

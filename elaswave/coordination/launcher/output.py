@@ -1,5 +1,6 @@
 """What an agent shows: its workers' logs and errors, that the job waits, the node's events, and the monitoring page."""
 
+import contextlib
 import os
 import re
 import subprocess
@@ -36,16 +37,15 @@ class WorkerLogs:
 
     def for_restart(self, local_rank: int, count: int) -> Destination:
         paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
-        return Destination(*(_numbered(path[local_rank], count) for path in paths))
+        return _writable(Destination(*(_numbered(path[local_rank], count) for path in paths)))
 
     def for_spare(self, count: int) -> Destination:
         context = self._context
         error_file = Path(context.error_files[0])
         if str(error_file) != os.devnull:
             error_file = error_file.parent.parent / f"spare{count}" / "error.json"
-            error_file.parent.mkdir(exist_ok=True)
         stdout, stderr = (error_file.with_name(name) for name in ("stdout.log", "stderr.log"))
-        return Destination(_like(context.stdouts, stdout), _like(context.stderrs, stderr), str(error_file))
+        return _writable(Destination(_like(context.stdouts, stdout), _like(context.stderrs, stderr), str(error_file)))
 
     def switch(self, local_rank: int, to: Destination) -> None:
         for paths, path in ((self._context.stdouts, to.stdout), (self._context.stderrs, to.stderr)):
@@ -83,6 +83,14 @@ def _tails_of(context: SubprocessContext) -> list[TailLog]:
     if tails is None:
         tails = [getattr(context, "_stdout_tail", None), getattr(context, "_stderr_tail", None)]
     return [tail for tail in tails if tail is not None]
+
+
+def _writable(destination: Destination) -> Destination:
+    """Make the folders of these files: those of a long job may have been cleaned away, as from /tmp after ten days."""
+    for path in set(destination) - {TERMINAL, os.devnull}:
+        with contextlib.suppress(OSError):  # the start of the process fails if it needs the file, and is tried again
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+    return destination
 
 
 def _numbered(path: str, count: int) -> str:

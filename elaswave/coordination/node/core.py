@@ -5,7 +5,7 @@ out with sockets and processes, tests and the simulator without.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from elaswave.coordination.detector import Timeouts
 from elaswave.coordination.node import failover
@@ -58,10 +58,11 @@ class NodeCore:
     failover: Failover
     lineage: str  # a new random name for the job, used if this node forms it
     witness: Callable[[str], bool | None]  # see `Coordinator`
+    reserve_run: Callable[[], msg.Terms] | None = None  # chooses start time and run folder, if this node founds the job
     actions: list[Action] = field(default_factory=list)
     coordinator: Coordinator | None = None  # of the whole job; None while this node isn't the primary
     view: View | None = None
-    started: str = ""  # UTC start time of the job; this node's own start time until the primary has sent it
+    started: str = ""  # UTC start time of the job, once this node is in one
     index: int | None = None
     error: ElasWaveError | None = None
     _linked: msg.Address | None = None
@@ -77,7 +78,9 @@ class NodeCore:
 
     @property
     def waits_for(self) -> str:
-        """What the job lacks to begin, as far as this node knows: only the primary does."""
+        """Why this node is in no job yet, or what its job lacks to begin, which only the primary knows."""
+        if self.index is None:
+            return self.failover.waits_for
         return "" if self.coordinator is None else self.coordinator.waits_for
 
     @property
@@ -149,6 +152,9 @@ class NodeCore:
     def _promote(self, now: float) -> None:
         self.failover.found_primary()
         self._linked = self.failover.own
+        if self.index is None and self.reserve_run is not None:
+            self.policy = replace(self.policy, terms=self.reserve_run())
+            self.started = self.policy.terms.started
         self.coordinator = Coordinator(
             node_id=self.entry.node_id,
             now=now,

@@ -11,7 +11,12 @@ from elaswave.errors import ElasWaveError, Fenced, LaunchError, ProtocolError, R
 RETRY_MIN_S = 0.02
 RETRY_MAX_S = 0.25
 SEED_PATIENCE = 3  # each seed waits this many grace periods longer than the one before it
+PROBLEMS_SHOWN = 4
 SILENT_MAX = 5  # an address that this often accepts a connection and sends nothing is no elaswave node, or hangs
+
+
+class Silent(TimeoutError):
+    """The peer has accepted a connection, and sends nothing. Any other timeout says nothing about the peer."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +40,9 @@ class Failover:
     At most one address is dialled at a time. A round dials all candidates: the lost primary, then all nodes before this
     one in the roster; without a roster, all other seeds. A node becomes the primary at the end of a round in which no
     node before it answered.
+
+    A node that was cut off from its job dials all nodes that it knew, and never becomes the primary: the job may go on
+    behind the cut. It gives up when it reaches all of them, and none knows of a primary.
     """
 
     now: float
@@ -43,12 +51,15 @@ class Failover:
     seeds: tuple[msg.Address, ...]
     seed_index: int | None  # position of `own` among the seeds; None when it isn't one of them
     timeouts: Timeouts
+    former_peers: tuple[msg.Address, ...] = ()  # the seeds and nodes of a job that this node was cut off from
     roster: msg.Roster | None = None  # the newest one
     gone: set[str] = field(default_factory=set)  # nodes whose processes are known to have ended
     dialling: msg.Address | None = None
     searching: bool = True
     was_settled: bool = False
     _since: float = 0.0
+    _job_possible_at: float = 0.0  # end of the last round in which a peer was unreachable, or knew of a primary
+    _job_possible: bool = False  # whether that is so in this round
     _queue: list[msg.Address] = field(default_factory=list)
     _tried: set[msg.Address] = field(default_factory=set)
     _answered: bool = False
@@ -60,7 +71,7 @@ class Failover:
     _silent: Counter[msg.Address] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
-        self._since = self.now
+        self._since = self._job_possible_at = self.now
 
     def found_primary(self) -> None:
         self.searching, self.was_settled = False, True
@@ -75,6 +86,7 @@ class Failover:
     def resumed(self, now: float, duration_s: float) -> None:
         """This process was suspended for `duration_s`: that time doesn't count as searching."""
         self._since = min(now, self._since + duration_s)
+        self._job_possible_at = now
 
     def claimed(self, now: float, address: msg.Address) -> None:
         """A node claims to be the primary at `address`: dial it next."""
@@ -84,6 +96,7 @@ class Failover:
         """The dialled node is alive but not the primary; or it is, and can't admit this node yet."""
         follows = hint is not None and not self._entries()  # a new node never takes over from an existing primary
         self._answered = self._answered or follows or self.dialling in self._before()
+        self._job_possible = self._job_possible or hint is not None
         if self.dialling is not None:
             self._problems.pop(self.dialling, None)
         self.dialling = None
@@ -96,10 +109,11 @@ class Failover:
         if address is None:
             return None
         self._problems[address] = str(error)
-        if isinstance(error, TimeoutError):
+        self._job_possible = self._job_possible or not isinstance(error, ConnectionError | ElasWaveError)
+        if isinstance(error, Silent):
             self._silent[address] += 1
         is_stranger = isinstance(error, ProtocolError) or self._silent[address] >= SILENT_MAX
-        if isinstance(error, RefusedError) or (is_stranger and not self.was_settled):
+        if isinstance(error, RefusedError) or (is_stranger and not self.was_settled and not self.former_peers):
             return explain(address, error)
         return None
 
@@ -110,6 +124,7 @@ class Failover:
             if now < self._retry_at:
                 return None
             self._in_round, self._answered, self._tried = True, False, set()
+            self._job_possible = False
             self._queue = [self._hint, *self._targets()] if self._hint is not None else self._targets()
             self._hint = None
         while self._queue:
@@ -127,7 +142,7 @@ class Failover:
     def _targets(self) -> list[msg.Address]:
         entries = self._entries()
         if not entries:
-            return list(self.seeds)
+            return list(self.former_peers or self.seeds)
         last = [e.address for e in entries if self._was_primary(e) and e.node_id not in self.gone]
         return last + self._before()
 
@@ -147,33 +162,64 @@ class Failover:
         waited_s = now - self._since
         if self._may_promote(waited_s):
             return Promote()
-        # a few leases for a former member; longer for a new node, as others may start later
-        limit_s = 3 * self.timeouts.takeover_s if self._entries() else self.timeouts.wait_for_workers_s
-        if waited_s >= limit_s:
-            text = self._explain_nobody(limit_s)
-            return Fenced(f"cut off from the job: {text}") if self._entries() else LaunchError(text)
+        if self._job_possible:
+            self._job_possible_at = now
+        if (error := self._reason_to_give_up(now)) is not None:
+            return error
         self._retry_at = now + self._retry_s
         self._retry_s = min(self._retry_s * 2, RETRY_MAX_S)
         return None
+
+    def _reason_to_give_up(self, now: float) -> ElasWaveError | None:
+        failover_s = 3 * self.timeouts.takeover_s  # by then the nodes of a running job have a primary
+        if self._entries():
+            is_late = now - self._since >= failover_s
+            return Fenced(f"no primary answered within {failover_s:g} s{self._seen}") if is_late else None
+        if self.former_peers and now - self._job_possible_at >= failover_s:
+            return LaunchError(
+                "the job has ended while this node was cut off: its hosts can be reached again, and none runs it. "
+                "`elaswave report` tells whether it has finished; if not, start it again"
+            )
+        if now - self._since < self._patience_s:
+            return None
+        return LaunchError(f"{self._problem} after {self._patience_s:g} s{self._seen}; {self._remedy}")
+
+    @property
+    def _patience_s(self) -> float:
+        return self.timeouts.rejoin_timeout_s if self.former_peers else self.timeouts.wait_for_workers_s
+
+    @property
+    def _problem(self) -> str:
+        if self.former_peers:
+            return "this node is still cut off from its job"
+        return f"no primary answered at {', '.join(f'{host}:{port}' for host, port in self.seeds)}"
+
+    @property
+    def _seen(self) -> str:
+        problems = [f"{host}:{port}: {text}" for (host, port), text in sorted(self._problems.items())]
+        return f" ({'; '.join(problems[:PROBLEMS_SHOWN])})" if problems else ""
+
+    @property
+    def _remedy(self) -> str:
+        if self.former_peers:
+            return "check the network of this host; elasticity.rejoin_timeout_s says how long it keeps trying"
+        return "start a node on a host named in --rdzv-endpoint, and open its port in the firewall"
+
+    @property
+    def waits_for(self) -> str:
+        """Why the search goes on, and the remedy, for the user."""
+        return f"{self._problem}{self._seen}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
 
     def _may_promote(self, waited_s: float) -> bool:
         if self._answered:
             return False
         if self._entries():
             return True
-        if self.seed_index is None:
+        if self.seed_index is None or self.former_peers:
             return False
         alone = len(self.seeds) == 1 and self.seeds[0][1] == 0
         grace_s = self.timeouts.grace_s * (1 + SEED_PATIENCE * self.seed_index)
         return alone or waited_s >= grace_s
-
-    def _explain_nobody(self, limit_s: float) -> str:
-        seen = "; ".join(f"{host}:{port}: {text}" for (host, port), text in sorted(self._problems.items()))
-        where = ", ".join(f"{host}:{port}" for host, port in self.seeds)
-        return (
-            f"no primary answered within {limit_s:g} s (seeds: {where}{'; ' + seen if seen else ''}); start a node on "
-            "a host named in --rdzv-endpoint, and open its port in the firewall"
-        )
 
 
 def explain(address: msg.Address, error: Exception) -> ElasWaveError:
@@ -188,6 +234,11 @@ def explain(address: msg.Address, error: Exception) -> ElasWaveError:
             f"{where} is in use by {holder or 'another job'}, which does not know this job's secret. To start a "
             "separate job, use another port in --rdzv-endpoint; to join that one, start all nodes with the same "
             "--rdzv-id and the same ELASWAVE_SECRET or ELASWAVE_SECRET_FILE"
+        )
+    if isinstance(error, Silent):
+        return LaunchError(
+            f"{where} is in use by {holder or 'a program'}, which accepts connections and does not answer. If that is "
+            "a node of this job, it is stopped or hangs; otherwise use another port in --rdzv-endpoint"
         )
     return LaunchError(
         f"{where} is in use by {holder or 'another program'}, which is not a node of this job: {error}; "

@@ -118,6 +118,8 @@ def _remedy(names: Sequence[str], *, formed: bool) -> str:
         remedies.append("to start a separate job, use another port in --rdzv-endpoint")
     if any(name.startswith("argument ") for name in names):
         remedies.append("list arguments that may differ in ELASWAVE_MAY_DIFFER, on every node")
+    elif SCRIPT not in names:
+        remedies.append("give a seed to whatever the script draws at random before it trains")
     return "; ".join(remedies)
 
 

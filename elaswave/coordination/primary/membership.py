@@ -12,7 +12,7 @@ from typing import Any, ParamSpec
 from elaswave.coordination.detector import Standing
 from elaswave.coordination.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
 from elaswave.events import Described
-from elaswave.topology import Member, View
+from elaswave.topology import CUT_OFF, LOOPBACK_ONLY, Member, View, is_loopback
 
 P = ParamSpec("P")
 
@@ -195,7 +195,8 @@ def missing_to_form(state: State) -> str | None:
     ready = sum(len(node.report.workers) for node in live)
     expected = sum(node.report.expected_workers for node in live)
     if len(live) < state.min_nodes:
-        return f"{len(live)} of {state.min_nodes} nodes and {ready} of their {expected} workers are here"
+        hint = f" ({LOOPBACK_ONLY})" if live and all(is_loopback(node.entry.address[0]) for node in live) else ""
+        return f"{len(live)} of {state.min_nodes} nodes and {ready} of their {expected} workers are here{hint}"
     short = [node for node in live if len(node.report.workers) < node.report.expected_workers]
     if short or not ready:
         names = ", ".join(_progress_of(node) for node in short)
@@ -314,7 +315,7 @@ def reason_for(old: View, state: State, found: Changes, joined: Sequence[Member]
     missing = [m for m in old.members if found.statuses[m.worker_id] is not Status.ALIVE]
     for status, verb in (
         (Status.LOST, "lost"),
-        (Status.UNKNOWN, "cut off"),
+        (Status.UNKNOWN, CUT_OFF),
         (Status.DEPARTED, "left"),
         (Status.FINISHED, "finished"),
     ):

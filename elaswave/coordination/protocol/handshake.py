@@ -87,6 +87,7 @@ class Handshake:
 VARIABLE = "ELASWAVE_SECRET"
 FILE_VARIABLE = "ELASWAVE_SECRET_FILE"
 BYTES_MIN = 16
+NO_FILE = "cannot make"  # begins the one `problem` that a job on one machine doesn't have
 REMEDY = "run: chmod 600 {path} (a Secret of Kubernetes: defaultMode 0440, and fsGroup for the pod)"
 
 
@@ -99,6 +100,17 @@ def job_secret(run_id: str) -> bytes:
     return hmac.digest(_base_secret(), b"elaswave job " + run_id.encode(), hashlib.sha256)
 
 
+def variables_on_one_machine() -> dict[str, str]:
+    """Variables for a job that no other machine joins: a secret of its own, if this user can't have a file with one."""
+    if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE):
+        return {}
+    try:
+        _create(_own_file())
+    except LaunchError:
+        return {VARIABLE: secrets.token_hex(32)}
+    return {}
+
+
 def problem() -> str:
     """Why this user has no usable secret; empty when there is one or it can be created. Creates no file."""
     try:
@@ -108,7 +120,7 @@ def problem() -> str:
     except LaunchError as error:
         return str(error)
     there = next(folder for folder in own.parents if folder.exists())
-    return "" if os.access(there, os.W_OK) else f"cannot make {own}: {there} cannot be written"
+    return "" if os.access(there, os.W_OK) else f"{NO_FILE} {own}: {there} cannot be written"
 
 
 def _own_file() -> Path:

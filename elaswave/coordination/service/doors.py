@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from elaswave.coordination import processes
 from elaswave.coordination.detector import Evidence
 from elaswave.coordination.node.core import NodeCore
+from elaswave.coordination.node.failover import Silent
 from elaswave.coordination.node.workers import already_connected
 from elaswave.coordination.node_client import CONTEXT
 from elaswave.coordination.processes import Watch
@@ -219,7 +220,8 @@ class NodeDoor:
             self.close_peer(peer.key)
         link = self._link
         if link is not None and not link.answered and now - link.since > 2 * self._dial_timeout_s:
-            self._dial_failed(link, TimeoutError("the peer accepts connections but does not answer"))
+            silent = Silent("the peer accepts connections but does not answer")
+            self._dial_failed(link, TimeoutError("timed out") if link.stream is None else silent)
         if now >= self._claim_at:
             self._claim_at = now + self._service.timeouts.claim_s
             self._claim_seeds()
@@ -296,7 +298,7 @@ class NodeDoor:
         if link is self._link:
             self.drop_link()
             # only for the final error of a new node: the search is slow on hosts with many processes
-            is_strange = self._core.index is None and isinstance(error, ProtocolError | TimeoutError)
+            is_strange = self._core.index is None and isinstance(error, ProtocolError | Silent)
             if is_strange and (holder := dialing.holder_of(link.address)):
                 error.add_note(holder)
             self._core.dial_failed(self._now(), error)

@@ -86,7 +86,8 @@ class NodeService:
     recorder: Recorder  # is called from the service's thread
     min_workers: int = 1  # the job pauses with fewer
     max_nodes: int = NODES_MAX  # the job never has more; this node doesn't join one that already has as many
-    folder_of: Callable[[str], Path] | None = None  # the run folder for the job's UTC start time, for messages
+    folder_of: Callable[[str], Path] | None = None  # the run folder for the job's UTC start time
+    former_peers: Sequence[tuple[str, int]] = ()  # `peers` of the service before, if this node was cut off
     tls: Tls | None = None
     clock: Clock = SYSTEM
 
@@ -126,11 +127,6 @@ class NodeService:
     def _make_core(self, seed_index: int | None) -> NodeCore:
         now, timeouts = self.clock.monotonic(), self.timeouts
         seeds = tuple((seed, int(port)) for seed, port in self.seeds)
-        started, folder = run_folders.stamp(self.clock.wall()), ""
-        if self.folder_of is not None:
-            started = run_folders.free_start(self.clock.wall(), self.folder_of)
-            folder = str(self.folder_of(started))
-        terms = Terms(max_nodes=self.max_nodes, started=started, folder=folder)
         return NodeCore(
             now=now,
             entry=NodeEntry(
@@ -140,18 +136,32 @@ class NodeService:
                 started_ticks=processes.started_ticks(os.getpid()),
                 address=self.address,
             ),
-            policy=Policy(min_nodes=self.min_nodes, min_workers=self.min_workers, terms=terms),
+            policy=Policy(
+                min_nodes=self.min_nodes, min_workers=self.min_workers, terms=Terms(max_nodes=self.max_nodes)
+            ),
             timeouts=timeouts,
             workers=NodeWorkers(
                 expected_workers=self.expected_workers, timeouts=timeouts, is_stopped=processes.is_stopped
             ),
             failover=Failover(
-                now=now, node_id=self.node_id, own=self.address, seeds=seeds, seed_index=seed_index, timeouts=timeouts
+                now=now,
+                node_id=self.node_id,
+                own=self.address,
+                seeds=seeds,
+                seed_index=seed_index,
+                timeouts=timeouts,
+                former_peers=tuple(self.former_peers),
             ),
             lineage=secrets.token_hex(6),
-            started=started,
             witness=file_witness(self.run_folder, self.node_id),
+            reserve_run=self._reserve_run,
         )
+
+    def _reserve_run(self) -> Terms:
+        if self.folder_of is None:
+            return Terms(max_nodes=self.max_nodes, started=run_folders.stamp(self.clock.wall()))
+        started = run_folders.reserve_start(self.clock.wall(), self.folder_of)
+        return Terms(max_nodes=self.max_nodes, started=started, folder=str(self.folder_of(started)))
 
     def stop(self) -> None:
         """Sign off from the job and end the thread. Fences connected workers. May be called again."""
@@ -249,6 +259,19 @@ class NodeService:
         assert self._index is not None
         return self._index
 
+    def wait_admitted(self, deadline: Deadline) -> bool:
+        """Whether a primary has admitted this node by the deadline; raises why none will."""
+        with contextlib.suppress(DeadlineExceeded):
+            self.wait(lambda: self._index is not None, deadline, "find the primary")
+        return self._index is not None
+
+    @property
+    def peers(self) -> list[tuple[str, int]]:
+        """The seeds, and all nodes that the job had when this node last heard of it."""
+        roster = self._core.failover.roster if self._core is not None else None
+        entries = roster.nodes if roster is not None else ()
+        return [*self.seeds, *(entry.address for entry in entries if entry.pid)]
+
     @property
     def job_started(self) -> str:
         """UTC start time of the job, the same on all its nodes; waits and raises like `node_index`."""
@@ -319,7 +342,7 @@ class NodeService:
         self._command(lambda core, now: core.workers.failed(failed))
 
     def waits_for(self) -> str:
-        """What the job lacks to begin; empty where another node is the primary."""
+        """Why this node is in no job yet, or what its job lacks to begin; empty where another node is the primary."""
         return self._ask(lambda core, now: core.waits_for) or ""
 
     def at_rest(self) -> bool:

@@ -1,7 +1,7 @@
 """The search for the primary: whom to ask, when to lead, when to give up."""
 
 from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.node.failover import SILENT_MAX, Dial, Failover, Promote
+from elaswave.coordination.node.failover import SILENT_MAX, Dial, Failover, Promote, Silent
 from elaswave.coordination.protocol.messages import NodeEntry, Roster
 from elaswave.errors import AuthenticationError, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
@@ -148,8 +148,38 @@ def test_a_refusal_ends_the_search_always():
 def test_whoever_stays_silent_is_named():
     failover = search(own=("h", 9), seeds=(A,), seed_index=None)
     for i in range(SILENT_MAX - 1):
-        assert not any(isinstance(a, ElasWaveError) for a in run(failover, float(i), {A: TimeoutError("silent")}))
-    assert "silent" in str(run(failover, 10.0, {A: TimeoutError("silent")})[-1])
+        assert not any(isinstance(a, ElasWaveError) for a in run(failover, float(i), {A: Silent()}))
+    assert "accepts connections and does not answer" in str(run(failover, 10.0, {A: Silent()})[-1])
+
+
+def test_lost_packets_blame_no_program():
+    failover = search(own=("h", 9), seeds=(A,), seed_index=None)
+    for second in range(30):
+        assert run(failover, float(second), {A: TimeoutError("timed out")}) == [Dial(A)]
+    assert "h:1: timed out" in failover.waits_for
+    assert "firewall" in str(run(failover, 30.0, {A: TimeoutError("timed out")})[-1])
+
+
+def cut_off():
+    """The first seed, which was in a job with a node that is no seed."""
+    failover = search(seeds=(A, B))
+    failover.former_peers = (A, B, C)
+    return failover
+
+
+def test_a_node_that_was_cut_off_founds_no_job_while_it_may_run_elsewhere():
+    failover = cut_off()
+    for second in range(0, int(TIMEOUTS.rejoin_timeout_s), 10):
+        assert run(failover, float(second), {B: "alive", C: TimeoutError("timed out")}) == [Dial(B), Dial(C)]
+    assert "still cut off" in str(run(failover, TIMEOUTS.rejoin_timeout_s, {C: TimeoutError("timed out")})[-1])
+
+
+def test_a_node_that_was_cut_off_ends_when_no_host_runs_the_job():
+    failover = cut_off()
+    run(failover, 100.0, {C: TimeoutError("timed out")})
+    assert run(failover, 101.0, {B: "alive"}) == [Dial(B), Dial(C)], "they may be choosing a primary"
+    assert run(failover, 110.0, {B: C}) == [Dial(B), Dial(C)], "one knows of a primary"
+    assert "the job has ended while this node was cut off" in str(run(failover, 120.0, {B: "alive"})[-1])
 
 
 def test_a_claim_is_followed_at_once():

@@ -57,9 +57,9 @@ def test_jobs_of_one_name_that_start_in_the_same_second_have_folders_of_their_ow
         return run_folder.of_torchrun("job", started, {run_folder.PARENT_VARIABLE: str(tmp_path)})
 
     for number in range(3):
-        run_folder.ensure(folder_of(run_folder.free_start(0.5, folder_of)), 0)
+        assert run_folder.reserve_start(0.5, folder_of) == f"19700101-00000{number}"
         assert (tmp_path / f"19700101-00000{number}-job").is_dir()
-    assert run_folder.free_start(0.5, lambda started: tmp_path) == "19700101-000000"  # a folder known before the start
+    assert run_folder.reserve_start(0.5, lambda started: tmp_path) == "19700101-000000"  # known before the start
 
 
 def test_the_folder_of_a_launched_job_is_known_by_variable_or_name(tmp_path: Path):
@@ -75,5 +75,5 @@ def test_torchrun_is_told_of_a_full_disk_and_where_else_to_go(tmp_path: Path, mo
     with pytest.raises(LaunchError, match=r"MiB are free in .*make room, or set ELASWAVE_RUNS to "):
         run_folder.ensure(tmp_path / "runs" / "new", 0)
     old = tmp_path / "old"
-    old.mkdir()
+    (old / "events").mkdir(parents=True)
     assert run_folder.ensure(old, 0) == old, "a node that comes back to its job is not turned away"
