@@ -132,6 +132,7 @@ def _is_granted(option: int, num_bytes: int) -> bool:
         return probe.getsockopt(socket.SOL_SOCKET, option) >= num_bytes
 
 
+NO_GROUP = 0  # in place of the id of a group
 REPORT_S = 1.0  # interval at which a wait is reported to the watcher
 LOOK_S = 1.0  # longest time between two polls while a device computes
 
@@ -158,6 +159,7 @@ class Mesh:
         address: what other workers need to connect to this one; JSON-able.
         edits: how many times the groups have changed.
         watcher: is notified of waits of a second or more.
+        on_wait: is called whenever a wait is about to block.
     """
 
     def __init__(
@@ -183,6 +185,7 @@ class Mesh:
         self._by_fd: dict[int, Link] = {}
         self._scratch = np.empty(0, np.uint8)
         self.watcher: Watcher | None = None
+        self.on_wait: Callable[[], None] = lambda: None
         self._events = self.edits = 0
         self._known: Mapping[str, object] = {}  # workers of this view; others may have connected from a later one
         self._others: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
@@ -234,6 +237,19 @@ class Mesh:
 
     def group(self, name: str) -> Group:
         return self._groups[name]
+
+    def send_note(self, peer: str, tag: int, payload: bytes) -> None:
+        """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here."""
+        if (link := self.links.get(peer)) is not None:
+            link.send(pack(Kind.NOTE, group=NO_GROUP, epoch=self.epoch, tag=tag, size=len(payload)) + payload)
+
+    def notes_with(self, tag: int) -> dict[str, bytes]:
+        """The newest note of this tag and epoch, by sender."""
+        wanted = NO_GROUP, self.epoch, tag
+        return {key[0]: bytes(payload) for key, payload in self.inbox.notes.items() if key[1:] == wanted}
+
+    def forget_note(self, peer: str, tag: int) -> None:
+        del self.inbox.notes[peer, NO_GROUP, self.epoch, tag]
 
     def scratch(self, num_bytes: int) -> np.ndarray:
         """Temporary memory for one collective, reused because page faults in new memory take longer than a sum."""
@@ -333,6 +349,7 @@ class Mesh:
                     raise PeerLost(newer)
                 if waited_s >= limit_s:
                     raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
+                self.on_wait()
                 self._progress(min(limit_s - waited_s, look_s))
                 if done():
                     return

@@ -4,4 +4,4 @@ They train with `loop`. `launched` stands between all of them and the launcher; 
 scripts that don't import elaswave.
 """
 
-__all__ = ["accelerate", "launched", "lightning", "training_arguments", "transformers"]
+__all__ = ["accelerate", "launched", "lightning", "script_loop", "training_arguments", "transformers"]

@@ -21,6 +21,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import PLACE, Batchwise, Loader, read_place, write_place
+from elaswave.integrations.launched import role
 from elaswave.job import Job
 
 __all__ = ["Accelerator"]
@@ -65,19 +66,18 @@ class Accelerator(accelerate.Accelerator):
         self.__training = Batchwise(self.__job, self.gradient_accumulation_steps, "accelerator.backward", old_seed)
         self.__training.skips = lambda: self.optimizer_step_was_skipped
         self.__trackers: tuple[Any, Any] | None = None
-        self.__is_main = launched.set_main(launched.is_main(self.__job))
+        role.follow(self.__job, self.__take_over)
 
-    def __check_role(self) -> None:
-        """Become the main process if the previous one was lost; then open the trackers here."""
-        before, self.__is_main = self.__is_main, launched.set_main(launched.is_main(self.__job))
-        if self.__is_main and not before and self.__trackers is not None:
+    def __take_over(self) -> None:
+        """The main process was lost, and this one is its successor: open the trackers here."""
+        if self.__trackers is not None:
             super().init_trackers(*self.__trackers[0], **self.__trackers[1])
 
     def init_trackers(self, *args: Any, **more: Any) -> None:
         """See accelerate. Only the main process opens trackers; its successor opens them when it takes over."""
-        self.__trackers = args, more
-        if self.__is_main:
+        if role.ask():
             super().init_trackers(*args, **more)
+        self.__trackers = args, more
 
     def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
         """See accelerate, which would run the function on every worker, as each looks like the only process."""
@@ -101,7 +101,7 @@ class Accelerator(accelerate.Accelerator):
         Before the loop others get 1. If a script takes its part of the data by this number, the job notices that the
         workers have different data.
         """
-        return 0 if self.__training.inside or self.__is_main else 1
+        return 0 if self.__training.inside or role.is_main() else 1
 
     @property
     def is_last_process(self) -> bool:
@@ -128,11 +128,7 @@ class Accelerator(accelerate.Accelerator):
         if getattr(getattr(data_loader.dataset, "_distributed", None), "world_size", 1) > 1:
             why = "gives each process other samples; leave it out, as elaswave shares out the batches"
             raise ConfigError("DataLoader.dataset", "split_dataset_by_node", why)
-        return Loader(self.__training, data_loader, self.__receive)
-
-    def __receive(self, batch: Any) -> Any:
-        self.__check_role()
-        return send_to_device(batch, self.device)
+        return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
 
     def prepare_scheduler(self, scheduler: LRScheduler) -> "Scheduler":
         found = Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
@@ -182,7 +178,7 @@ class Accelerator(accelerate.Accelerator):
             self.project_configuration.iteration += 1
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
-        with launched.aside(Path(output_dir)) if is_new else nullcontext(output_dir) as place:
+        with role.alone(), launched.aside(Path(output_dir)) if is_new else nullcontext(output_dir) as place:
             folder = Path(super().save_state(place and str(place), *args, **more))
             write_place(folder, self.__training.state())
         return Path(output_dir) if is_new else folder
@@ -199,6 +195,7 @@ class Accelerator(accelerate.Accelerator):
 
     def end_training(self) -> None:
         """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
+        role.ask()  # a successor has to open the trackers that it closes
         super().end_training()
         launched.release(self.__job)
 

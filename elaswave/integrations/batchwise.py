@@ -3,6 +3,7 @@
 import copy
 import json
 import math
+import sys
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -20,6 +21,8 @@ from torch.utils.data import DataLoader
 from elaswave.data.torch_dataset import GENERATORS
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.launched import role
+from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
 from elaswave.loop import epochs
 from elaswave.loop.batches import batches_of, share_list
@@ -31,6 +34,10 @@ PLAIN = bool | int | float | str | None
 """Types of values in a call that are the same for every batch, or else make it another call."""
 PLACE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 FORMAT = 1  # of that file
+LEFT_TOO_SOON = (
+    "ends the function of the training loop, and this worker has a further batch in the step; leave the loop by "
+    "`break`, and write a `return` behind it"
+)
 
 
 def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
@@ -221,13 +228,35 @@ class Batchwise:
         self._step: Step | None = None
         self._batches: Iterator[Any] = iter(())
         self._next: Any = NONE
+        self._unfinished: Iterator[Any] | None = None  # the epoch of a loop that the script is about to enter again
 
     def keep(self, *things: Any) -> None:
         self.job.keep(*things)
         self.modules += [one for one in things if isinstance(one, torch.nn.Module)]
 
-    def epoch(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
+    def batches(self, loader: DataLoader, skipped: int, move: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
+        script_loop = ScriptLoop(sys._getframe())
+        epoch, self._unfinished = self._unfinished or self._epoch(loader, skipped), None
+        for batch in epoch:
+            if self._step is not None:
+                script_loop.count(self._turn(self._step) - skipped)
+            try:
+                yield move(batch)
+            except GeneratorExit:
+                # The script has counted the step as done, but this worker has a further batch in it, for which all
+                # that is put back. The script will leave its loop again after that batch.
+                if script_loop.was_left and not self._waits and loop_of(self.job).changes.will_put_back:
+                    self._unfinished = epoch
+                    script_loop.enter_again(ConfigError("return", f"step {self.job.step + 1}", LEFT_TOO_SOON))
+                raise
+
+    def _turn(self, step: Step) -> int:
+        """How many batches of the epoch each worker has before the current one, if all workers are there."""
+        loop = loop_of(self.job)
+        return step.batches[loop.shares.current if loop.computing else 0] // launched.workers()
+
+    def _epoch(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
         job, workers, saved, self._saved = self.job, launched.workers(), self._saved, None
         goes_on = saved is not None and skipped > 0
         epoch = self._epochs - goes_on
@@ -284,7 +313,9 @@ class Batchwise:
     def _offer(self, batch: Any) -> Iterator[Any]:
         """Let the script compute a batch, and check that it has."""
         self.whole, self._waits, rates = False, True, self._rates()
+        role.is_main()  # a successor takes over here at the latest
         yield batch
+        role.meet()
         if self._waits:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "
@@ -331,7 +362,7 @@ class Batchwise:
     def go_on(self, state: dict[str, Any]) -> None:
         self._saved, self._epochs = state, state["epochs"]
         loop_of(self.job).gradients.resume(state["exponents"])
-        loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=launched.is_main(self.job))
+        loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
 def write_place(folder: Path, state: dict[str, Any]) -> None:
@@ -379,8 +410,9 @@ class Loader:
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
+        role.meet()
         if any(module.training for module in training.modules):
-            yield from map(self._move, training.epoch(self.loader, self._skipped))
+            yield from training.batches(self.loader, self._skipped, self._move)
             return
         before, outputs = training.outputs, Outputs(training.job, training.modules, self._move, together=False)
         training.outputs = outputs

@@ -30,6 +30,7 @@ from elaswave.config import Config
 from elaswave.coordination import arrival, last_words
 from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
 from elaswave.errors import ConfigError, DeadlineExceeded
+from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.member.joining import leave_job, take_place
 from elaswave.member.member import run_folder
@@ -47,7 +48,6 @@ NO_FSDP = "is not elastic; for a model that doesn't fit, write a loop of your ow
 OWN_GROUP = "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
 
 _hidden: dict[str, str] = {}
-_is_main: bool | None = None
 _held: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
 idle = False  # only another package has imported accelerate, perhaps for its tools: `hide` when it is used
@@ -119,6 +119,7 @@ def refuse_fsdp() -> None:
 
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
+    role.meet()
     if _held is not None and _held.view is not None:
         release(_held)  # the script begins another training, and has not ended this one
     config = Config()
@@ -144,16 +145,6 @@ def workers() -> int:
     return int(os.environ.get(WORKERS) or _hidden.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
-def is_main(job: Job | None) -> bool:
-    return starts_first() if job is None or job.member.view is None else job.is_main
-
-
-def set_main(now: bool) -> bool:
-    global _is_main
-    _is_main = now
-    return now
-
-
 def place_in(job: Job) -> dict[str, Any]:
     """What a framework's checkpoint needs of a job, so that a run can continue on any number of workers."""
     loop = loop_of(job)
@@ -163,6 +154,9 @@ def place_in(job: Job) -> dict[str, Any]:
 def starts_first() -> bool:
     """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
     return _hidden.get("RANK", "0") == "0" and not arrival.is_late()
+
+
+role = Role(starts_first)
 
 
 @contextmanager
@@ -229,6 +223,7 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
     A framework's barrier would be blocked by a lost process, and a new one would wait alone. Here the lock of a file
     decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
     """
+    role.meet()
     run, number = run_folder(), next(_numbers)
     if run is None:
         yield True
@@ -243,7 +238,8 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
                 raise DeadlineExceeded(text)
             time.sleep(LOOK_S)
         if not place.stat().st_size:
-            yield True
+            with role.alone():  # the main worker may be waiting for the lock
+                yield True
             file.write("done\n")
             return
     yield False
@@ -255,10 +251,6 @@ def _locked(file: int) -> bool:
     except BlockingIOError:
         return False
     return True
-
-
-def is_main_process() -> bool:
-    return starts_first() if _is_main is None else _is_main
 
 
 @contextmanager
@@ -276,7 +268,7 @@ def tell(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
     methods that wait for other processes.
     """
     for name in roles:
-        setattr(kind, name, property(lambda _: is_main_process()))
+        setattr(kind, name, property(lambda _: role.ask()))
     for name, method in waiting.items():
         setattr(kind, name, method)
 
@@ -286,6 +278,7 @@ tell(
     ("is_main_process", "is_local_main_process", "is_last_process"),
     local_main_process_first=first,
     main_process_first=lambda state: first(state, local=False),
+    wait_for_everyone=lambda _: role.meet(),
 )
 
 

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import Batchwise, Loader
+from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_trainer import TrainerStrategy, device_of, seed_of_lightning
 from elaswave.job import Job
 
@@ -41,17 +42,19 @@ class FabricStrategy(SingleDeviceStrategy):
         self.job = launched.held(job, seed_of_lightning())
         self.__training, self.__is_asked = Batchwise(self.job, accumulate, "fabric.backward"), False
         self.__training.skips = lambda: self.__is_asked
+        role.follow(self.job, self.__update_role)
         self.__update_role()
 
-    def __update_role(self) -> bool:
-        is_main = launched.is_main(self.job)
-        self.local_rank = rank_zero_only.rank = 0 if is_main else 1
-        return is_main
+    def __update_role(self) -> None:
+        self.local_rank = rank_zero_only.rank = 0 if role.is_main() else 1
 
     @property
     def is_global_zero(self) -> bool:
         """Whether this worker logs and writes; if it is lost, another one does."""
-        return self.__update_role()
+        return role.ask()
+
+    def barrier(self, *args: Any, **more: Any) -> None:
+        role.meet()
 
     @property
     def is_whole(self) -> bool:
@@ -93,6 +96,7 @@ class FabricStrategy(SingleDeviceStrategy):
         super().backward(tensor, module, *args, **more)
         self.__training.done(tensor)
         self.__is_asked = False
+        self.__update_role()
 
     def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
         self.__training.mark_shared()
@@ -128,6 +132,8 @@ STRATEGY_REGISTRY.register(NAME, FabricStrategy, "goes on when workers are lost"
 
 def chosen(strategy: Any) -> Any:
     """The strategy for a script that doesn't import elaswave: the elastic one in place of those that it can replace."""
+    if strategy == NAME or isinstance(strategy, TrainerStrategy | FabricStrategy):
+        return strategy
     is_plain = isinstance(strategy, str) and (strategy == "auto" or strategy.startswith("ddp"))
     if is_plain or isinstance(strategy, DDPStrategy | TrainerDDPStrategy):
         return NAME
@@ -153,22 +159,21 @@ def devices_here(devices: Any, nodes: int) -> Any:
 
 
 def _connect(connector: Any, kind: type) -> None:
-    """Adapt the arguments of a Trainer or Fabric in a job: Lightning refuses more devices than one worker sees."""
+    """Adapt the arguments of a Trainer or Fabric: Lightning refuses more devices than one worker sees."""
     begin: Callable[..., None] = connector.__init__
 
     @wraps(begin)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
-        refuse_fsdp(strategy)
-        if launched.unedited:
-            strategy = chosen(strategy)
-        if strategy == NAME or isinstance(strategy, kind):
-            devices, num_nodes = devices_here(devices, num_nodes), 1
+        if launched.in_job() or launched.unedited:
+            refuse_fsdp(strategy)
+            strategy = chosen(strategy) if launched.unedited else strategy
+            if strategy == NAME or isinstance(strategy, kind):
+                devices, num_nodes = devices_here(devices, num_nodes), 1
         begin(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
 
     connector.__init__ = init
 
 
 launched.check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open", "evaluate"))
-if launched.in_job():
-    _connect(accelerator_connector._AcceleratorConnector, TrainerStrategy)
-    _connect(fabric_connector._Connector, FabricStrategy)
+_connect(accelerator_connector._AcceleratorConnector, TrainerStrategy)
+_connect(fabric_connector._Connector, FabricStrategy)

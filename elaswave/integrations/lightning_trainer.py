@@ -22,7 +22,7 @@ from lightning.fabric.utilities.data import has_len
 from lightning.pytorch import callbacks
 from lightning.pytorch.loggers import CSVLogger, MLFlowLogger
 from lightning.pytorch.strategies import SingleDeviceStrategy
-from lightning.pytorch.trainer.states import TrainerFn
+from lightning.pytorch.trainer.states import TrainerFn, TrainerStatus
 from lightning_utilities.core.rank_zero import rank_zero_only
 from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
@@ -32,7 +32,7 @@ from elaswave.coordination.run_folder import VARIABLE
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import PLAIN, Outputs, called_by
-from elaswave.integrations.launched import once
+from elaswave.integrations.launched import once, role
 from elaswave.job import Job, loop_of
 from elaswave.loop import reports
 from elaswave.loop.batches import batches_of
@@ -95,6 +95,7 @@ def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
             path = Path(logger.log_dir) / "metrics.csv"
             rows = list(csv.DictReader(path.open(newline=""))) if path.is_file() else []
             logger.experiment.metrics[:0] = rows
+            logger.experiment.save()  # it has removed the file, and may never log again
 
 
 class Progress:
@@ -208,7 +209,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         launched.check()
         super().__init__(**more)
         self.job: Any = job
-        self.__is_own, self.__is_main = job is None, True
+        self.__is_own = job is None
         self.accumulate = self.workers = 1
         self.__error: BaseException | None = None
         self.__at_sigterm: Any = None
@@ -217,6 +218,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__other, self.__is_fresh = NONE, False
         self.__outputs: Outputs | None = None
         self.__how: dict[str, Any] = {}
+        role.meet()
         self.__update_role()
 
     @property
@@ -228,16 +230,20 @@ class TrainerStrategy(SingleDeviceStrategy):
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     def __update_role(self) -> None:
-        known = self.job is not None and self.job.member.view is not None
-        before, self.__is_main = self.__is_main, launched.is_main(self.job)
-        rank_zero_only.rank = 0 if self.__is_main else 1
-        self.local_rank = rank_zero_only.rank if known else 0  # one prints
-        if known and self.__is_main and not before:
-            take_over_logs(self.trainer.loggers, loop_of(self.job).trackers.known)
+        is_fitting = self.job is not None and self.job.member.view is not None and not self.job.member.done
+        rank_zero_only.rank = 0 if role.is_main() else 1
+        self.local_rank = rank_zero_only.rank if is_fitting else 0  # one prints
+
+    def __take_over(self) -> None:
+        """The main worker was lost, and this one is its successor."""
+        self.__update_role()
+        take_over_logs(self.trainer.loggers, loop_of(self.job).trackers.known)
 
     @property
     def is_global_zero(self) -> bool:
-        return self.__is_main
+        """A running Trainer asks at every batch, and leaves its files to the strategy: it needn't wait."""
+        is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
+        return role.is_main() if is_running else role.ask()
 
     @property
     def root_device(self) -> torch.device:
@@ -246,12 +252,14 @@ class TrainerStrategy(SingleDeviceStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
+        self.trainer._logger_connector.log_eval_end_metrics = self.__log_results
         if not self.__fits:
             return
         refuse(self.trainer, self.lightning_module)
         if self.__is_own:
             self.job = launched.join(seed_of_lightning())
             self.job.__enter__()
+        role.follow(self.job, self.__take_over)
         self.__at_sigterm = signal.getsignal(signal.SIGTERM)
         self.accumulate, self.trainer.accumulate_grad_batches = self.trainer.accumulate_grad_batches, 1
         self.workers = launched.workers()
@@ -268,6 +276,13 @@ class TrainerStrategy(SingleDeviceStrategy):
                 type(connector).prepare_data(connector)
                 self.local_rank = before
 
+    def __log_results(self, metrics: Any) -> None:
+        """Replaces the call that logs an evaluation: if the main worker was lost in that, its successor logs it."""
+        connector = self.trainer._logger_connector
+        role.ask()
+        type(connector).log_eval_end_metrics(connector, metrics)
+        role.meet()
+
     def setup(self, trainer: Any) -> None:
         """A run keeps the size of its steps, on which schedules depend that the module makes here."""
         loops = trainer._checkpoint_connector._loaded_checkpoint.get("loops", {})
@@ -275,12 +290,13 @@ class TrainerStrategy(SingleDeviceStrategy):
         for saved in (one for one in states if "workers" in one):
             self.workers = saved["workers"]
             if runs := saved.get("trackers"):
-                loop_of(self.job).trackers.resume(runs, logs=self.__is_main)
-                take_over_logs(trainer.loggers if self.__is_main else (), runs)
+                loop_of(self.job).trackers.resume(runs, logs=role.is_main())
+                take_over_logs(trainer.loggers if role.is_main() else (), runs)
         super().setup(trainer)
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
+        role.meet()
         if name == "run-stage" and self.__fits:
             signal.signal(signal.SIGTERM, self.__at_sigterm)  # the job handles it: this worker leaves after the step
             self.__begin()
@@ -436,7 +452,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __write(self, work: Any) -> None:
         if self.job is not None and loop_of(self.job).is_between:
             self.job.on_main(work)
-        elif self.__is_main:
+        elif role.ask():
             work()
 
 

@@ -10,7 +10,7 @@ import dataclasses
 import json
 import math
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -20,13 +20,17 @@ import transformers
 from accelerate.data_loader import SeedableRandomSampler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import IterableDataset
+from transformers.integrations import TensorBoardCallback
 from transformers.trainer_callback import ExportableState, TrainerCallback, TrainerControl
+from transformers.utils.logging import set_verbosity
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.launched import role
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.job import Job, loop_of
 from elaswave.loop.loop import Step
+from elaswave.member.member import run_folder
 from elaswave.numerics.digests import digest_of_all, flat
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
@@ -224,6 +228,14 @@ def refuse(args: Any) -> None:
         raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)
 
 
+def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
+    """Name TensorBoard's folder after the job; by default it has the time at which the main worker opens it."""
+    if (folder := run_folder()) is not None:
+        for callback in callbacks:
+            if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
+                callback.logging_dir = str(Path(output_dir, "runs", folder.name))
+
+
 def generated_for(args: Any) -> int:
     """For how many batches a trainer of TRL generates at once; 1 for other trainers."""
     return getattr(args, "steps_per_generation", None) or 1
@@ -251,10 +263,11 @@ class Elastic(_Other):
         refuse(args)
         self.__job: Any = job
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
-        self.__given, self.__is_main, self.__workers = job is not None, True, launched.workers()
+        self.__given, self.__workers = job is not None, launched.workers()
         self.__step: Step | None = None
         self.__steps: Any = iter(())
-        launched.set_main(launched.is_main(job))
+        self.__trains = False
+        role.meet()
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
 
@@ -265,23 +278,35 @@ class Elastic(_Other):
     # -- main worker -------------------------------------------------------------------------------------------
 
     def is_world_process_zero(self) -> bool:
-        return launched.is_main_process()
+        return role.ask()
 
     is_local_process_zero = is_world_process_zero
 
     def __check_role(self) -> None:
-        before, self.__is_main = self.__is_main, launched.set_main(launched.is_main(self.__job))
-        self.state.is_world_process_zero = self.state.is_local_process_zero = self.__is_main
-        if self.__is_main and not before:  # only the main worker has open progress bars and loggers
-            handler, every = self.callback_handler, self.callback_handler.callbacks
-            handler.callbacks = [one for one in every if type(one).__module__.startswith("transformers.")]
-            for one in handler.callbacks:
-                if getattr(one, "_initialized", False):  # initialised without a run, as this was not the main worker
-                    one._initialized = False
-            try:
+        """Tell callbacks whether this is the main worker."""
+        self.state.is_world_process_zero = self.state.is_local_process_zero = role.is_main()
+
+    def __take_over(self) -> None:
+        """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
+        self.__check_role()
+        set_verbosity(self.args.get_process_log_level())
+        handler, every = self.callback_handler, self.callback_handler.callbacks
+        handler.callbacks = [callback for callback in every if type(callback).__module__.startswith("transformers.")]
+        for callback in handler.callbacks:
+            if getattr(callback, "_initialized", False):  # without a run, as this was not the main worker
+                callback._initialized = False
+        try:
+            if self.__trains:
                 handler.call_event("on_train_begin", self.args, self.state, self.control)
-            finally:
-                handler.callbacks = every
+        finally:
+            handler.callbacks = every
+
+    def log(self, *args: Any, **more: Any) -> None:
+        """See transformers. If the main worker is lost before it has logged this, its successor does."""
+        role.ask()
+        self.__check_role()
+        super().log(*args, **more)
+        role.meet()
 
     # -- the job -----------------------------------------------------------------------------------------------
 
@@ -289,8 +314,14 @@ class Elastic(_Other):
         """See transformers. Every worker calls this equally often."""
         if not self.__given:
             self.job = self.__job = launched.join(self.args.seed)
+        role.follow(self.__job, self.__take_over)
+        name_logs(self.callback_handler.callbacks, self.args.output_dir)
         with nullcontext() if self.__given else self.__job:
-            found = super().train(*args, **more)
+            self.__trains = True
+            try:
+                found = super().train(*args, **more)
+            finally:
+                self.__trains = False
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
             return found
@@ -305,7 +336,7 @@ class Elastic(_Other):
         self.__workers = self.__scales.workers = saved.get("workers", self.__workers)
         self.__scales.exponents, self.__scales.position = saved.get("exponents", []), saved.get("position")
         if runs := saved.get("trackers"):
-            loop_of(self.__job).trackers.resume(runs, logs=launched.is_main_process())
+            loop_of(self.__job).trackers.resume(runs, logs=role.is_main())
         return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
@@ -450,6 +481,7 @@ class Elastic(_Other):
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches."""
+        role.meet()
         loader, process = getattr(dataloader, "base_dataloader", dataloader), self.preprocess_logits_for_metrics
         if self.__job is None or not loop_of(self.__job).is_between or isinstance(loader.dataset, IterableDataset):
             return super().evaluation_loop(dataloader, *args, **more)
@@ -490,9 +522,9 @@ class Elastic(_Other):
 
     def __save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
-        launched.set_main(True)
         self.__scales.note()
-        super()._save_checkpoint(self.model_wrapped, None)
+        with role.alone(as_main=True):
+            super()._save_checkpoint(self.model_wrapped, None)
         folder = f"{self.args.output_dir}/checkpoint-{self.state.global_step}"
         return f"To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds {folder}"
 

@@ -396,7 +396,8 @@ class Crew:
         if self.is_first and member.run_folder is not None and self._loop.computes_alone:
             leave = taking_over.leaver(self._loop, member.run_folder)
         links = member.client, member.mesh, member.course
-        begin_stay(Stay(member.training + 1, *links, known, leave, self.has_state, is_main=self.is_first))
+        successors = self._loop.main, *self.worker_ids
+        begin_stay(Stay(member.training + 1, *links, known, leave, self.has_state, self.is_first, successors))
         member.stays = True
 
 

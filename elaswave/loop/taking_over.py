@@ -149,6 +149,11 @@ class Changes:
         self.shown.add(row)
         return self.one_of > 0 and len(self.shown) == before
 
+    @property
+    def will_put_back(self) -> bool:
+        """Whether what the script changes now will be put back."""
+        return self._undo is not None
+
     def put_back(self) -> None:
         """Let the script not see that computation. What changes there is each worker's own, if it sees all batches."""
         if self._undo is not None:

@@ -7,6 +7,7 @@ import secrets
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from signal import Signals
 from typing import Any
 
@@ -96,6 +97,7 @@ class Stay:
     leave: Callable[[], None] | None  # leaves the state of the ended training to new workers; None in most members
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     is_main: bool  # it is the main worker when the next training begins
+    successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
     pid: int = field(default_factory=os.getpid)  # children of the process inherit this
 
 
@@ -105,14 +107,25 @@ _stay: Stay | None = None
 def begin_stay(stay: Stay) -> None:
     global _stay
     stay.client.rest()
-    stay.client.on_view = stay.mesh.watcher = None  # they would keep the job in memory
+    stay.client.on_view = partial(_note_view, stay.course, stay.mesh)  # the member's would keep the job in memory
+    stay.mesh.watcher = None
     _stay, HERE.done = stay, stay.has_state
     atexit.unregister(leave_job)
     atexit.register(leave_job)
 
 
+def _note_view(course: Course, mesh: Mesh, view: View) -> None:
+    """Keep a view for the next training, which enters it."""
+    if (cut := course.received(view)) is not None:
+        mesh.interrupt(cut)
+
+
+def current_stay() -> Stay | None:
+    return _stay if _stay is not None and _stay.pid == os.getpid() else None
+
+
 def next_training() -> int:
-    return _stay.training if _stay is not None and _stay.pid == os.getpid() else 0
+    return 0 if (stay := current_stay()) is None else stay.training
 
 
 def end_stay() -> Stay | None:

@@ -84,6 +84,29 @@ def test_a_script_that_loses_a_worker_has_the_bits_of_one_process(name, warm, al
     assert passes(shown) < passes(expected) or name != "accelerate"  # its evaluations are shared out
 
 
+@pytest.mark.parametrize(
+    ("name", "first"),
+    [
+        ("accelerate", "step"),
+        ("transformers", "evaluation"),
+        pytest.param("fabric", "step", marks=pytest.mark.slow),
+        pytest.param("lightning", "evaluation", marks=pytest.mark.slow),
+    ],
+)
+def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, first, warm: Starter, tmp_path: Path):
+    """Two of three workers are lost. The loops of Accelerate and Fabric count by `enumerate`, and end by `break`."""
+    script, variables = [str(ROOT / "tests/support/main_lost_script.py"), name], {"ELASWAVE_WORKERS": "3"}
+    log = tmp_path / "alone.log"
+    assert warm.start([*script, str(tmp_path / "alone")], variables, log).wait(250) == 0, log.read_text()
+    script += [str(tmp_path / "killed"), first, "end"]
+    with MiniJob(warm, tmp_path / "run", workers=3, script=script, variables=variables, replace=False) as job:
+        while job.running:
+            assert job.ended(60), job.log()
+        assert sorted(job.statuses) == [-9, -9, 0], job.log()
+    assert (tmp_path / "alone" / "end").is_file()
+    assert contents(tmp_path / "killed") == contents(tmp_path / "alone")
+
+
 @needs("dev", "trl")
 def test_a_trainer_that_learns_from_what_it_generates_loses_a_worker(warm: Starter, tmp_path: Path):
     script, shown = [str(ROOT / "tests/support/trl_script.py")], list[str]()
@@ -143,3 +166,9 @@ def names(folder: Path) -> set[str]:
     """Files that a script has left, but for the name that a job gives to its logs."""
     found = {str(path.relative_to(folder)) for path in folder.rglob("*") if path.is_file()}
     return {re.sub(r"lightning_logs/[^/]+", "lightning_logs/*", name) for name in found}
+
+
+def contents(folder: Path) -> dict[str, bytes]:
+    """The files of a script, but for its pickled arguments, which name the folder."""
+    files = [path for path in folder.rglob("*") if path.is_file() and path.name != "training_args.bin"]
+    return {str(path.relative_to(folder)): path.read_bytes() for path in files}

@@ -1,0 +1,91 @@
+"""A script's `for` loop over a prepared loader, which runs more often than the script expects.
+
+A worker that has the batches of a lost one must run the loop's body for each of them. What the body changes in these
+additional runs is put back, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
+around the loader, and a `break` that has ended the loop.
+"""
+
+import ctypes
+import dis
+import gc
+import inspect
+import sys
+from collections.abc import Container
+from functools import cached_property
+from types import FrameType, GeneratorType
+from typing import Any
+
+from elaswave.member.life import by_choice
+
+
+class ScriptLoop:
+    """The loop that takes batches from a generator; `frame` is that of the generator, while it runs."""
+
+    def __init__(self, frame: FrameType | None) -> None:
+        self._generators: set[int] = set()  # ids of the frames between the loop and the loader, such as tqdm's
+        while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
+            self._generators.add(id(frame))
+            frame = frame.f_back
+        is_for = frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
+        self._frame = frame if is_for else None
+        self._line = frame.f_lineno if frame is not None else 0
+        self._counted = 0
+
+    @cached_property
+    def _counts(self) -> list[ctypes.c_ssize_t]:
+        """The count of each `enumerate` around the loader. To look for them takes milliseconds."""
+        counters = [thing for thing in gc.get_objects() if type(thing) is enumerate]
+        counts = [_count_of(counter) for counter in counters if _owns(counter, self._generators)]
+        return [count for count in counts if count is not None]
+
+    def count(self, number: int) -> None:
+        """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
+        if number != self._counted:
+            for count in self._counts:
+                count.value += number - self._counted
+        self._counted = number + 1
+
+    @property
+    def was_left(self) -> bool:
+        """Whether the generator is being closed by a `break` or `return` of the loop."""
+        return by_choice(self._frame)
+
+    def enter_again(self, refusal: Exception) -> None:
+        """Let the script go on at its `for`, as a debugger's `jump` does; it gets `refusal` where that can't be."""
+        frame = self._frame
+        assert frame is not None
+        tracer, frame_tracer = sys.gettrace(), frame.f_trace
+
+        def jump(_frame: FrameType, _event: str, _argument: object) -> None:
+            try:
+                frame.f_lineno = self._line  # type: ignore[misc]
+            except ValueError:  # the function returns without a further line
+                raise refusal from None
+            finally:
+                frame.f_trace = frame_tracer
+                sys.settrace(tracer)
+
+        frame.f_trace = jump
+        sys.settrace(lambda *_: None)
+
+
+def _owns(counter: Any, frames: Container[int]) -> bool:
+    """Whether an `enumerate` alone refers to the generator of one of these frames: then it lives while that runs.
+
+    A reference to it would make sure of that, too, but would keep `break` from closing the generators.
+    """
+    iterator, references = _source_of(counter)
+    is_on_the_way = isinstance(iterator, GeneratorType) and id(iterator.gi_frame) in frames
+    return is_on_the_way and references == _source_of(enumerate(item for item in ()))[1]
+
+
+def _source_of(counter: Any) -> tuple[object, int]:
+    """What an `enumerate` takes its items from, and the reference count of that."""
+    iterator = counter.__reduce__()[1][0]
+    return iterator, sys.getrefcount(iterator)
+
+
+def _count_of(counter: Any) -> ctypes.c_ssize_t | None:
+    """Python has no call that sets the count of an `enumerate`. It is the object's first field; None if it isn't."""
+    field = ctypes.c_ssize_t.from_address(id(counter) + object.__basicsize__)
+    return field if field.value == counter.__reduce__()[1][1] else None
