@@ -1,15 +1,13 @@
-"""How many workers `elaswave run` starts when nobody says so."""
+"""What `elaswave run` makes of its command line."""
 
 from pathlib import Path
 
 import pytest
 import torch
 
-from elaswave.cli import run
 from elaswave.cli.main import main
 from elaswave.config import load
 from elaswave.coordination.launch_settings import as_launched
-from elaswave.errors import ConfigError
 
 
 @pytest.mark.parametrize(("device", "workers"), [("nvidiactl", 2), ("nvidia0", 3), ("kfd", 3), ("dri/renderD128", 3)])
@@ -28,13 +26,12 @@ def test_one_worker_for_each_accelerator(device: str, workers: int, torchrun, tm
 
 def test_options_before_the_script_set_its_checkpoints_where_it_has_not_chosen(tmp_path, monkeypatch):
     jobs = []
-    monkeypatch.setattr(run, "run_to_end", lambda _config, job, *_, **__: jobs.append(job) or 1)
+    monkeypatch.setattr("elaswave.cli.run.run_to_end", lambda _config, job, *_, **__: jobs.append(job) or 1)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("pass")
-    run.run(["--checkpoint.every_steps=100", "--checkpoint.resume", "auto", "train.py", "--checkpoint", "mine.pt"])
+    main(["run", "--checkpoint.every_steps=100", "--checkpoint.resume", "auto", "train.py", "--checkpoint", "mine.pt"])
     (job,) = jobs
     assert job.command == ("train.py", "--checkpoint", "mine.pt")
     checkpoint = as_launched(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
     assert (checkpoint.every_steps, checkpoint.resume) == (7, "auto")
-    with pytest.raises(ConfigError, match=r"checkpoint\.every_steps"):
-        run.run(["--checkpoint.every_steps=often", "train.py"])
+    assert main(["run", "--checkpoint.every_steps=often", "train.py"]) == 2
