@@ -61,6 +61,10 @@ class Dismissed(ElasWaveError):
     """A spare or newcomer is not needed, as the job is finished or this node leaves it; the process may exit with 0."""
 
 
+class Interrupted(KeyboardInterrupt, SystemExit):
+    """Ctrl-C has stopped the job after a whole step. Unless the script catches it, its process ends quietly."""
+
+
 class Fenced(ElasWaveError):
     """This process was declared dead, or has lost the connection to the majority, and must stop."""
 

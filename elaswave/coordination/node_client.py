@@ -9,6 +9,7 @@ import socket
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
+from signal import SIGINT
 from typing import Self
 
 from elaswave.clock import Deadline
@@ -31,6 +32,7 @@ class NodeClientCore:
     rank: int = -1  # -1 until it has joined
     local_rank: int | None = None  # the local rank that a spare has taken over; None before
     leaving: bool = False  # the node asked for a planned leave at the next step boundary
+    is_interrupted: bool = False  # the reason for that is Ctrl-C
     spares: int = 0  # how many spares are ready on this node
     view: View | None = None  # the newest one
     verdict: ElasWaveError | None = None  # why this worker must stop; None while it may go on
@@ -45,8 +47,9 @@ class NodeClientCore:
                 self.node_id, self.host_id = message.node_id, message.host_id
             case msg.Activate(local_rank=local_rank):
                 self.local_rank = local_rank
-            case msg.LeaveSoon():
+            case msg.LeaveSoon(is_interrupt=is_interrupt):
                 self.leaving = True
+                self.is_interrupted |= is_interrupt
             case msg.Spares(ready=ready):
                 self.spares = ready
             case msg.Turned(turn=turn, reason=reason):
@@ -276,6 +279,7 @@ class NodeClient(NodeClientCore):
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
         self.leaving = self.told_to_end = True
+        self.is_interrupted |= signal == SIGINT
 
     def failing(self, error: str, *, lasting: bool = False) -> None:
         """Tell the other workers the error with which this one is about to exit; `lasting`: the job can't continue."""

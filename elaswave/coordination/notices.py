@@ -170,6 +170,8 @@ def heed(leave: Callable[[int], None]) -> Callable[[], None]:
             os.kill(os.getpid(), number)
         if first:
             leave(number)
+        if number == signal.SIGINT and HERE.done:  # behind its training, a script has no step to finish
+            raise KeyboardInterrupt
 
     def release() -> None:
         end_record()

@@ -130,7 +130,9 @@ def join(seed: int | None) -> Job:
         sys.stderr.write(f"elaswave: {unedited} trains elastically as it is: if a worker is lost, the others go on\n")
     told = True
     with shown():
-        return session.join(config)
+        job = session.join(config)
+    job.member.checkpoints.script_advice = "Start the job again, from the script's newest checkpoint if it has one"
+    return job
 
 
 def check_joined(job: Job, package: str, entry: str) -> None:

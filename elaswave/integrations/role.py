@@ -171,7 +171,8 @@ class Role:
                 return
             mesh.send_note(main, WAITS_TAG, self._stretch)
             while not _has_passed(mesh, main, position) and stay.client.newest.member(main) is not None:
-                if deadline.passed() or mesh.inbox.ahead > mesh.epoch:  # in a later view, the next training has begun
+                has_next_training_begun = mesh.inbox.ahead > mesh.epoch
+                if deadline.passed() or stay.client.leaving or has_next_training_begun:
                     return
                 try:
                     mesh.poll(LOOK_S)

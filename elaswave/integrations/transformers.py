@@ -37,6 +37,7 @@ __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide()  # before a script makes its TrainingArguments
 
+GO_ON = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
 OWN = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
 TOKENS = "_total_train_tokens"  # attribute in which TRL's trainers count
@@ -370,6 +371,7 @@ class Elastic(_Other):
         self.__scales.follow(job)
         if self.args.save_strategy != "no":
             job.on_stop(self.__save_at_stop)
+            job.member.checkpoints.script_advice = f"{GO_ON} the newest checkpoint in {self.args.output_dir}"
         loader = getattr(self.__loader, "base_dataloader", self.__loader)
         sampler = getattr(loader.batch_sampler, "sampler", None)
         if isinstance(sampler, SeedableRandomSampler) and self.args.data_seed is None:
@@ -526,7 +528,7 @@ class Elastic(_Other):
         with role.alone(as_main=True):
             super()._save_checkpoint(self.model_wrapped, None)
         folder = f"{self.args.output_dir}/checkpoint-{self.state.global_step}"
-        return f"To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds {folder}"
+        return f"{GO_ON} {folder}"
 
 
 class Trainer(Elastic, transformers.Trainer):

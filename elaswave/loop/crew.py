@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import torch
 
@@ -20,7 +20,16 @@ from elaswave.communicator.group import Group, GroupSpec
 from elaswave.communicator.inbox import Handle
 from elaswave.coordination.last_words import HERE
 from elaswave.coordination.node_client import NodeClient
-from elaswave.errors import DeadlineExceeded, Differs, Dismissed, LaunchError, PeerLost, Unrecoverable, WorkersDiffer
+from elaswave.errors import (
+    DeadlineExceeded,
+    Differs,
+    Dismissed,
+    Interrupted,
+    LaunchError,
+    PeerLost,
+    Unrecoverable,
+    WorkersDiffer,
+)
 from elaswave.event_fields import Left, RecoveryFields
 from elaswave.events import BY_SCRIPT, Phase
 from elaswave.loop import taking_over
@@ -287,7 +296,7 @@ class Crew:
                         adopt()
                 elif self._life.boundary():
                     if member.departed:
-                        sys.exit(status_of(member.client))
+                        self._end_script()
                 elif all(row[2] for row in rows) and len(self.worker_ids) < len(self._loop.seated(members)):
                     with member.phase(Phase.MIGRATE, {}):
                         self._welcome(self.loop)
@@ -295,6 +304,14 @@ class Crew:
                     return
             except PeerLost:
                 self.enter()
+
+    def _end_script(self) -> NoReturn:
+        """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
+        member = self._member
+        if self._life.has_stopped and member.client.is_interrupted and self._loop.computes_alone:
+            member.done = True
+            raise Interrupted(status_of(member.client))
+        sys.exit(status_of(member.client))
 
     def _all_wait(self) -> bool:
         world, began_s = self._member.world(), self._member.recorder.clock.monotonic()

@@ -30,6 +30,7 @@ EQUIVALENT = ("capturable", "differentiable", "foreach", "fused")
 class Checkpoints:
     origin: Path | None = None
     is_later = False  # the script has done another training before: only with `auto` each finds its own checkpoint
+    script_advice = ""  # how to go on, where a framework writes the checkpoints
 
     def __init__(self, config: Config, run_folder: Path | None) -> None:
         self._config, self._run_folder = config.checkpoint, run_folder
@@ -88,6 +89,8 @@ class Checkpoints:
             with contextlib.suppress(ConfigError):
                 before = folders.resolve(self._config.resume, self._run_folder)
                 return f"It has written no checkpoint: start it again with --checkpoint.resume={before}, as before"
+        if self.script_advice and not self._config.every_steps:
+            return self.script_advice
         more = "" if self._config.every_steps else ", and set checkpoint.every_steps"
         return f"There is no checkpoint: start the job again from step 1{more}"
 

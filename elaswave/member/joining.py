@@ -40,6 +40,7 @@ class SoloClient:
     def __init__(self) -> None:
         self.worker_id, self.node_id, self.host_id = secrets.token_hex(6), "solo", "solo"
         self.rank, self.leaving, self.spares, self.told_to_end, self.status, self.memory = 0, False, 0, False, 0, 0
+        self.is_interrupted = False
         self.release: Callable[[], object] = lambda: None
         self.on_view: Callable[[View], None] | None = None
         self._view: View | None = None
@@ -74,6 +75,7 @@ class SoloClient:
     def ask_to_leave(self, signal: int) -> None:
         """Handle a signal to end: this process ends after the current step."""
         self.leaving, self.status = True, SIGNALLED + signal
+        self.is_interrupted = signal == Signals.SIGINT
         sys.stderr.write(f"elaswave: {Signals(signal).name}: ending after the current step; once more to end at once\n")
 
     def finish(self) -> None:

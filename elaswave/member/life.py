@@ -117,6 +117,7 @@ class Life:
     def __init__(self, member: Member, engine: Engine) -> None:
         self._member, self._engine, member.engine = member, engine, engine
         self.entry: Entry | None = None
+        self.has_stopped = False  # all members have left after the same step
         self._on_one_machine = False
         self.meeting = Meeting(member)
         member.liveness.check = self.meeting.check
@@ -332,6 +333,7 @@ class Life:
         member = self._member
         self._engine.save(member.config.elasticity.leave_timeout_s / 3)
         peers.barrier()
+        self.has_stopped = True
         if peers.rank == 0:
             text = f"stopped after step {member.step} of {member.config.training.steps}. {self._engine.stop_message()}"
             sys.stderr.write(f"elaswave: {text}\n")

@@ -153,8 +153,13 @@ class ElasticAgent(LocalElasticAgent):
             log.warning("elaswave: %s: leaving%s (at most %.0f s); repeat it to end at once", name, when, timeout_s)
         context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
         context.workers.end_newcomers()
-        self._handler.node().leave(Deadline(timeout_s))
-        deadline = Deadline(EXIT_AFTER_LEAVE_S)
+        is_interrupt, is_at_rest = self._notice.signal == signal.SIGINT, self._handler.node().at_rest()
+        self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt)
+        if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
+            for handler in context.subprocess_handlers.values():
+                if handler.proc.returncode is None:
+                    os.kill(handler.proc.pid, signal.SIGINT)
+        deadline = Deadline(timeout_s if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
         for handler in context.subprocess_handlers.values():
             wait_end(handler, deadline)
         context.close(signal.SIGTERM)

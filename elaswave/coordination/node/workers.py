@@ -305,7 +305,7 @@ class NodeWorkers:
         worker = self._workers.get(self._activated.pop(local_rank, ""))
         return None if worker is None else (worker.pid, worker.worker_id)
 
-    def leave(self, now: float) -> None:
+    def leave(self, now: float, *, is_interrupt: bool = False) -> None:
         """Ask every member to leave at its next step boundary; dismiss spares and newcomers."""
         if self.leaving:
             return
@@ -314,7 +314,7 @@ class NodeWorkers:
             if worker.rank >= 0 and worker.progress.stage == msg.RESTS:
                 self._planned_end(worker, msg.Fate.DEPARTED)
             elif worker.rank >= 0 and not worker.over:
-                self.actions.append(ToWorker(worker.worker_id, msg.LeaveSoon()))
+                self.actions.append(ToWorker(worker.worker_id, msg.LeaveSoon(is_interrupt=is_interrupt)))
             else:
                 self._dismiss(now, worker)
 

@@ -292,6 +292,8 @@ class Spares(Message):
 class LeaveSoon(Message):
     """Leave at the next step boundary."""
 
+    is_interrupt: bool = False  # somebody has pressed Ctrl-C
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Depart(Message):

@@ -359,9 +359,9 @@ class NodeService:
         """The spare that replaces a process that died, as (pid, worker id); activates one if needed. Call it once."""
         return self._ask(lambda core, now: core.workers.spare_for(now, local_rank))
 
-    def leave(self, deadline: Deadline) -> None:
+    def leave(self, deadline: Deadline, *, is_interrupt: bool = False) -> None:
         """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest."""
-        self._ask(lambda core, now: core.workers.leave(now))
+        self._ask(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt))
         with contextlib.suppress(ElasWaveError):
             self.wait(lambda: self._left, deadline, "leave")
             return
