@@ -133,7 +133,7 @@ def test_a_script_that_torchrun_has_started_loses_a_worker(alone, job: TrainJob,
     assert len(job.history().faults) == 1, job.story()
     assert "accelerate_script.py trains elastically as it is" in shown
     assert bits(shown) == 2 * bits(alone("accelerate")[0]), job.story()
-    assert sorted(re.findall(r"computes on GPU (\S+)", shown)) == ["0", "1", "1"]
+    assert sorted(re.findall(r"computes on GPU (\S+)", shown)) == ["0", "1"]  # the second is the spare
 
 
 def test_a_trainer_that_is_told_to_stop_saves_the_step_and_goes_on(warm, alone, tmp_path: Path):

@@ -4,6 +4,7 @@ It goes on from the latest checkpoint that it finds. Usage: accelerate_script.py
 """
 
 import hashlib
+import os
 import sys
 from pathlib import Path
 
@@ -65,6 +66,7 @@ def main():
     accelerator.end_training()
     found = hashlib.sha256(b"".join(value.numpy().tobytes() for value in model.state_dict().values()))
     sys.stdout.write(f"{len(computed)} forward passes\n")
+    sys.stdout.write(f"computes on GPU {os.environ.get('CUDA_VISIBLE_DEVICES')}\n")
     sys.stdout.write(f"bits {found.hexdigest()[:16]}\n")
 
 

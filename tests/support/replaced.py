@@ -5,7 +5,6 @@ No import names elaswave, so that scripts which use this module don't count as i
 
 import os
 import signal
-import sys
 from importlib import import_module
 
 Deadline = import_module("elaswave.clock").Deadline
@@ -14,7 +13,6 @@ Deadline = import_module("elaswave.clock").Deadline
 def share_outputs():
     """Let workers exchange the outputs of a model in evaluations, however small it is."""
     import_module("elaswave.integrations.batchwise").pays = lambda took_s, size: True
-    sys.stdout.write(f"computes on GPU {os.environ.get('CUDA_VISIBLE_DEVICES')}\n")
 
 
 def await_newcomer(job, step):
