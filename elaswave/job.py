@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from operator import attrgetter
 from types import TracebackType
@@ -120,6 +120,11 @@ class Handle:
         return self.member.rank
 
     @property
+    def size(self) -> int:
+        """The number of workers in the job now, as far as this one knows; 0 until it has joined."""
+        return 0 if self.member.view is None else len(self.member.view.members)
+
+    @property
     def step(self) -> int:
         """The last committed step; 0 before the first."""
         return self.member.step
@@ -186,7 +191,7 @@ class Job(Handle, _Inner):
 
     # -- a training loop of your own ---------------------------------------------------------------------------
 
-    def keep(self, *things: Any, copies: int | None = None) -> None:
+    def keep(self, *things: Any, copies: int | None = None, buffers: Mapping[str, str] | None = None) -> None:
         """Register what the loop trains: models, optimizers, schedulers, dicts, and other objects.
 
         Every worker has all of it. New workers get it from the others, and a job starts with that of the lowest rank.
@@ -196,6 +201,9 @@ class Job(Handle, _Inner):
             copies: shard the state of these optimizers: each parameter's state is on this many workers besides the one
                 that it belongs to. If more are lost at once, the job must resume from a checkpoint. Optimizers that use
                 all gradients together are not sharded.
+            buffers: how a step combines what its batches leave in buffers that `forward()` changes, by name or by a
+                pattern such as "*.counts": "mean", "sum" of what they add, or the value from the "first", which is the
+                default outside of batch norms.
 
         Raises:
             ConfigError: an object has no state, or can't be trained batch by batch.
@@ -204,6 +212,8 @@ class Job(Handle, _Inner):
             raise ConfigError("copies", copies, "give at least 1, so that a lost worker takes no state with it")
         for thing in things:
             loop_of(self).keep(thing, copies)
+        if buffers:
+            loop_of(self).kept.buffer_rules |= buffers
 
     def steps(
         self,
@@ -212,7 +222,7 @@ class Job(Handle, _Inner):
         batches_per_step: int = 1,
         epochs: int | None = None,
         steps: int | None = None,
-        after: int = 0,
+        after: int | Mapping[str, Any] = 0,
         epoch: int | None = None,
         limit: int | None = None,
     ) -> "Iterator[Step]":
@@ -227,7 +237,8 @@ class Job(Handle, _Inner):
                 fewer.
             epochs: passes over the data; one by default. Iterable data has one in each loop.
             steps: number of steps, in place of `epochs`.
-            after: steps of this loop that are done, if the script has loaded a checkpoint of its own.
+            after: if the script has loaded a checkpoint of its own: the `position` that it has saved there, or the
+                number of this loop's steps that are done.
             epoch: number of the first epoch, if several loops go through the same data as one loop would. By default
                 every loop has its own order.
             limit: number of batches to use from each epoch; all by default.
@@ -240,10 +251,21 @@ class Job(Handle, _Inner):
             raise ConfigError("job.steps", "no model", "call job.keep(model, optimizer, ...) first")
         if batches_per_step < 1:
             raise ConfigError("batches_per_step", batches_per_step, "give at least 1")
-        if after < 0:
+        if not isinstance(after, Mapping) and after < 0:
             raise ConfigError("after", after, "give the number of steps that are done")
         sizes = {"batches_per_step": batches_per_step, "epochs": epochs, "steps": steps}
         return loop.steps(loader, **sizes, after=after, epoch=epoch, limit=limit)
+
+    @property
+    def position(self) -> dict[str, Any]:
+        """Where the loop is, for a checkpoint of your own: `job.steps(after=position)` goes on with the same bits.
+
+        Read it after the loop over a step's batches. It has only numbers, texts, lists and dicts.
+        """
+        loop = loop_of(self)
+        if loop.index < 0:
+            raise ConfigError("job.position", "before job.steps", "read it in a step, after the loop over its batches")
+        return loop.position_for_script()
 
     def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
         """All workers as a device mesh, for sharded models: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for layers.

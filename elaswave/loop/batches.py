@@ -359,6 +359,11 @@ class Evaluation(Shared):
     def __len__(self) -> int:
         return self._size
 
+    @property
+    def batch_number(self) -> int:
+        """In the loop over the batches: the number of the current one, from 0."""
+        return self._loop.shares.current
+
     def __iter__(self) -> Iterator[Any]:
         loop, crew = self._loop, self._loop.crew
         if loop.behind:
@@ -369,7 +374,7 @@ class Evaluation(Shared):
         place = f"shares out {self._size} batches of an evaluation"
         try:
             with suppress(PeerLost):  # then the step is given up
-                loop.alike.level()
+                loop.alike.level("calls job.share")
             loop.shares.begin(self._size)
             loop.buffers.begin()
             while not loop.gives_up:

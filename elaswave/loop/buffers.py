@@ -2,13 +2,15 @@
 
 Every batch starts with the buffers of the last step. Then running statistics of batch norms become the mean over the
 step's batches, summed exactly; any other buffer takes its value from the first batch, as DistributedDataParallel takes
-it from rank 0. `F.batch_norm` changes its statistics without raising their `_version`, so values are compared.
+it from rank 0, unless the script has given it a rule. Nothing tells a count from a position in a queue, so none is
+guessed. `F.batch_norm` changes its statistics without raising their `_version`, so values are compared.
 """
 
 import sys
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -147,22 +149,54 @@ SMALL = "small buffers"  # key of the digest of the others
 
 Place = tuple[nn.Module, str]  # the buffer may become another tensor later
 
+FIRST, MEAN, SUM = RULES = "first", "mean", "sum"
+
+
+def rules_by_place(modules: Sequence[nn.Module], rules: Mapping[str, str]) -> dict[Place, str]:
+    """The rule of each buffer that the script has named, see `Job.keep`; raises ConfigError for one that can't hold."""
+    named = [
+        (f"{path}.{name}".removeprefix("."), (owner, name))
+        for module in modules
+        for path, owner in module.named_modules()
+        for name in owner._buffers
+    ]
+    by_place = dict[Place, str]()
+    for pattern, rule in rules.items():
+        places = [place for name, place in named if fnmatchcase(name, pattern)]
+        if rule not in RULES:
+            raise ConfigError(f"buffers[{pattern!r}]", rule, f"give one of {', '.join(RULES)}")
+        if not places:
+            raise ConfigError("buffers", pattern, "is no buffer of a kept model; see model.named_buffers()")
+        for buffer in map(_now, places) if rule != FIRST else ():
+            if buffer is None or buffer.is_complex() or (rule == MEAN and not buffer.is_floating_point()):
+                why = "needs a buffer that has real numbers before the loop begins, and for a mean floating-point ones"
+                raise ConfigError(f"buffers[{pattern!r}]", rule, why)
+        by_place |= dict.fromkeys(places, rule)
+    return by_place
+
 
 class Buffers:
     """The buffers of a script's modules, and the parameters that change as buffers do.
 
-    `first` has, after the step's first batch, the buffers by number that are no statistics, and behind them `Teachers`.
+    Attributes:
+        first: after the step's first batch, the buffers by number that are no statistics, and behind them `Teachers`.
+        moving: buffers without a rule that the first batch has changed in the last two passes; caches change once.
     """
 
-    def __init__(self, modules: Sequence[nn.Module], trained: Sequence[nn.Parameter] = ()) -> None:
+    def __init__(self, modules: Sequence[nn.Module], trained: Sequence[nn.Parameter], rules: Mapping[str, str]) -> None:
         self._renormed = Renormed(modules)
         self._teachers = Teachers(modules, [*(one for one in trained if one.requires_grad), *self._renormed.weights])
         owners = dict.fromkeys(owner for module in modules for owner in module.modules())
         places = [(owner, name) for owner in owners for name in owner._buffers]
-        of_norms = [one for one in places if isinstance(one[0], _NormBase)]
-        averaged = [one for one in of_norms if (now := _now(one)) is not None and now.is_floating_point()]
-        self._statistics = Statistics(averaged)
-        self._places = [one for one in places if one not in averaged]
+        self._rules = {place: _rule_in_norm(place) for place in places if isinstance(place[0], _NormBase)}
+        self._rules |= rules_by_place(modules, rules)
+        self._statistics = [Statistics([place for place in places if self._rules.get(place) == MEAN])]
+        if summed := [place for place in places if self._rules.get(place) == SUM]:
+            self._statistics.append(Counts(summed))
+        self._places = [place for place in places if self._rules.get(place, FIRST) == FIRST]
+        self._all_places = [*(place for statistics in self._statistics for place in statistics.places), *self._places]
+        self._changed: set[int] = set()  # by the first batch of the last pass
+        self.moving: list[Place] = []
         self._known: list[torch.Tensor | None] = [None] * len(self._places)
         self._base, self._versions = list(self._known), [0] * len(self._places)
         self._large: dict[int, int] = {}  # digests of large buffers that have not changed since
@@ -177,7 +211,8 @@ class Buffers:
         return not now.is_cpu or not torch.equal(now, base)
 
     def begin(self) -> None:
-        self._statistics.begin()
+        for statistics in self._statistics:
+            statistics.begin()
         self._renormed.begin()
         self._teachers.begin()
         for index in filter(self._differs, range(len(self._places))):
@@ -190,23 +225,25 @@ class Buffers:
         self._large.pop(index, None)
 
     def forget(self) -> None:
-        self._statistics.forget()
+        for statistics in self._statistics:
+            statistics.forget()
         self._renormed.forget()
         self.first: dict[int, torch.Tensor | None] = {}
 
     def owed(self) -> list[Owed]:
         """What the host must read from a device before `moved`, `part` and `first` are used."""
         others = [(one, partial(self.first.__setitem__, index)) for index, one in self.first.items() if one is not None]
-        return [*self._statistics.owed(), *others]
+        return [*(owed for statistics in self._statistics for owed in statistics.owed()), *others]
 
     @property
     def moved(self) -> bool:
-        return bool(self._statistics.moved) or self._renormed.moved
+        return any(statistics.moved for statistics in self._statistics) or self._renormed.moved
 
     @torch.no_grad()
     def fold(self, number: int) -> None:
         """Take the result of a batch, and restore the buffers for the next one; `number` -1 discards the result."""
-        self._statistics.fold(counts=number >= 0)
+        for statistics in self._statistics:
+            statistics.fold(counts=number >= 0)
         self._renormed.fold(counts=number >= 0)
         for index in filter(self._differs, range(len(self._places))):
             if number == 0:
@@ -225,14 +262,16 @@ class Buffers:
             self._versions[index] = known._version
 
     def part(self) -> torch.Tensor:
-        return torch.cat([self._statistics.told.view(-1), self._renormed.rows])
+        return torch.cat([*(statistics.told.view(-1) for statistics in self._statistics), self._renormed.rows])
 
     @torch.no_grad()
     def commit(self, total: torch.Tensor | None, batches: int, first: Mapping[int, torch.Tensor | None]) -> None:
         """Set the buffers to the step's result; `total`: sum of all workers' `part`, None if nothing has changed."""
         if total is not None:
-            statistics, rows = total.split([self._statistics.total.numel(), len(self._renormed.rows)])
-            self._statistics.commit(statistics.view(2, -1), batches)
+            sizes = [statistics.total.numel() for statistics in self._statistics]
+            *parts, rows = total.split([*sizes, len(self._renormed.rows)])
+            for statistics, part in zip(self._statistics, parts, strict=True):
+                statistics.commit(part.view(2, -1), batches)
             self._renormed.commit(rows)
         teachers = list[torch.Tensor]()
         for index, value in sorted(first.items()):
@@ -242,6 +281,9 @@ class Buffers:
             elif value is not None:
                 teachers.append(value)
         self._teachers.commit(teachers)
+        again = [self._places[index] for index in sorted(self._changed & first.keys()) if index < len(self._places)]
+        self.moving = [place for place in again if place not in self._rules]
+        self._changed = {*first}
 
     def tell(self, digests: Digests) -> None:
         """Add digests of all buffers as every batch finds them; `digest` combines the results."""
@@ -254,7 +296,7 @@ class Buffers:
             else:
                 digests.add((LARGE, index), ((0, flat(base).numel()),), {str(index): flat(base)})
         every = [torch.cat(found) for found in small.values()]
-        for one in (*every, self._statistics.base):
+        for one in (*every, *(statistics.base for statistics in self._statistics)):
             digests.add(SMALL, ((0, one.numel()),), {str(one.dtype): one})
 
     def digest(self, results: Mapping[Any, int]) -> int:
@@ -262,10 +304,10 @@ class Buffers:
         return combine([results.get(SMALL, 0), *self._large.values()])
 
     def values(self) -> list[torch.Tensor | None]:
-        return [_now(place) for place in (*self._statistics.places, *self._places)]
+        return [_now(place) for place in self._all_places]
 
     def differing(self, values: Sequence[torch.Tensor | None]) -> Place | None:
-        for place, value in zip((*self._statistics.places, *self._places), values, strict=True):
+        for place, value in zip(self._all_places, values, strict=True):
             now = _now(place)
             if now is not value and (now is None or value is None or not torch.equal(now.cpu(), value.cpu())):
                 return place
@@ -273,7 +315,7 @@ class Buffers:
 
     @torch.no_grad()
     def adopt(self, values: Sequence[torch.Tensor | None]) -> None:
-        for place, value in zip((*self._statistics.places, *self._places), values, strict=True):
+        for place, value in zip(self._all_places, values, strict=True):
             put_beside(*place, value)
         self.begin()
 
@@ -288,8 +330,11 @@ class Statistics:
 
     def __init__(self, places: Sequence[Place]) -> None:
         self.places = places
-        self._dtype = torch.float64 if any(one.dtype is torch.float64 for one in self._now()) else torch.float32
+        self._dtype = self._common_dtype()
         self.begin()
+
+    def _common_dtype(self) -> torch.dtype:
+        return torch.float64 if any(one.dtype is torch.float64 for one in self._now()) else torch.float32
 
     def _now(self) -> list[torch.Tensor]:
         return [owner._buffers[name] for owner, name in self.places]  # type: ignore[misc]
@@ -323,10 +368,13 @@ class Statistics:
         now = self._flat()
         moved = not torch.equal(now, self.base) if now.is_cpu else (now != self.base).any()
         if counts:
-            self.total += _fixed(now)
+            self.total += _fixed(self._summand(now))
             self.moved = moved | self.moved
         if moved is not False:
             self._put_back()
+
+    def _summand(self, now: torch.Tensor) -> torch.Tensor:
+        return now
 
     def _put_back(self) -> None:
         parts = self.base.split([known.numel() for known in self._known])
@@ -344,6 +392,29 @@ class Statistics:
         mean = ((high / HIGH + low / LOW) / batches).to(self._dtype)
         self.base = torch.where((total == batches * _fixed(self.base)).all(0), self.base, mean)
         self._put_back()
+
+
+class Counts(Statistics):
+    """Buffers to which every batch adds something: a step adds what all its batches have added."""
+
+    def _common_dtype(self) -> torch.dtype:
+        return torch.float64
+
+    def _flat(self) -> torch.Tensor:
+        return torch.cat([buffer.detach().reshape(-1).double() for buffer in self._now()])
+
+    def _summand(self, now: torch.Tensor) -> torch.Tensor:
+        return now - self.base
+
+    def commit(self, total: torch.Tensor, batches: int) -> None:
+        high, low = bring(total, self.base.device).double()
+        self.base = self.base + (high / HIGH + low / LOW)
+        self._put_back()
+
+
+def _rule_in_norm(place: Place) -> str:
+    buffer = _now(place)
+    return MEAN if buffer is not None and buffer.is_floating_point() else FIRST
 
 
 def _now(place: Place) -> torch.Tensor | None:
@@ -418,8 +489,8 @@ class Alike:
         if self._is_watched:
             self.level()
 
-    def level(self) -> None:
-        """Give all workers the buffers of the main one, if some differ; every worker calls this at the same place."""
+    def level(self, place: str = "compares its buffers") -> None:
+        """Give all workers the buffers of the main one, if some differ; every worker calls this at the same `place`."""
         loop, crew = self._loop, self._loop.crew
         if len(crew.worker_ids) == 1:
             return
@@ -427,7 +498,7 @@ class Alike:
         def attempt() -> tuple[list[torch.Tensor | None], str] | None:
             loop.buffers.begin()
             self.begin()
-            if len(set(crew.gather("compares its buffers", loop.buffers.digest(self._found.results())))) == 1:
+            if len(set(crew.gather(place, loop.buffers.digest(self._found.results())))) == 1:
                 return None
             mine = loop.buffers.values()
             source = crew.worker_ids.index(loop.main)

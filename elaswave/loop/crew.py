@@ -33,6 +33,7 @@ from elaswave.errors import (
 from elaswave.event_fields import Left, RecoveryFields
 from elaswave.events import BY_SCRIPT, Phase
 from elaswave.loop import taking_over
+from elaswave.loop.hints import remedy_for
 from elaswave.member.carrier import Carrier, gather_json
 from elaswave.member.joining import Stay, begin_stay, take_rank
 from elaswave.member.life import Life, status_of
@@ -266,10 +267,7 @@ class Crew:
             self.group.barrier()  # until those that differ are gone
         if len(ranks) > 1:
             places = ", but ".join(f"rank {', '.join(who)} {one}" for one, who in sorted(ranks.items()))
-            raise LaunchError(
-                f"{places}: every worker must do the same, so decide by a value that is the same on all, such as "
-                'step["loss"]'
-            )
+            raise LaunchError(f"{places}: every worker must do the same, so {remedy_for(ranks)}")
         return [one for _, _, one in rows]
 
     def boundary(self, *, over: bool) -> None:

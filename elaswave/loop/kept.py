@@ -73,6 +73,7 @@ class Kept:
         self.things: list[Any] = []
         self.modules: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
+        self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
         self._known: list[Any] = []
         self._checked: set[int] = set()
         self._stored: dict[Any, Any] = {}
@@ -411,7 +412,7 @@ def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
     """Digest of each parameter's gradient, by index; none if it has no gradient."""
     found = Digests()
     for index, parameter in enumerate(parameters):
-        if parameter.grad is not None and not (parameter.grad.is_sparse or is_cut(parameter)):  # see the sums
+        if parameter.grad is not None and not is_cut(parameter):  # see the sums
             own = flat(parameter.grad)
             found.add(index, ((0, own.numel()),), {"": own})
     return found

@@ -22,12 +22,15 @@ from elaswave.event_fields import Left
 from elaswave.events import StepPart
 from elaswave.loop import epochs as bookmark
 from elaswave.loop import states
+from elaswave.loop.accumulation import UnusedGradients
 from elaswave.loop.batches import Alone, Batches, Shared, connected, owed, together
 from elaswave.loop.buffers import Alike, Buffers
 from elaswave.loop.epochs import BEFORE, BEHIND, Epochs, Generator, Place, Wanted, kept_by, remember, seed_all
 from elaswave.loop.generators import OwnGenerators, script_variables
+from elaswave.loop.hints import Hints
 from elaswave.loop.kept import Kept
 from elaswave.loop.reports import Files, Reports
+from elaswave.loop.sparse import SparseGradients
 from elaswave.loop.whole_state import WholeState
 from elaswave.member.engine import denormals_of, mark_denormals, settle_denormals
 from elaswave.member.life import by_choice, reported, status_of
@@ -38,6 +41,10 @@ from elaswave.rng import key_of
 
 CHANGED = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
+OTHER_DIGITS = (
+    "goes on after a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
+    "for the same bits, save job.position with it, and give that as job.steps(..., after=)"
+)
 
 
 class Loop(WholeState):
@@ -60,6 +67,8 @@ class Loop(WholeState):
         self.evaluations = self._first = 0
         self._own: list[Generator] = []
         self.generators = OwnGenerators()
+        self.hints = Hints(self)
+        self.unused_gradients = UnusedGradients(self)
         self._hook: RemovableHandle | None = None
         self._open: tuple[Step, float] | None = None
         self._left = False
@@ -71,6 +80,10 @@ class Loop(WholeState):
     # -- the steps of a loop ---------------------------------------------------------------------------------
 
     def steps(self, loader: Any, **sizes: Any) -> "Steps":
+        self.hints.begin_loop()
+        if isinstance(sizes["after"], Mapping):
+            bookmark.resume(loader, sizes["after"])
+            sizes["after"] = 0
         wanted = Wanted(**sizes)
         return Steps(self._steps(loader, wanted), loader, wanted)
 
@@ -91,8 +104,9 @@ class Loop(WholeState):
         self.changes.begin(loader)
         by_end = wanted.steps is None
         self.batches = Batches(loader, self.data_seed, self._ahead, wanted.batches_per_step, by_end=by_end)
-        bookmark.place(loader, self._position)
-        self.buffers = Buffers(self.kept.modules, self.kept.parameters())
+        bookmark.place(loader, self.position_for_script)
+        self.buffers = Buffers(self.kept.modules, self.kept.parameters(), self.kept.buffer_rules)
+        self.unused_gradients.begin_loop()
         self.kept.begin()
         self._own = list(kept_by([*self.kept.modules, loader.dataset]))
         self.generators.find({"modules": self.kept.modules, **script_variables()}, self._own)
@@ -126,6 +140,7 @@ class Loop(WholeState):
                             self.end(early=True)
                     raise
                 self._commit()
+            self.unused_gradients.check()
             self.alike.level()
             if not member.inside:  # otherwise `with job:` ends the job
                 self.end()
@@ -180,6 +195,8 @@ class Loop(WholeState):
         self.weighed = self.weigh() if compared else Digests()
         self.weighed.begin()
         self.kept.check()
+        self.unused_gradients.note_commit(step)
+        self.hints.after(step)
         member.step, member.loss = step.number, step.means.get("loss", math.nan)
         self.place = step.epoch, step.batches.stop
         member.reach(StepPart.COMMIT)
@@ -243,6 +260,10 @@ class Loop(WholeState):
                 self.before, member.step, self.seed = mark["before"], mark["step"], mark.get("seed", self.seed)
                 self.batches.reseed(self.data_seed)
                 self.batches.resume(mark)
+                if len(mark.get("exponents", ())) == len(self.kept.parameters()):
+                    self.gradients.resume(mark["exponents"])
+            if after and self.is_new:
+                self.hints.tell("after", OTHER_DIGITS)
             member.step += after
 
     # -- the end ---------------------------------------------------------------------------------------------
@@ -296,6 +317,7 @@ class Loop(WholeState):
         """Check that an optimizer is kept, and used at the right place."""
         self.kept.check_optimizer(optimizer)
         self.stepped = True
+        self.unused_gradients.note_update()
         if self.computing and not self.by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
@@ -335,6 +357,10 @@ class Loop(WholeState):
         bookmark.resume(loader, {**position, **steps, "seed": seed})
         return 0
 
+    def position_for_script(self) -> dict[str, Any]:
+        """See `Job.position`; the last digits of a step's gradients depend on the scales of their sums."""
+        return self._position() | {"exponents": self.gradients.exponents}
+
     def _position(self) -> dict[str, Any]:
         """Position of the script in its data, for its own checkpoints."""
         number, place = self.member.step, self.place
@@ -359,12 +385,19 @@ class Step(Shared):
         ends_epoch: it is the last step of its epoch.
         batches: numbers of its batches in the epoch.
         whole: all batches of the last pass have been computed.
+        has_finite_gradients: no batch of that pass had a gradient that is infinite or nan; fast sums don't tell.
     """
 
     def __init__(self, loop: Loop, number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
         super().__init__(loop)
         self.number, self.epoch, self.batches, self.ends_epoch = number, epoch, batches, ends_epoch
         self.passes, self.whole, self._handed_out = 0, False, False
+        self.has_finite_gradients = True
+
+    @property
+    def batch_number(self) -> int:
+        """In the loop over the batches: the number of the current one in its epoch, from 0."""
+        return self.batches[self._loop.shares.current]
 
     def __iter__(self) -> Iterator[Any]:
         loop = self._loop
@@ -372,7 +405,10 @@ class Step(Shared):
             yield self._any_batch()
             return
         if not self.passes:
+            loop.unused_gradients.check()
             loop.kept.discard_gradients()
+        if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
+            loop.gradients.proven = False
         sums, buffers = loop.gradients.open(), loop.buffers
         self.passes, self.whole, self._handed_out = self.passes + 1, False, False
         loop.changes.shown.clear()
@@ -380,6 +416,7 @@ class Step(Shared):
         buffers.begin()
         loop.alike.begin()
         sums.begin(len(self.batches))
+        self._sparse = SparseGradients(sums.parameters)
         loop.computing = True
         try:
             while True:
@@ -456,6 +493,7 @@ class Step(Shared):
         ):
             yield batch
         loop.check_members()
+        self._sparse.make_dense()
 
     def _close(self, sums: Sums) -> bool:
         """Reduce the results of all workers; false when something is left to compute."""
@@ -469,6 +507,7 @@ class Step(Shared):
             "largest": as_json(sums.largest),
             "behind": CHANGED if loop.computes_alone and sums.changed else behind,
             "touched": [int(one) for one in sums.touched],
+            "sparse": self._sparse.report(),
             "moved": loop.buffers.moved,
             "first": sorted(loop.buffers.first),
             "alike": loop.alike.row(),
@@ -504,6 +543,7 @@ class Step(Shared):
         loop.member.carrier.carry(
             crew.group, [crew.group], sums.device, lambda via: sums.reduce(via(crew.group), weight)
         )
+        sparse_rows = self._sparse.exchange(crew.group, [one["sparse"] for one in rows])
         total = None
         if any(one["moved"] for one in rows):
             total = loop.buffers.part()
@@ -517,6 +557,8 @@ class Step(Shared):
         if not crew.agree():
             return False
         sums.give(touched, largest)
+        self._sparse.make_sparse(sparse_rows)
+        self.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)
         loop.buffers.commit(total, len(done), first)
         self._average(done)

@@ -176,7 +176,7 @@ class Files:
                 except Exception as error:
                     raised.append(error)
                     why = f"{type(error).__name__}: {error}"
-            rows = crew.gather(f"has one worker do {name}", [value, why])
+            rows = crew.gather(f"calls job.on_main for {name}", [value, why])
             return rows[crew.worker_ids.index(loop.main)]
 
         try:
@@ -218,7 +218,7 @@ class Files:
 
         def attempt() -> list[str | None]:
             error = None
-            rows = crew.gather(f"saves {path.name}", [str(path), self._knows])
+            rows = crew.gather(f"calls job.save for {path.name}", [str(path), self._knows])
             main = rows[crew.worker_ids.index(loop.main)]
             used, self._knows = next((one for one in (main, *rows) if one[1]), main)[0], True
             at = path if used == str(path) else self._note(path, Path(used))
@@ -228,7 +228,7 @@ class Files:
                         write(at)
                     except (OSError, RuntimeError) as raised:  # torch raises the latter when a disk is full
                         error = f"{at} was not written: {raised}"
-            return crew.gather(f"saves {path.name}", error)
+            return crew.gather(f"calls job.save for {path.name}", error)
 
         with suppress(PeerLost):  # the step will be offered again
             if problem := next(filter(None, crew.together(attempt)), None):

@@ -26,7 +26,6 @@ from elaswave.communicator.torch_group import DeviceGroup, TorchGroup
 from elaswave.config import Numerics
 from elaswave.device import CPU, Owed, allocate, bring, pinned, scratch, settle
 from elaswave.encoding import Range
-from elaswave.errors import ConfigError
 from elaswave.kernels import in_torch, loops
 from elaswave.numerics.behind import Behind, on
 from elaswave.numerics.digests import flat
@@ -252,8 +251,6 @@ class Sums(Scaled):
             gradient, parameter.grad = parameter.grad, None
             if gradient is None:
                 continue
-            if gradient.is_sparse:
-                raise ConfigError("model", tuple(parameter.shape), "has a sparse gradient; use sparse=False")
             found[index] = early[index] if index in early else self._flat(gradient, weight, in_place=True)
         self._add(found, keep=not more and (self.device == CPU or self._behind is not None))
         self._expected = {*found}

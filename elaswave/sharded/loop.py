@@ -133,6 +133,7 @@ class ShardedLoop(Loop):
         torch_fsdp.leave_group()
         self._cut.by_row.close()
         plain = Loop(self.member)
+        plain.kept.buffer_rules = self.kept.buffer_rules
         for thing, copies in self._asked:
             plain.keep(thing, copies)
         return plain

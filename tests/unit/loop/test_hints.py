@@ -1,0 +1,144 @@
+"""Where a loop can't do what plain torch would, it is refused, or told so once; and the remedy works."""
+
+from contextlib import contextmanager
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader
+
+import elaswave
+from elaswave.errors import ConfigError
+
+
+@contextmanager
+def joined(*things, **options):
+    with elaswave.join(elaswave.load_config(None, ["--run.progress=false"])) as job:
+        job.keep(*things, **options)
+        yield job
+
+
+def train(updates, zeroes, *, zeroes_before=(), steps=12):
+    """Calls the optimizer in the steps that `updates` has, and zero_grad in those of `zeroes`."""
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with joined(model, optimizer) as job:
+        for step in job.steps(DataLoader(torch.ones(24, 1)), batches_per_step=2, steps=steps):
+            if step.number in zeroes_before:
+                optimizer.zero_grad(set_to_none=False)
+            for x in step:
+                model(x).sum().backward()
+            if step.number in updates:
+                optimizer.step()
+            if step.number in zeroes:
+                optimizer.zero_grad()
+
+
+EVERY = range(1, 13)
+BUT_ONE = [number for number in EVERY if number != 7]
+
+
+@pytest.mark.parametrize(
+    ("updates", "zeroes", "more", "told"),
+    [
+        ((4,), (4,), {"steps": 4}, "step 4.*of step 1 were never used.*batches_per_step=8"),
+        ((1, 5, 9), (1, 5, 9), {}, "step 5.*of step 2 were never used"),
+        ((2, 4), (), {"zeroes_before": (1, 3, 5)}, "step 2.*of step 1 were never used.*batches_per_step=4"),
+        ((1, 2, 3, 4, 6, 8), (1, 2, 3, 4, 6, 8), {}, "step 8.*of step 7 were never used"),
+    ],
+)
+def test_accumulation_over_steps_is_refused(updates, zeroes, more, told):
+    with pytest.raises(ConfigError, match=told):
+        train(updates, zeroes, **more)
+
+
+@pytest.mark.parametrize(
+    ("updates", "zeroes", "lines"),
+    [(BUT_ONE, BUT_ONE, 1), ((4, 8, 12), (), 1), ((4, 8, 12), EVERY, 0), ((), (), 0), (EVERY, (), 0)],
+)
+def test_a_step_may_be_left_out(updates, zeroes, lines, capsys):
+    train(updates, zeroes)
+    assert capsys.readouterr().err.count("were never used") == lines
+
+
+class Centered(nn.Linear):
+    def __init__(self):
+        super().__init__(1, 1)
+        self.register_buffer("center", torch.zeros(1))
+        self.register_buffer("seen", torch.tensor(0))
+
+    def forward(self, x):
+        self.center = 0.5 * self.center + 0.5 * x.mean(0)
+        self.seen += len(x)
+        return super().forward(x)
+
+
+def centered(rules):
+    model = Centered()
+    with joined(model, buffers=rules) as job:
+        for step in job.steps(DataLoader(torch.arange(32.0)[:, None], 8), batches_per_step=4, epochs=20):
+            for x in step:
+                model(x).mean().backward()
+    return round(model.center.item(), 2), model.seen.item()
+
+
+def test_buffers_follow_their_rules_and_are_named_without(capsys):
+    assert centered({}) == (3.5, 160)
+    assert capsys.readouterr().err.count("forward() changes the buffers center, seen in every batch") == 1
+    assert centered({"center": "mean", "seen": "sum"}) == (15.5, 640)
+    assert centered({"*": "first"}) == (3.5, 160)
+    assert not capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("rules", "told"),
+    [({"centre": "mean"}, "is no buffer"), ({"seen": "mean"}, "floating-point"), ({"seen": "max"}, "give one of")],
+)
+def test_a_rule_that_cannot_hold_is_refused(rules, told):
+    with pytest.raises(ConfigError, match=told):
+        centered(rules)
+
+
+@pytest.mark.parametrize("guards", [False, True])
+def test_weights_that_become_nan_are_told(guards, capsys):
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with joined(model, optimizer) as job:
+        for step in job.steps(DataLoader(torch.tensor([[1.0], [torch.nan], [1.0], [1.0]]))):
+            for x in step:
+                model(x).sum().backward()
+            if nn.utils.clip_grad_norm_(model.parameters(), 1.0).isfinite() or not guards:
+                optimizer.step()
+                optimizer.zero_grad()
+    lines = capsys.readouterr().err.splitlines()
+    assert ["weight is nan or infinite after step 2" in line for line in lines] == [True] * (not guards)
+
+
+def test_a_checkpoint_of_the_script_goes_on_with_the_same_bits_from_its_position(tmp_path, capsys):
+    def part(after=None):
+        torch.manual_seed(0)
+        data = torch.randn(64, 8) * 10.0 ** -torch.arange(8)
+        model = nn.Linear(8, 1)
+        optimizer = torch.optim.AdamW(model.parameters(), eps=1e-12)
+        saved = torch.load(tmp_path / "own.pt") if after else {}
+        if after:
+            model.load_state_dict(saved["model"])
+            optimizer.load_state_dict(saved["optimizer"])
+        numbers = []
+        with joined(model, optimizer) as job:
+            for step in job.steps(DataLoader(data, 4, True), batches_per_step=3, steps=9, after=saved.get(after, 0)):
+                for x in step:
+                    (1e-3 * model(x)).square().mean().backward()
+                    numbers.append((step.number, step.batch_number))
+                optimizer.step()
+                if step.number == 4 and not after:
+                    states = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
+                    job.save(tmp_path / "own.pt", {**states, "position": job.position, "step": 4})
+        return [optimizer.state[model.weight]["exp_avg"].tolist(), model.weight.tolist()], sorted({*numbers})
+
+    expected, numbers = part()
+    assert numbers[12:17] == [(5, 12), (5, 13), (5, 14), (6, 15), (7, 0)]
+    assert part("position") == (expected, numbers[12:])
+    assert not capsys.readouterr().err
+    assert part("step")[1] == numbers[12:]
+    assert "save job.position" in capsys.readouterr().err
