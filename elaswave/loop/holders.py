@@ -10,6 +10,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -22,7 +23,8 @@ from elaswave.loop import states
 if TYPE_CHECKING:
     from elaswave.loop.crew import Crew
 
-ROWS = 37  # of the parameters with which optimizers are tried out; no multiple of a vector's length
+ROWS, WIDTH = 64, 7  # of the parameters with which optimizers are tried out; a row is shorter than a processor's vector
+TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 Table = list[tuple[str, ...]]  # per parameter, the worker ids of its holders
 
 
@@ -49,25 +51,30 @@ def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
 
 
 def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
-    """Whether the update of a row depends only on that row, perhaps bit for bit; tested as above."""
+    """Whether the update of a row depends only on that row, perhaps bit for bit; tested as above.
 
-    def moved(*cuts: int) -> torch.Tensor:
+    Kernels may round the elements behind their last whole vector differently, in few of them. So many elements are
+    stepped both within one tensor, and in rows that are shorter than a vector.
+    """
+    likes = [max(group["params"], key=torch.Tensor.dim, default=torch.empty(1)) for group in optimizer.param_groups]
+    shapes = [(ROWS, WIDTH, *[1] * (like.dim() - 2)) if like.dim() > 1 else (ROWS * WIDTH,) for like in likes]
+
+    def stepped(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
         random = torch.Generator().manual_seed(0)
-        whole = [
-            torch.randn(ROWS, *[7] * (max((one.dim() for one in group["params"]), default=1) - 1), generator=random)
-            for group in optimizer.param_groups
-        ]
-        groups = [[nn.Parameter(part.clone()) for part in one.tensor_split(cuts)] for one in whole]
 
-        def gradients() -> list[torch.Tensor]:
-            drawn = [torch.randn(one.shape, generator=random) for one in whole]
-            return [part.clone() for one in drawn for part in one.tensor_split(cuts)]
+        def drawn() -> list[list[torch.Tensor]]:
+            values = [torch.randn(shape, generator=random, device=CPU) for shape in shapes]
+            placed = [whole.to(like.device, dtype) for whole, like in zip(values, likes, strict=True)]
+            return [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
 
-        _try(optimizer, groups, gradients)
-        return torch.cat([one.detach().reshape(-1) for own in groups for one in own])
+        groups = [[*map(nn.Parameter, group)] for group in drawn()]
+        _try(optimizer, groups, lambda: [*chain(*drawn())])
+        return [torch.cat([*group]).detach().cpu() for group in groups]
 
+    dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
+    same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
     try:
-        return (torch.equal if exactly else torch.allclose)(moved(), moved(3, 12))
+        return all(all(map(same, stepped(1, dtype), stepped(ROWS, dtype))) for dtype in dtypes)
     except Exception:
         return False
 
@@ -80,6 +87,9 @@ def _try(
     trial.state, trial.param_groups = defaultdict(dict), []
     trial._optimizer_step_pre_hooks, trial._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
     trial.param_groups = [{**group, "params": own} for group, own in zip(optimizer.param_groups, groups, strict=True)]
+    for group in trial.param_groups:
+        if isinstance(group.get("lr"), float):
+            group["lr"] = TRIAL_RATE
     for _ in range(3):
         for one, gradient in zip((one for own in groups for one in own), gradients(), strict=True):
             one.grad = gradient

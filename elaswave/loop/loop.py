@@ -32,7 +32,7 @@ from elaswave.loop.kept import Kept
 from elaswave.loop.reports import Files, Reports
 from elaswave.loop.sparse import SparseGradients
 from elaswave.loop.whole_state import WholeState
-from elaswave.member.engine import denormals_of, mark_denormals, settle_denormals
+from elaswave.member.engine import settle_denormals, unmark_denormals
 from elaswave.member.life import by_choice, reported, status_of
 from elaswave.member.member import Member
 from elaswave.numerics.digests import Digests
@@ -191,8 +191,7 @@ class Loop(WholeState):
         # the script's code has ended; the device may still compute
         member.liveness.reached(step.number, StepPart.COMMIT)
         self.alike.commit()
-        compared = member.is_exact or step.number % COMPARED_EVERY == 0
-        self.weighed = self.weigh() if compared else Digests()
+        self.weighed = self.weigh() if self.compares(step.number) else Digests()
         self.weighed.begin()
         self.kept.check()
         self.unused_gradients.note_commit(step)
@@ -208,6 +207,10 @@ class Loop(WholeState):
         self.changes.compare(member.step)
         self.save_if_due()
         self.files.write_due()
+
+    def compares(self, step: int) -> bool:
+        """Whether workers compare their weights after a step."""
+        return self.member.is_exact or step % COMPARED_EVERY == 0
 
     def weigh(self) -> Digests:
         return self.kept.weigh(self.crew.read)
@@ -235,7 +238,7 @@ class Loop(WholeState):
             return False
         seal.end()
         crew.share(lambda: self._begin(after, mark))
-        mark_denormals(self.kept.optimizers, member)
+        unmark_denormals(self.kept.optimizers)
         self.restored, self.is_new, self.stepped = None, False, False
         self.together = len(self.kept.things)
         return True
@@ -246,10 +249,8 @@ class Loop(WholeState):
         if self.restored is not None:
             self.load(self.restored)
         elif self.is_new or crew.loop < self.index:
-            if self.is_new:  # the script may have loaded a checkpoint of its own
-                optimizers = self.kept.optimizers
-                resumed = after or mark or self._first or self._wanted.first or any(one.state for one in optimizers)
-                settle_denormals(member, denormals_of(optimizers) if resumed else Denormals.FLUSH)
+            if self.is_new:
+                settle_denormals(member, Denormals.FLUSH)
             self.before = member.step
             if crew.loop < self.index:
                 crew.loop = self.index

@@ -154,7 +154,7 @@ def settle_denormals(member: "Member", before: Denormals) -> None:
 
 
 def denormals_of(optimizers: Iterable[Any]) -> Denormals:
-    """How the run that trained these optimizers treated denormals.
+    """How the run of DeepSpeed that trained these optimizers treated denormals.
 
     A run that flushes them marks its optimizers, and so every checkpoint with their state, even a script's own.
     """
@@ -168,3 +168,9 @@ def mark_denormals(optimizers: Iterable[Any], member: "Member") -> None:
             group[DENORMALS_MARK] = Denormals.FLUSH.value
         else:
             group.pop(DENORMALS_MARK, None)
+
+
+def unmark_denormals(optimizers: Iterable[Any]) -> None:
+    """Remove the mark of an old checkpoint: torch's `set_optimizer_state_dict` fails on keys that it doesn't know."""
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
+        group.pop(DENORMALS_MARK, None)

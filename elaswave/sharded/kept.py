@@ -11,7 +11,7 @@ from elaswave.device import Read, fetch_all
 from elaswave.loop import states
 from elaswave.loop.epochs import Shares
 from elaswave.loop.kept import Gradients, Kept, is_cut
-from elaswave.numerics.digests import combine, digest, digest_of_all, flat
+from elaswave.numerics.digests import Digests, flat
 from elaswave.numerics.sums import Sums
 from elaswave.sharded.grid import Grid
 from elaswave.sharded.optimizers import ByRow
@@ -83,6 +83,14 @@ class CutKept(Kept):
     def parameters(self) -> list[nn.Parameter]:
         return sorted(super().parameters(), key=is_cut)
 
+    def is_sharded(self, tensor: Any) -> bool:
+        """Whether a tensor is cut like some parameter, unlike activations that tensor-parallel partners share."""
+        if not is_cut(tensor):
+            return False
+        parameters = (part.sharded_param for _, unit in self.units for part in unit.fsdp_params)
+        place = tensor.placements, tensor.device_mesh
+        return any((parameter.placements, parameter.device_mesh) == place for parameter in parameters)
+
     @property
     def is_first_replica(self) -> bool:
         """Whether no worker before this one has the same part of the state."""
@@ -97,18 +105,19 @@ class CutKept(Kept):
 
     def digest(self, read: Read = fetch_all) -> int:
         """This worker's part of the digest of all weights."""
-        whole, found, (_, index, partner) = dict[str, torch.Tensor](), list[int](), self.grid.place(self.rank)
+        digests = Digests(read)
+        _, index, partner = self.grid.place(self.rank)
         for name, one in self._of_modules().items():
             if not self.counts(one):
                 continue
             if not is_cut(one):
-                whole[name] = flat(one).float()
+                digests.add(name, None, {name: flat(one).float()})
                 continue
             local, leaf = own_rows(one).reshape(-1), leaf_of(one, self.grid.partners)
             rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
             start = rows * math.prod(leaf.part[1:])
-            found.append(digest(((start, start + len(local)),), {name: local.float()}))
-        return combine([digest_of_all(whole, read), *found])
+            digests.add(name, ((start, start + len(local)),), {name: local.float()})
+        return digests.total
 
 
 class CutGradients(Gradients):
@@ -135,12 +144,12 @@ class CutGradients(Gradients):
     def remember(self) -> None:
         super().remember()
         assert self.cut is not None
-        self._before = self.cut.digests()
+        self._before = self.cut.digests(self._loop.member.mesh.read)
         self.cut.begin(len(self._loop.shares.open))
 
     def prove(self) -> None:
         assert self.cut is not None
-        if self._before and self._before != (now := self.cut.digests()):
+        if self._before and self._before != (now := self.cut.digests(self._loop.member.mesh.read)):
             index = next(index for index, (one, two) in enumerate(zip(self._before, now, strict=True)) if one != two)
             raise self._refuse(self.cut.parameters[index])
         self._before = []

@@ -6,8 +6,9 @@ nothing. Then the others restore the state after the last step, cut for one work
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import compress
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -28,24 +29,29 @@ from elaswave.member.member import Member
 from elaswave.member.views import wait
 from elaswave.numerics.digests import Digests
 from elaswave.numerics.sums import Crew
-from elaswave.sharded import torch_fsdp
+from elaswave.sharded import torch_fsdp, torch_patches
 from elaswave.sharded.checkpoints import CutCheckpoints, read_rows
 from elaswave.sharded.grid import ALL, ALONG, Grid, complete, fitted
+from elaswave.sharded.guards import Unkept
 from elaswave.sharded.kept import CutGradients, CutKept, Rounds
 from elaswave.sharded.process_group import JobGroup
 from elaswave.sharded.shards import Held, apart, copy_to_neighbours, holders, layout, newest, packed, unpacked
-from elaswave.sharded.sums import Reduce, norm
+from elaswave.sharded.sums import Reduce
 from elaswave.sharded.torch_fsdp import AllGather, Unit
+from elaswave.sharded.whole_tensors import WholeTensors
 from elaswave.zero import ring
 from elaswave.zero.layout import supply
 from elaswave.zero.remap import Part, Remap
+
+Result = TypeVar("Result")
 
 
 class Gather(AllGather):
     """Takes the place of FSDP2's collective that gathers the weights of a unit."""
 
-    def __init__(self, loop: "ShardedLoop") -> None:
+    def __init__(self, loop: "ShardedLoop", name: str) -> None:
         self._loop = loop
+        self._name = name
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
@@ -54,6 +60,7 @@ class Gather(AllGather):
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> None:
         device = output_tensor.device
+        self._loop.meet(f"uses the sharded module {self._name} outside of job.share")
         done = self._loop.carry(device, lambda crew: crew.all_gather(input_tensor, output_tensor), "shards")
         if not done:
             output_tensor.zero_()  # finite, so that the script's code can go on with it
@@ -65,7 +72,6 @@ class ShardedLoop(Loop):
     Attributes:
         has_begun: the first loop has begun, so there are others.
         is_lost: a member was lost, and what the script computes now is worthless.
-        writes: the script writes a distributed checkpoint, which must not have worthless values.
     """
 
     computes_alone = False
@@ -76,7 +82,9 @@ class ShardedLoop(Loop):
         self._sums = CutGradients(self, lambda: self._cut.units)
         self.shares: Rounds = Rounds(self.crew)  # pyrefly: ignore [bad-override]
         self.gradients: Gradients = self._sums
-        self.has_begun = self.is_lost = self.writes = False
+        self.has_begun = self.is_lost = False
+        self.whole_tensors = WholeTensors(self, self._cut)
+        self._unkept = Unkept(self._cut, lambda: self.is_in_step and self.is_live)
         self.checkpoints = CutCheckpoints(
             member, self._cut, self._committed, lambda: {"changes": self.changes.stored()}, lambda: self.weights
         )
@@ -86,18 +94,21 @@ class ShardedLoop(Loop):
         self._wished = self.grid = Grid()
         self._meshes, self._kinds = torch_fsdp.Meshes(), dict[int | None, Any]()
         self._copies, self._asked = member.config.snapshot.copies, list[tuple[Any, int | None]]()
-        self._within = self._is_restored = False
-        self._versions: list[tuple[torch.Tensor, int]] | None = None  # of all rows after the last step, if known
+        self._within = self._is_restored = self._ends = False
+        self._is_stranded = False  # a member was lost in something that can't be repeated
+        self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_held` has the rows of
+        self._digests: list[int] = []  # each worker's part of the digest of the weights after the last step
+        self._first_step = 0  # of this worker in the present loop
         member.client.place(
             until=lambda: began(member.run_folder)
         )  # until then, the rows of a spare must be the right ones
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
         torch_fsdp.make_group(JobGroup(self, rank, size))
-        torch_fsdp.replace_norm(self._norm_of)
-        torch_fsdp.distribute_alone()
-        torch_fsdp.draw_as_one()
-        torch_fsdp.copy_by_row()
-        torch_fsdp.replace_checkpoints(self._write_checkpoint, lambda: self.has_begun)
+        torch_patches.distribute_alone()
+        torch_patches.draw_as_one()
+        torch_patches.copy_by_row()
+        torch_patches.replace_reductions(self.whole_tensors)
+        torch_patches.replace_gathers(self.whole_tensors)
 
     def keep(self, thing: Any, copies: int | None) -> None:
         self._copies = copies or self._copies
@@ -107,7 +118,7 @@ class ShardedLoop(Loop):
         if any(is_cut(one) for group in groups for one in group["params"]) and not steps_by_row(thing, exactly=exactly):
             why = (
                 "would have other results on another number of workers, as it needs whole parameters, or rounds by "
-                "position (fused=True on a CPU): use an elementwise optimizer, such as AdamW"
+                "position (on a CPU: fused=True, SGD on bfloat16): use an elementwise optimizer, such as AdamW"
             )
             raise ConfigError("job.keep", type(thing).__name__, why)
         super().keep(thing, None)
@@ -151,6 +162,10 @@ class ShardedLoop(Loop):
         """Whether the others compute the same now."""
         return self.has_begun and not self.is_lost and not self.behind and not self.member.done
 
+    @property
+    def is_in_step(self) -> bool:
+        return self._open is not None and not self._left
+
     # -- while the script computes -----------------------------------------------------------------------------
 
     def group_along(self, axes: str) -> Group:
@@ -159,39 +174,56 @@ class ShardedLoop(Loop):
 
     def carry(self, device: torch.device, work: Callable[[Crew], object], axes: str = "replicas shards") -> bool:
         """Run an operation that all workers do, each with those along some axes; false if that is in vain."""
-        if not self.is_live:
-            return False
-        group, every = self.group_along(axes), [self.group_along(one) for one in ("shards", "replicas shards")]
-        try:
+
+        def run() -> None:
+            group, every = self.group_along(axes), [self.group_along(one) for one in ("shards", "replicas shards")]
             self.member.carrier.carry(self.crew.group, every, device, lambda via: work(via(group)))
-        except PeerLost:
-            self.lose()
-        return not self.is_lost
+
+        self.check_not_ended("its forward")
+        self.exchange(run)
+        return self.is_live
+
+    def exchange(self, work: Callable[[], Result]) -> Result | None:
+        """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
+        if self.is_live:
+            try:
+                return work()
+            except PeerLost:
+                self.lose()
+        return None
+
+    def meet(self, place: str) -> None:
+        """Outside of loops over batches, check that all workers have come to something that needs them all."""
+        if not self.shares.open:
+            self.exchange(lambda: self.crew.gather(place, None))
+
+    def check_not_ended(self, what: str) -> None:
+        if self.member.done and self.grid.size > 1:
+            why = "needs the other workers, but the job has ended: do it within `with ew.join() as job:`"
+            raise ConfigError("a sharded model", what, why)
 
     def lose(self) -> None:
         """A member was lost while the script computes; raises LaunchError if that can't be repeated."""
-        if not self.give_up() and not self.shares.open:
-            raise LaunchError(
-                "a worker was lost while the script used the sharded model outside of its steps. Do so within a step, "
-                "as in `if step.ends_epoch:`, or with job.share"
-            )
         self.is_lost = True
+        if not (self.give_up() or self.shares.open or self.whole_tensors.repeats):
+            self._is_stranded = True
+            self.crew.enter()
 
     def weight(self) -> float | None:
         """That of the batch that the script computes; None if another worker counts it."""
         return self._open[0]._weight if self._open and self.shares.sums else None
 
     def give_up(self) -> bool:
-        self.gives_up = self._open is not None
-        return self.gives_up
+        self.gives_up |= self.is_in_step
+        return self.is_in_step
 
     def stay_in_step(self) -> bool:
         """Restore the rows, and compute all batches of the step again.
 
-        The step is given up if the script has changed the rows since the last step, as in a second pass, or if others
-        have passed its batches.
+        The step is given up if the script has changed the rows since the last step, as in a second pass; if it holds
+        further rows, which it may have made for this step; or if others have passed its batches.
         """
-        if self._versions is None or any(one._version != version for one, version in self._versions):
+        if self._has_changed() or self._unkept.find(self._sharded_state()):
             return not self.give_up()
         assert self._open is not None
         self.buffers.fold(-1)  # undoes what the interrupted batch has changed
@@ -205,41 +237,31 @@ class ShardedLoop(Loop):
         return not self.gives_up
 
     def check_members(self) -> None:
+        if self._sums.cut is not None:
+            self._sums.cut.shown.end_batch()
         if self.is_lost:
             raise PeerLost(self.member.newest_epoch())
-
-    def _write_checkpoint(self, write: Callable[[], Any]) -> Any:
-        """Let the script write a distributed checkpoint; if a member is lost, it does so again in the repeated step."""
-        if not self.is_live:
-            return None
-        self.writes = True
-        try:
-            return write()
-        except Exception:
-            if self.is_lost or self.gives_up:
-                return None
-            raise
-        finally:
-            self.writes = False
-
-    def _norm_of(self, tensors: Sequence[torch.Tensor], kind: float) -> torch.Tensor | None:
-        if not any(map(is_cut, tensors)):
-            return None
-        found = 1.0
-        if self.is_live:
-            try:
-                found = norm(self.crew.group, tensors, kind, self._cut.counts)
-            except PeerLost:
-                self.lose()
-        return torch.tensor(found, dtype=torch.float32, device=tensors[0].device)
 
     # -- the state ---------------------------------------------------------------------------------------------
 
     def weigh(self) -> Digests:
-        found = Digests()
-        for part in self.crew.together(lambda: gather_json(self.crew.group, self.kept.digest(self.crew.read))):
-            found.note("", part)
-        return found
+        digests = Digests()
+        digests.note("", sum(self._digests))
+        return digests
+
+    def _sharded_state(self) -> list[torch.Tensor]:
+        return [*apart(super().state(), self.grid.partners)[1]]
+
+    def _has_changed(self) -> bool:
+        """Whether the script has changed sharded tensors since they were copied.
+
+        Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
+        """
+        held = self._committed()
+        _, tensors, leaves = apart(super().state(), self.grid.partners)
+        if leaves != leaves_of(held.rest) or any(tensor._version != version for tensor, version in self._versions):
+            return True
+        return not torch.equal(packed(tensors), held.shards[held.own])
 
     def state(self) -> dict[str, Any]:
         """What all workers have, with marks in place of sharded tensors."""
@@ -255,9 +277,10 @@ class ShardedLoop(Loop):
     def _hold(self) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this."""
         rest, tensors, leaves = apart(super().state(), self.grid.partners)
-        self._versions = [(one, one._version) for one in map(torch_fsdp.own_rows, tensors)]
         cut = self._held.cut if self._held else 0
         self._agree(self.crew.group, rest, packed(tensors), layout(leaves, self.grid), cut)
+        self._versions = [(tensor, tensor._version) for tensor in tensors]
+        self.whole_tensors.receivers.clear()
 
     def _agree(self, group: Group, rest: Any, own: torch.Tensor, cut_as: Any, cut: int) -> None:
         """Exchange copies of a state. It counts when all have them: then some member passes the barrier."""
@@ -386,8 +409,11 @@ class ShardedLoop(Loop):
         if self._held is None and self.is_new:
             self._held = self._as_made()
         mine = {one.key: one for one in (self._next, self._held) if one is not None}
+        is_outside = bool(self._crew_of_cut) and self.lasts and not (self.is_in_step or self.gives_up or self._ends)
+        has_receivers = self.whole_tensors.receivers <= {*crew.worker_ids}
         row = {
             "within": self._within,
+            "stranded": is_outside and (self._is_stranded or not has_receivers or self._has_changed()),
             "agreed": self._held and self._held.key,
             "has": [one.row for one in mine.values()],
         }
@@ -425,14 +451,31 @@ class ShardedLoop(Loop):
         except PeerLost:
             self.member.step = before
             raise
+        if any(one["stranded"] for one in rows):
+            raise self._stranded()
         goes_on = all(one["within"] for one in rows)
-        self._install(leaves, apart(super().state(), partners)[0] if goes_on else rest)
+        keeps_rest = goes_on or (is_outside and before == key[0])
+        self._install(leaves, apart(super().state(), partners)[0] if keeps_rest else rest)
         self.gives_up = self._is_restored = self._within and not goes_on
+
+    def _stranded(self) -> LaunchError:
+        """The script can't go on from the last step: save that, and return the error; all members call this."""
+        self.checkpoints.save()
+        with suppress(PeerLost):
+            self.crew.group.barrier()  # the first one that ends takes the others along
+        return LaunchError(
+            "a worker was lost outside of the script's steps, where sharded tensors had changed, or the script "
+            "communicated in a way that can't be repeated; do that within a step, as in `if step.ends_epoch:`. "
+            f"{self.member.checkpoints.advice()}"
+        )
 
     def _install(self, leaves: tuple[Leaf, ...], rest: Any) -> None:
         """Put the rows that are held into the objects of the script, with the rest of the state."""
         assert self._held is not None
         group, held = self.crew.group, self._held
+        _, old, old_leaves = apart(super().state(), self.grid.partners)
+        aliases = self._unkept.aliases(old if old_leaves == leaves else [])
+        rows_move = bool(self._crew_of_cut) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(self, group.rank, group.size))
         self._meshes.renew(self.grid, group.rank)
         torch_fsdp.recut(self._cut.units)
@@ -440,7 +483,9 @@ class ShardedLoop(Loop):
         self._crew_of_cut, self.gives_up, self.is_lost = self.crew.worker_ids, False, False
         self._sums.restart(proven=held.step > 0)
         self._fill(rest, leaves, held.shards[held.own])
-        self._versions = None
+        new = self._sharded_state()
+        self._unkept.renew(aliases, new, rows_move=rows_move)
+        self._versions = [(tensor, tensor._version) for tensor in new]
 
     # -- steps -------------------------------------------------------------------------------------------------
 
@@ -448,6 +493,7 @@ class ShardedLoop(Loop):
         begins = self.restored is not None or self.is_new or self.crew.loop < self.index
         super()._begin(after, mark)
         self.has_begun = True
+        self._first_step = self.member.step + 1
         if begins:
             self.crew.together(self._hold)
 
@@ -471,10 +517,16 @@ class ShardedLoop(Loop):
                 self._take_over(module, unit)
         return super()._arrive(after, mark)
 
+    def _is_open(self) -> bool:
+        if self._held is not None and self._held.rest["place"] is None:  # unknown when the loop began
+            self._held.rest["place"] = self.place
+        return super()._is_open()
+
     def _take_over(self, module: Any, unit: Unit) -> None:
         """Let FSDP2 communicate by this engine."""
         reduce = Reduce(unit, self._add)
-        module.set_custom_all_gather(Gather(self))
+        torch_fsdp.reduce_each_batch(unit)
+        module.set_custom_all_gather(Gather(self, torch_fsdp.name_of_module(module)))
         module.set_custom_reduce_scatter(reduce)
         module.set_all_reduce_hook(reduce.alone)
         module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
@@ -483,13 +535,19 @@ class ShardedLoop(Loop):
         module.reshard()
 
     def _add(self, unit: Unit, rows: torch.Tensor) -> None:
+        if (sums := self._sums.cut) is None:
+            return
+        sums.expect(unit, counts=self.is_live)
         if self.is_live:
-            assert self._sums.cut is not None
-            self._sums.cut.add(unit, rows)
+            sums.add(unit, rows)
 
     def _before_step(self, optimizer: torch.optim.Optimizer, *more: object) -> None:
         super()._before_step(optimizer, *more)
         self._cut.by_row.begin(optimizer)
+
+    def end(self, *, early: bool = False) -> None:
+        self._ends = True
+        super().end(early=early)
 
     def close(self) -> None:
         self._cut.by_row.close()
@@ -497,6 +555,8 @@ class ShardedLoop(Loop):
 
     def leave_batches(self, *, is_lost: bool = False) -> None:
         self._cut.reshard()
+        if is_lost and self._sums.cut is not None:
+            self._sums.cut.give_zeros()
         self.changes.note_step(is_lost=is_lost)
 
     def evaluated(self) -> None:
@@ -506,9 +566,12 @@ class ShardedLoop(Loop):
         assert self._open is not None
         step, _ = opened = self._open
         self._cut.reshard()
+        is_left, self._left = self._left, False
         if step.whole and not self.gives_up:
             try:
                 self.alike.commit()
+                digest = self.kept.digest(self.member.mesh.read) if self.compares(step.number) else 0
+                self._digests = self.crew.gather(f"has ended step {step.number}", digest)
                 self.place, self.member.step = (step.epoch, step.batches.stop), step.number
                 self._hold()
             except PeerLost:
@@ -519,8 +582,12 @@ class ShardedLoop(Loop):
                 self.crew.enter()
             self.gives_up = self._is_restored = False
             if self.member.step != step.number:
+                if is_left:  # the script has left its loop, and won't take the step again
+                    raise self._stranded()
                 self.changes.end_step(again=True)
                 return
             self._open = opened
         self.changes.end_step(again=False)
         super()._commit()
+        if (count := step.number - self._first_step + 1).bit_count() == 1:  # ever more rarely, as it takes a while
+            self._unkept.watch(self._sharded_state(), refuses=count == 1)

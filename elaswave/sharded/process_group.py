@@ -105,12 +105,21 @@ class JobGroup(ElasticProcessGroup):
 
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
-            why = "is used by another thread, as by async_save; use dcp.save, job.save, or checkpoint.every_steps"
+            why = "is used by another thread than the one that has joined the job; call it from that one"
             raise ConfigError("torch.distributed", operation, why)
         if not self._loop.has_begun and operation != "barrier":
             why = (
                 "communicates before job.steps, where a worker that joins later has no others; do the same on every "
                 "worker instead, such as loading the checkpoint"
+            )
+            raise ConfigError("torch.distributed", operation, why)
+        if operation != "barrier":
+            self._loop.check_not_ended(f"torch.distributed.{operation}")
+        if self._loop.computing and self._axes not in ("", "partners"):
+            why = (
+                "communicates in the loop over the step's batches, where the result would depend on the number of "
+                "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
+                "step.log for sums and means of numbers"
             )
             raise ConfigError("torch.distributed", operation, why)
         if self._axes is None:
@@ -127,7 +136,7 @@ def _steady(name: str) -> Callable[..., dist.Work]:
             return operation(self, *args, **options)
         except PeerLost:
             self._loop.lose()
-            if self._loop.writes:
+            if self._loop.whole_tensors.writes:
                 raise
             return operation(self, *args, **options)
 

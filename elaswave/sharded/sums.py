@@ -13,18 +13,15 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.communicator.group import Group
 from elaswave.config import Numerics
-from elaswave.device import Owed
+from elaswave.device import Owed, Read
 from elaswave.errors import ConfigError
 from elaswave.kernels import in_torch, loops
-from elaswave.loop.kept import is_cut
-from elaswave.member.carrier import gather_json
-from elaswave.numerics.digests import digest, flat
-from elaswave.numerics.norm import limbs_of, norm_from_limbs
+from elaswave.numerics.digests import Digests
 from elaswave.numerics.scales import bound_of
 from elaswave.numerics.sums import Crew, Scaled, Sums
 from elaswave.sharded import torch_fsdp
+from elaswave.sharded.guards import BatchGradients
 from elaswave.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 
 
@@ -55,6 +52,8 @@ class CutSums(Scaled):
             one._unsharded_param.register_post_accumulate_grad_hook(lambda _, index=index: self._touch(index))
             for index, one in enumerate(parts)
         ]
+        self.shown = BatchGradients()
+        self._hooks += [parameter.register_post_accumulate_grad_hook(self.shown.watch) for parameter in self.parameters]
         self.begin()
 
     def close(self) -> None:
@@ -68,10 +67,7 @@ class CutSums(Scaled):
         self.largest, self.touched = [0.0] * len(self._parts), [False] * len(self._parts)
         self._bound, self._used = bound_of(batches), list[float]()
         self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
-        self._drop()
-
-    def _drop(self) -> None:
-        """FSDP2 has put the result of one batch into `.grad`."""
+        self.shown.forget()
         for parameter in self.parameters:
             parameter.grad = None
 
@@ -80,13 +76,23 @@ class CutSums(Scaled):
             why = "must come before backward(), which sums the gradients of a sharded model at once"
             raise ConfigError("step.weigh", weight, why)
         self._used = []
-        self._drop()
 
     def settle(self) -> None:
         """Sums are always complete."""
 
     def owed(self) -> list[Owed]:
         return []
+
+    def expect(self, unit: Unit, *, counts: bool) -> None:
+        """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
+        parameters = (part.sharded_param for part in unit.fsdp_params)
+        self.shown.expect([parameter for parameter in parameters if id(parameter) in self._index], counts=counts)
+
+    def give_zeros(self) -> None:
+        """For the rest of a step that will be offered again: the script takes its gradients for granted."""
+        self.shown.forget()
+        for parameter in self.parameters:
+            parameter.grad = torch_fsdp.with_rows(torch.zeros_like(own_rows(parameter)), parameter)
 
     @torch.no_grad()
     def add(self, unit: Unit, rows: torch.Tensor) -> None:
@@ -174,8 +180,13 @@ class CutSums(Scaled):
                 mean.fill_(math.nan)
             one.sharded_param.grad = torch_fsdp.gradient_of(one, mean.to(one.sharded_param.dtype))
 
-    def digests(self) -> list[int]:
-        return [0 if one is None else digest(((0, len(one)),), {"": one}) for one in self._totals]
+    def digests(self, read: Read) -> list[int]:
+        digests = Digests(read)
+        for index, total in enumerate(self._totals):
+            if total is not None:
+                digests.add(index, None, {"": total})
+        results = digests.results()
+        return [results.get(index, 0) for index in range(len(self._totals))]
 
 
 class BothSums:
@@ -224,33 +235,6 @@ class BothSums:
     def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         for (one, had), (_, own) in zip(self._parts(touched), self._parts(largest), strict=True):
             one.give(had, own)
-
-
-def norm(group: Group, gradients: Sequence[torch.Tensor], kind: float, counts: Callable[[torch.Tensor], bool]) -> float:
-    """The norm of gradients, of which some are sharded, with the same bits on any number of workers.
-
-    `counts`: whether this worker's part of one counts, as others may have the same.
-
-    Powers are summed by row, which is never divided, and these sums without rounding.
-    """
-    mine = [own_rows(one) if is_cut(one) else one for one in gradients if counts(one)]
-    if kind == math.inf:
-        rows = gather_json(group, max((float(one.abs().max()) for one in mine if one.numel()), default=0.0))
-        return math.nan if any(one != one for one in rows) else max(rows)
-    every = torch.cat([torch.empty(0).double(), *(_powers(one, kind) for one in mine if one.numel())])
-    total = float(every.sum())
-    rows = gather_json(group, [*limbs_of(every)] if math.isfinite(total) else total)
-    if strange := [one for one in rows if isinstance(one, float)]:
-        return sum(strange)
-    return norm_from_limbs([sum(column) for column in zip(*rows, strict=True)]) ** (2 / kind)
-
-
-def _powers(gradient: torch.Tensor, kind: float) -> torch.Tensor:
-    """The sum of a power of all elements, for each row."""
-    if kind == 2.0:
-        rows = torch.arange(0, gradient.numel(), gradient[0].numel())
-        return torch.from_numpy(loops.square_sums(flat(gradient).float(), rows))
-    return gradient.detach().double().abs().pow(kind).reshape(len(gradient), -1).sum(1).cpu()
 
 
 class Reduce(ReduceScatter):

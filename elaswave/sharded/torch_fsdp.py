@@ -1,4 +1,4 @@
-"""Everything of torch 2.13 that is used here and is not its public interface.
+"""Everything of torch 2.13 that is used here and is not its public interface, but what `torch_patches` replaces.
 
 torch has no function that cuts a model of FSDP2 anew in place, for another number of workers. What it would have to do
 stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
@@ -14,18 +14,15 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed import distributed_c10d
 from torch.distributed._mesh_layout import _FlatLayout, _MeshLayout
-from torch.distributed.checkpoint import state_dict_loader, state_dict_saver
-from torch.distributed.checkpoint.metadata import Metadata
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import FSDPModule
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
 from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
 from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
-from torch.distributed.tensor import DTensor, Replicate, Shard, placement_types
+from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
 from torch.distributed.tensor.debug import _clear_sharding_prop_cache
 from torch.distributed.tensor.placement_types import _StridedShard
-from torch.nn.utils import clip_grad
 
 from elaswave.errors import ConfigError
 from elaswave.loop.states import WHOLE, Leaf
@@ -123,11 +120,15 @@ def units_of(modules: Iterable[nn.Module]) -> list[tuple[Any, Unit]]:
     return found
 
 
+def name_of_module(module: Any) -> str:
+    return type(module).__name__.removeprefix("FSDP")
+
+
 def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
     """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
     own, every = {id(unit) for _, unit in known}, [*gc.get_objects()]
-    units = (one for one in every if type(one) is FSDPParamGroup and id(one) not in own)
-    name = next((type(one.modules[0]).__name__.removeprefix("FSDP") for one in units), "")
+    units = (one for one in every if type(one) in (FSDPParamGroup, _AlwaysReduces) and id(one) not in own)
+    name = next((name_of_module(one.modules[0]) for one in units), "")
     return name, [one for one in every if type(one) is DeviceMesh]
 
 
@@ -145,14 +146,33 @@ def _check(module: FSDPModule, unit: Unit) -> None:
         why = "has parameters of a special type, as for float8, which is not supported yet"
     elif any(one.is_dtensor and one._unsharded_dtensor_spec.mesh.size() != partners for one in unit.fsdp_params):
         why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
-    elif any(one.is_dtensor and _is_uneven(one._unsharded_dtensor_spec) for one in unit.fsdp_params):
-        why = "has layers that its tensor-parallel partners can't divide evenly"
+    else:
+        why = next(filter(None, (_why_uneven(module, part) for part in unit.fsdp_params if part.is_dtensor)), "")
     if why:
-        raise ConfigError("fully_shard", type(module).__name__.removeprefix("FSDP"), why)
+        raise ConfigError("fully_shard", name_of_module(module), why)
 
 
-def _is_uneven(spec: DTensorSpec) -> bool:
-    return any(isinstance(one, Shard) and spec.shape[one.dim] % spec.mesh.size() for one in spec.placements)
+def _why_uneven(module: Any, part: Any) -> str:
+    """Empty if the tensor-parallel partners have equal parts of one of torch's `FSDPParam`s."""
+    spec = part._unsharded_dtensor_spec
+    partners = spec.mesh.size()
+    sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
+    if not sizes or sizes[0] % partners == 0:
+        return ""
+    name = next((name for name, parameter in module.named_parameters() if parameter is part.sharded_param), "a weight")
+    return (
+        f"has {name} of shape {tuple(spec.shape)}, which {partners} tensor-parallel partners can't divide evenly: pad "
+        f"{sizes[0]} to {-(-sizes[0] // partners) * partners}, or leave this layer out of parallelize_module"
+    )
+
+
+class _AlwaysReduces(FSDPParamGroup):
+    reduce_grads = cast(Any, property(lambda _: True, lambda _, wanted: None))
+
+
+def reduce_each_batch(unit: Unit) -> None:
+    """Ignore `set_requires_gradient_sync`: each batch goes into the sums by itself, with its own weight."""
+    unit.__class__ = _AlwaysReduces
 
 
 def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
@@ -283,92 +303,54 @@ def with_rows(rows: torch.Tensor, like: torch.Tensor) -> DTensor:
     return DTensor(rows, cast(DTensor, like)._spec, requires_grad=False)
 
 
-# -- functions of torch that sum by worker, or wait for all --------------------------------------------------------
+# -- tensors that a script holds -----------------------------------------------------------------------------------
+
+_ROWS = vars(DTensor)["_local_tensor"]  # the slot itself, which `_Watched` hides
 
 
-def replace_norm(norm_of: Callable[[Sequence[torch.Tensor], float], torch.Tensor | None]) -> None:
-    """Let `clip_grad_norm_` and `get_total_norm` ask this function first: torch's sum depends on who has which rows.
+class _Watched(DTensor):
+    """A sharded tensor that tells when it is used: whatever computes with one reads its rows."""
 
-    It gets the gradients and the kind of norm, and returns None where torch's own result is right.
-    """
+    __slots__ = ()
 
-    def total_norm(
-        tensors: Any, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
-    ) -> torch.Tensor:
-        tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
-        found = norm_of(tensors, float(norm_type))
-        if found is None:
-            return _torch_norm(tensors, norm_type, error_if_nonfinite, foreach)
-        if error_if_nonfinite and not bool(torch.isfinite(found)):
-            raise RuntimeError(f"The total norm of order {norm_type} for gradients is non-finite")
-        cut = next(one for one in tensors if isinstance(one, DTensor))
-        return DTensor.from_local(found, cut.device_mesh, [Replicate()] * cut.device_mesh.ndim, run_check=False)
-
-    clip_grad._get_total_norm = total_norm
+    @property
+    def _local_tensor(self) -> torch.Tensor:  # pyrefly: ignore [bad-override]
+        vars(self)["on_use"]()
+        _release(self)
+        return _ROWS.__get__(self)
 
 
-_torch_norm = clip_grad._get_total_norm
+_Watched.__name__ = DTensor.__name__  # `is_cut` asks for that
 
 
-def distribute_alone() -> None:
-    """Let each worker take its part of its own tensor where torch would ask the first one: all have made the same."""
-
-    def scatter(output: torch.Tensor, scatter_list: Any, mesh: DeviceMesh, mesh_dim: int = 0, **_: Any) -> None:
-        output.copy_(scatter_list[mesh.get_local_rank(mesh_dim)])
-
-    placement_types.mesh_scatter, placement_types.mesh_broadcast = cast(Any, scatter), lambda *_, **__: None
+def watch(tensor: Any, on_use: Callable[[], None]) -> None:
+    """Call a function before a sharded tensor is next used; and before each further use, as long as it raises."""
+    tensor.__class__ = _Watched
+    vars(tensor)["on_use"] = on_use
 
 
-def replace_checkpoints(write: Callable[[Callable[[], Any]], Any], has_others: Callable[[], bool]) -> None:
-    """Let `write` call what `torch.distributed.checkpoint.save` does.
-
-    Before there are others, every worker loads by itself.
-    """
-
-    def save(*arguments: Any, **options: Any) -> Any:
-        return write(lambda: _save(*arguments, **options)) or Metadata({})
-
-    def load(*arguments: Any, **options: Any) -> None:
-        options["no_dist"] = options.get("no_dist", False) or not has_others()
-        _load(*arguments, **options)
-
-    state_dict_saver._save_state_dict, state_dict_loader._load_state_dict = save, load
+def is_watched(tensor: torch.Tensor) -> bool:
+    return type(tensor) is _Watched
 
 
-_save, _load = state_dict_saver._save_state_dict, state_dict_loader._load_state_dict
+def _release(tensor: Any) -> None:
+    tensor.__class__ = DTensor
+    vars(tensor).pop("on_use", None)
 
 
-def draw_as_one() -> None:
-    """Let functions of `nn.init` draw for a sharded parameter as for a whole one, and take this worker's rows.
-
-    On a CPU, torch would give every worker the same random numbers for other rows.
-    """
-    for operation in (torch.ops.aten.normal_.default, torch.ops.aten.uniform_.default, torch.ops.aten.bernoulli_.float):
-        _handlers[operation] = _draw
+def all_tensors() -> list[torch.Tensor]:
+    """All DTensors of this process, but parameters."""
+    kinds = DTensor, _Watched
+    return [thing for thing in gc.get_objects() if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
 
 
-_handlers = cast(dict[Any, Any], DTensor._op_dispatcher._custom_op_handlers)
+def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
+    """The same for all names of a sharded tensor, also on a worker that has none of its rows."""
+    rows = _ROWS.__get__(tensor)
+    return rows.untyped_storage()._cdata, rows.storage_offset(), tensor.shape
 
 
-def copy_by_row() -> None:
-    """Let each worker copy its rows by itself: on a new mesh, torch would first work out anew how to do each copy."""
-    _handlers[torch.ops.aten.copy_.default] = _copy
-
-
-def _copy(operation: Any, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
-    to, of = arguments[:2]
-    if isinstance(to, DTensor) and isinstance(of, DTensor) and (to.placements, to.shape) == (of.placements, of.shape):
-        operation(to._local_tensor, of._local_tensor, *arguments[2:], **options)
-        return to
-    del _handlers[operation]
-    try:
-        return operation(*arguments, **options)
-    finally:
-        _handlers[operation] = _copy
-
-
-def _draw(operation: Any, arguments: Sequence[Any], options: dict[str, Any]) -> DTensor:
-    tensor, *others = arguments
-    whole = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *others, **options)
-    own_rows(tensor).copy_(part_of(whole, tensor))
-    return tensor
+def point_to(tensor: Any, other: Any) -> None:
+    """Make a sharded tensor another name for the rows of another one."""
+    _release(tensor)
+    tensor._local_tensor, tensor._spec = _ROWS.__get__(other).detach(), other._spec

@@ -5,6 +5,8 @@ from functools import cache
 from pathlib import Path
 
 import pytest
+import torch
+import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
@@ -14,6 +16,7 @@ from elaswave.cli.main import main
 from elaswave.faults.checker import check, violations
 
 SCRIPT = str(ROOT / "tests/support/sharded_script.py")
+HABITS = str(ROOT / "tests/support/sharded_habits.py")
 TOLD = re.compile(r"^(?:step|bits|evaluated).*", re.MULTILINE)
 
 
@@ -82,3 +85,41 @@ def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(job: TrainJ
     assert TOLD.findall(job.output(agent)) == expected[4:]
     assert main(["export", f"{tmp_path}/step-00000004", str(tmp_path / "model.safetensors")]) == 0
     assert load_file(tmp_path / "model.safetensors")["layers.0.feed_forward.w2.weight"].shape == (32, 88)
+
+
+@pytest.mark.parametrize(
+    ("workers", "kills"),
+    [(4, "clip1:1 batch3:2 gather:0"), pytest.param(5, "clip3:1 batch4:2 save:4 full:3", marks=pytest.mark.slow)],
+)
+def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, job: TrainJob, tmp_path: Path):
+    """Norms of their own, weights changed by hand, and whole weights and checkpoints behind the loop."""
+    healthy = warm.run([HABITS, "plain", str(tmp_path / "one")], timeout_s=150)
+    assert healthy.returncode == 0, healthy.stderr
+    agent = job.torchrun(workers, command=[HABITS, "plain", str(tmp_path)], environment={"KILLS": kills})
+    assert job.ended(agent) == 0, job.story()
+    job.poll()
+    lost = {rank for event in job.events if event["kind"] == "recovery" for rank in event["lost"]}
+    assert lost == {int(kill.partition(":")[2]) for kill in kills.split()}, job.story()
+    assert TOLD.findall(job.output(agent)) == TOLD.findall(healthy.stdout) != []
+    expected = torch.load(tmp_path / "one/whole.pt")
+    loaded = {name: torch.empty_like(weight) for name, weight in expected.items()}
+    with pytest.warns(UserWarning, match="single process"):
+        dcp.load(loaded, checkpoint_id=tmp_path / "distributed", no_dist=True)
+    torch.testing.assert_close([torch.load(tmp_path / "whole.pt"), loaded], [expected] * 2, rtol=0, atol=0)
+
+
+@pytest.mark.slow
+def test_a_loss_behind_the_loop_that_ends_the_job_leaves_its_last_step(job: TrainJob, tmp_path: Path):
+    command = [HABITS, "changed", str(tmp_path)]
+    agent = job.torchrun(3, command=command, environment={"KILLS": "gather:1"})
+    assert job.ended(agent) != 0
+    (resume,) = set(re.findall(r"--checkpoint.resume=\S+step-00000005", job.output(agent)))
+    resumed, healthy = (warm.run([*command, *more], timeout_s=150) for more in ([resume], []))
+    assert TOLD.findall(resumed.stdout) == TOLD.findall(healthy.stdout) != []
+
+
+@pytest.mark.slow
+def test_a_model_that_one_worker_uses_alone_is_named(job: TrainJob, tmp_path: Path):
+    agent = job.torchrun(2, command=[HABITS, "alone", str(tmp_path)])
+    assert job.ended(agent) != 0
+    assert "rank 0 uses the sharded module Sequential outside of job.share" in job.output(agent)

@@ -154,15 +154,16 @@ def test_a_run_goes_on_as_it_has_begun(train: Any, tmp_path: Path):
         assert not any(zero for _, zero in Look.seen)
 
 
-def test_checkpoints_of_a_script_tell_by_the_optimizer(tmp_path: Path):
+def test_checkpoints_of_a_script_have_only_what_torch_puts_there(tmp_path: Path):
     own = tmp_path / "own.pt"
     assert loop(own=own) == 0.0
     states = torch.load(own)
-    assert states[1]["param_groups"][0].pop(DENORMALS_MARK) == "flush"
+    assert DENORMALS_MARK not in states[1]["param_groups"][0]
     assert loop(own=own, after=3) == 0.0
-    torch.save(states, own)  # as an earlier release would have left it
-    assert loop(own=own, after=3) == 1.0
-    assert loop(own=own, after=2) == 1.0  # what this release has left of that
+    states[1]["param_groups"][0][DENORMALS_MARK] = "flush"  # as an earlier release has left it
+    torch.save(states, own)
+    assert loop(own=own, after=3) == 0.0
+    assert DENORMALS_MARK not in torch.load(own)[1]["param_groups"][0]
 
 
 def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monkeypatch: pytest.MonkeyPatch):

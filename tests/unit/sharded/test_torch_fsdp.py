@@ -1,14 +1,15 @@
 """A model of FSDP2 is cut anew in place, for any number of workers; the others are pretended."""
 
-import math
 from types import SimpleNamespace
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather
+from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 from elaswave.errors import ConfigError
 from elaswave.loop.states import Leaf
@@ -20,14 +21,15 @@ PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}
     | {"sharded_size", "padded_sharded_param_size", "_sharded_param_data", "sharded_param", "all_gather_outputs"}
     | {"fsdp_placement", "is_dtensor", "pin_memory", "_unsharded_param"},
-    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info"},
+    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"},
     "FSDPState": {"_is_root", "_fsdp_param_groups"},
 }
 
 
-def join(rank: int, size: int) -> None:
+def join(rank: int, size: int, partners: int = 1) -> None:
     loop = SimpleNamespace(member=SimpleNamespace(mesh=None), is_live=False, has_begun=True)
-    loop.grid = Grid(shards=size)
+    loop.computing, loop.check_not_ended = False, lambda what: None
+    loop.grid = Grid(shards=size // partners, partners=partners)
     torch_fsdp.make_group(JobGroup(loop, rank, size))
 
 
@@ -120,11 +122,11 @@ def test_what_can_not_be_cut_anew_is_refused_by_name():
         torch_fsdp.units_of([number])
 
 
-def test_the_norm_of_torch_is_asked_for_only_where_tensors_are_whole():
-    torch_fsdp.replace_norm(lambda tensors, kind: None)
-    tensors = [torch.ones(3), torch.ones(2, 3)]
-    assert float(nn.utils.get_total_norm(tensors)) == pytest.approx(3.0)
-    weight = nn.Parameter(torch.zeros(4))
-    weight.grad = torch.full((4,), 1.0)
-    assert float(nn.utils.clip_grad_norm_([weight], 1.0)) == 2.0
-    assert math.isclose(float(weight.grad.sum()), 2.0, rel_tol=1e-5)
+def test_a_layer_that_partners_can_not_divide_is_named():
+    join(0, 2, partners=2)
+    mesh = init_device_mesh("cpu", (1, 2), mesh_dim_names=("dp", "tp"))
+    model = nn.ModuleDict({"head": nn.Linear(4, 7, bias=False)})
+    parallelize_module(model, mesh["tp"], {"head": ColwiseParallel()}, src_data_rank=None)
+    fully_shard(model.head, mesh=mesh["dp"])
+    with pytest.raises(ConfigError, match=r"'Linear': has weight of shape \(7, 4\).* pad 7 to 8"):
+        torch_fsdp.units_of([model])

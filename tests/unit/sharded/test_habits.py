@@ -1,0 +1,138 @@
+"""What scripts do with a sharded model gives torch's result, or is refused by name; in one process."""
+
+import gc
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_optimizer_state_dict, set_optimizer_state_dict
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader, TensorDataset
+
+import elaswave as ew
+from elaswave.errors import ConfigError
+
+DATA = TensorDataset(torch.randn(64, 9, generator=torch.Generator().manual_seed(0)))
+
+
+@pytest.fixture(autouse=True)
+def _as_in_a_new_process():
+    gc.freeze()  # hides the models of earlier tests, which a job would refuse as not kept
+    yield
+    gc.unfreeze()
+    dist.destroy_process_group()
+
+
+@pytest.fixture
+def job():
+    with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+        yield job
+
+
+def make(**options):
+    model = fully_shard(nn.Linear(9, 5))
+    return model, torch.optim.AdamW(model.parameters(), **options)
+
+
+def train(job, model, optimizer, *, in_batch=lambda: None, in_step=lambda step: None, steps=2):
+    job.keep(model, optimizer)
+    for step in job.steps(DataLoader(DATA, 4), batches_per_step=2, steps=steps):
+        for (x,) in step:
+            optimizer.zero_grad()
+            model(x).square().mean().backward()
+            in_batch()
+        in_step(step)
+        optimizer.step()
+
+
+def refused(match, run):
+    with pytest.raises(ConfigError, match=match), ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+        run(job)
+
+
+@pytest.mark.parametrize(
+    ("habit", "match"),
+    [
+        (lambda model: nn.utils.clip_grad_norm_(model.parameters(), 0.1), "behind that loop"),
+        (lambda model: model.weight.grad.data.clamp_(-1, 1), "behind that loop"),
+        (lambda model: model.weight.grad.to_local(), "behind that loop"),
+        (lambda model: model.zero_grad(), "behind that loop"),
+        (lambda model: model.weight.square().sum().backward(), "behind that loop"),
+        (lambda model: dist.all_reduce(torch.ones(1)), r"use step\.weigh"),
+    ],
+)
+def test_what_one_batch_can_not_do_is_refused(habit, match):
+    def run(job):
+        model, optimizer = make()
+        train(job, model, optimizer, in_batch=lambda: habit(model))
+
+    refused(match, run)
+
+
+def test_a_penalty_on_the_rows_is_refused():
+    def run(job):
+        model, optimizer = make()
+        job.keep(model, optimizer)
+        for step in job.steps(DataLoader(DATA, 4)):
+            for (x,) in step:
+                penalty = model.bias.full_tensor().square().sum()
+                (model(x).mean() + penalty).backward()
+
+    refused("compute that in forward", run)
+
+
+@pytest.mark.parametrize("options", [{}, {"lr": 0.0, "betas": (0.9, 0.95), "weight_decay": 0.1}])
+def test_an_optimizer_that_rounds_by_position_is_refused_with_any_options(options):
+    refused("fused=True", lambda job: job.keep(*make(fused=True, **options)))
+
+
+def test_an_average_that_is_not_kept_is_refused_in_the_second_step():
+    def run(job):
+        model, optimizer = make()
+        average = model.weight.detach().clone()
+        train(job, model, optimizer, in_step=lambda step: average.lerp_(model.weight.detach(), 0.1))
+
+    refused(r"shape \(5, 9\).* give that to job\.keep", run)
+
+
+def test_one_that_begins_later_is_named_but_ends_no_training(job, capsys):
+    model, optimizer = make()
+    start, late = model.weight.detach().clone(), []
+
+    def average(step):
+        if step.number > 1:
+            late[:] = [model.bias.detach() + sum(late)]
+
+    train(job, model, optimizer, in_step=average, steps=5)
+    assert capsys.readouterr().err.count("a tensor of shape (5,) is sharded") == 1
+    assert float((model.weight.detach() - start).norm()) > 0
+
+
+def test_norms_and_sums_are_those_of_whole_tensors(job):
+    model, optimizer = make()
+    train(job, model, optimizer)
+    weight = model.weight.detach()
+    for compute in (
+        *(lambda x, order=order: x.norm(order) for order in (0, 1, 2, 3.5, torch.inf)),
+        lambda x: x.norm(dim=1),
+        lambda x: x.double().norm(),
+        lambda x: (x * 1e-30).double().sum(),
+        lambda x: x.bfloat16().mean(),
+        lambda x: (x / 0).sum(),
+        lambda x: (x > 0).sum(),
+        lambda x: nn.utils.get_total_norm([x, x * 3]),
+    ):
+        expected = compute(weight.full_tensor())
+        torch.testing.assert_close(compute(weight).full_tensor(), expected, equal_nan=True)
+
+
+def test_an_optimizer_that_torch_has_saved_whole_is_loaded_again(job):
+    model, optimizer = make()
+    train(job, model, optimizer)
+    whole = StateDictOptions(full_state_dict=True)
+    saved, fresh = get_optimizer_state_dict(model, optimizer, options=whole), torch.optim.AdamW(model.parameters())
+    job.keep(fresh)
+    model.zero_grad()
+    set_optimizer_state_dict(model, fresh, saved, options=whole)
+    assert torch.equal(fresh.state[model.bias]["exp_avg"].full_tensor(), saved["state"]["bias"]["exp_avg"])
