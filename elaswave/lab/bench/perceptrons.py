@@ -273,21 +273,27 @@ def descend(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:
 
 @torch.no_grad()
 def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
-    """In closed form, for one hidden layer.
+    """In closed form, for all samples and classes in one backward pass.
 
-    A sample's squared gradient by a linear layer's weights is a product of two squares, its input's and that of the
-    slope at its output; the mean of the latter over classes is a variance.
+    A sample's squared gradient by a linear layer's weights is a product of two squares: its input's, and that of the
+    slope at its output.
     """
-    hidden = torch.baddbmm(weights["bias_0"], x, weights["weight_0"]).relu()
-    chances = logits(weights, x).double().softmax(-1)  # variances are small differences
-    outer = weights["weight_1"].double().mT
-    at_hidden = (chances @ outer.square() - (chances @ outer).square()).clamp_min(0) * (hidden > 0)
-    squares = (at_hidden.float(), (chances * (1 - chances)).float())
-    found: dict[str, Tensor] = {}
-    for layer, (inner, square) in enumerate(zip((x, hidden), squares, strict=True)):
-        found[f"weight_{layer}"] = inner.square().mT @ square / x.shape[1]
-        found[f"bias_{layer}"] = square.mean(1, keepdim=True)
-    return found
+    depth = len(weights) // 2
+    inputs = [x]
+    for layer in range(depth - 1):
+        inputs.append(torch.baddbmm(weights[f"bias_{layer}"], inputs[-1], weights[f"weight_{layer}"]).relu())
+    chances = logits(weights, x).double().softmax(-1)  # slopes are small differences
+    by_class = chances[:, :, None] - torch.eye(chances.shape[-1])  # (lanes, samples, class taken as true, outputs)
+    slopes = (by_class * chances[..., None].sqrt()).float()  # so that their squares are weighted with the chances
+    importances: dict[str, Tensor] = {}
+    for layer in reversed(range(depth)):
+        squares = slopes.square().sum(2)
+        importances[f"weight_{layer}"] = inputs[layer].square().mT @ squares / x.shape[1]
+        importances[f"bias_{layer}"] = squares.mean(1, keepdim=True)
+        if layer:
+            slopes = torch.einsum("lsco,lio->lsci", slopes, weights[f"weight_{layer}"])
+            slopes *= inputs[layer][:, :, None] > 0
+    return importances
 
 
 # Chooses settings on seeds that are not judged on: many are tried on a few, and the best of them on more, since the

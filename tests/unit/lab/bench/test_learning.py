@@ -97,14 +97,15 @@ def test_tuning_takes_the_best_on_more_seeds_of_those_that_are_good_on_a_few(mon
 
 
 def squares(weights: list[torch.Tensor], x: torch.Tensor, y: torch.Tensor) -> list[torch.Tensor]:
-    """Of the gradients of the mean loss of a two-layer net."""
-    found = (x @ weights[0] + weights[1]).relu() @ weights[2] + weights[3]
+    """Of the gradients of the mean loss of a three-layer net."""
+    hidden = (x @ weights[0] + weights[1]).relu()
+    found = (hidden @ weights[2] + weights[3]).relu() @ weights[4] + weights[5]
     return [slope.square() for slope in torch.autograd.grad(functional.cross_entropy(found, y), weights)]
 
 
 @pytest.mark.parametrize("kind", [perceptrons.EXACT, perceptrons.BATCH_MEAN])
 def test_importances_of_all_lanes_are_those_of_each_alone(kind):
-    weights = perceptrons.initial([1, 2], (12, 7, 5))
+    weights = perceptrons.initial([1, 2], (12, 7, 6, 5))
     for weight in weights.values():
         weight.data *= 4  # so that classes are told apart
     generator = torch.Generator().manual_seed(0)
