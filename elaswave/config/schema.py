@@ -82,7 +82,16 @@ class Model(Section):
 
 
 FILE_SOURCES = ("datasets", "text", "tokens")  # they read `data.path`
-SOURCES = ("clusters", "digits", "masked", "permuted digits", "stdlib", *FILE_SOURCES)
+SOURCES = (
+    "clusters",
+    "digits",
+    "masked",
+    "permuted digits",
+    "permuted mnist",
+    "rotated mnist",
+    "stdlib",
+    *FILE_SOURCES,
+)
 
 
 class Switch(Section):
@@ -103,7 +112,8 @@ class Data(Section):
     """`stdlib` (source text of Python's standard library), `text` (files), `tokens` (a .bin memory map of uint16 ids),
     `datasets` (Hugging Face: a folder of `save_to_disk`, or json, csv or parquet files), `masked` (stdlib with masked
     tokens), `digits` (images of scikit-learn), `permuted digits` (the same with permuted pixels), `clusters` (synthetic
-    data of the same size), or `package.module:Class` of your own, called with the Config."""
+    data of the same size), `permuted mnist` and `rotated mnist` (1,000 images of mlxtend for each task), or
+    `package.module:Class` of your own, called with the Config."""
     path: str = ""
     """File or folder for `text`, `tokens` and `datasets`."""
     column: str = "text"

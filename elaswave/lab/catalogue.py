@@ -16,6 +16,8 @@ PARTS: Mapping[str, Mapping[str, str]] = {
         "clusters": "elaswave.lab.images:Clusters",
         "digits": "elaswave.lab.images:Digits",
         "permuted digits": "elaswave.lab.images:PermutedDigits",
+        "permuted mnist": "elaswave.lab.images:PermutedMnist",
+        "rotated mnist": "elaswave.lab.images:RotatedMnist",
     },
     "model.name": {
         "binary": "elaswave.lab.images:BinaryPerceptron",

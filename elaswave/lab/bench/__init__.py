@@ -8,6 +8,7 @@ __all__ = [
     "binary_nets",
     "campaign",
     "forked",
+    "gem_protocol",
     "jobs",
     "language",
     "perceptrons",

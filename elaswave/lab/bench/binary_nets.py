@@ -69,12 +69,13 @@ def train(stream: Stream, setting: Fields | Binarised, seeds: Sequence[int], epo
 
 
 class FieldNets:
-    def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int) -> None:
+    def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any) -> None:
+        """`prior`: options of `FieldAdam` for another divergence than that from the step before."""
         self._fields = _drawn(seeds, widths, torch.randn)
         self._anneal_steps, self._step = steps if setting.annealed else 0, 0
         self._noise = [torch.Generator().manual_seed(NOISE_SEED + seed) for seed in seeds]
         strength = 1 / BATCH if setting.divergence else 0.0
-        options = {"strength": strength, "anneal_steps": self._anneal_steps}
+        options: dict[str, Any] = {"strength": strength, "anneal_steps": self._anneal_steps, **prior}
         self._optimizer = FieldAdam(self._fields, lr=setting.lr, **options)
 
     def learn(self, x: Tensor, y: Tensor) -> None:

@@ -27,7 +27,7 @@ from elaswave.coordination.bootstrap import die_with_parent
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import perceptrons
 from elaswave.lab.bench.result import HERE, Metrics, Result, as_table, at_least, at_most, gathered, summary
-from elaswave.lab.continual import tasks
+from elaswave.lab.continual import mnist, tasks
 from elaswave.lab.continual.tasks import Interval, Stream, interval, paired, scores
 
 
@@ -108,6 +108,7 @@ def _cell(value: float, *, ahead: bool) -> Text:
 FIRST_SEED = 100
 SEEDS_MIN = 3  # for an interval
 TWO_DOMAINS, PERMUTED = "two domains", "permuted digits"
+GEM, GEM_PARTS = "gem", ("gem, permuted", "gem, rotated")
 GOALS = {TWO_DOMAINS: (0.80, {perceptrons.SGD: 6}), PERMUTED: (0.65, {perceptrons.SGD: 10, perceptrons.ADAM: 8})}
 """Least accuracy of CLASSP, and by how many points it should be ahead of others."""
 Make = Callable[[argparse.Namespace], Part]
@@ -115,7 +116,9 @@ Make = Callable[[argparse.Namespace], Part]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--parts", nargs="+", default=list(PARTS), metavar="NAME", help="; ".join(PARTS))
+    usual = [name for name in PARTS if name not in GEM_PARTS]
+    names = f"{'; '.join(PARTS)}; {GEM} for the last two, which need mlxtend (default: all but these)"
+    add("--parts", nargs="+", default=usual, metavar="NAME", help=names)
     add("--seeds", type=whole_from(SEEDS_MIN), default=10, help=f"judged seeds, from {FIRST_SEED} on (default 10)")
     add("--model-seeds", type=whole_from(1), default=3, help="of language models and generators (default 3)")
     add("--draws", type=whole_from(0), default=0, help="tune anew: so many settings beside the known (default 0)")
@@ -124,8 +127,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    _check(arguments)
-    chosen = [name for name in PARTS if name in arguments.parts]
+    asked = [name for word in arguments.parts for name in (GEM_PARTS if word == GEM else [word])]
+    _check(asked, arguments)
+    chosen = [name for name in PARTS if name in asked]
     workers = min(len(chosen), os.cpu_count() or 1)
     done: dict[str, Part] = {}
     HERE.so_far = partial(_result, arguments, done)
@@ -230,7 +234,7 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
 
 def _part(name: str, arguments: argparse.Namespace) -> Part:
     # these import this module
-    from elaswave.lab.bench import binary_nets, language, styles
+    from elaswave.lab.bench import binary_nets, gem_protocol, language, styles
 
     match name:
         case "two teachers":
@@ -241,18 +245,22 @@ def _part(name: str, arguments: argparse.Namespace) -> Part:
             return styles.part(range(1, 1 + arguments.model_seeds), styles.Scale(), arguments.keep)
         case "language":
             return language.part(range(arguments.model_seeds), language.Scale())
+    if name in GEM_PARTS:
+        return gem_protocol.part(name, _seeds(arguments), arguments.draws)
     return part_on_stream(name, tasks.STREAMS[name], _seeds(arguments), arguments.draws)
 
 
-_OTHERS = ("two teachers", "binary weights", "generator", "language")
+_OTHERS = ("two teachers", "binary weights", "generator", "language", *GEM_PARTS)
 PARTS: Mapping[str, Make] = {name: partial(_part, name) for name in (*tasks.STREAMS, *_OTHERS)}  # the longest are last
 
 
-def _check(arguments: argparse.Namespace) -> None:
-    for name in arguments.parts:
+def _check(asked: Sequence[str], arguments: argparse.Namespace) -> None:
+    for name in asked:
         if name not in PARTS:
-            raise ConfigError("--parts", name, f"use some of {', '.join(PARTS)}")
-    if set(arguments.parts) - {"two teachers", "language"}:
+            raise ConfigError("--parts", name, f"use some of {'; '.join([*PARTS, GEM])}")
+    if set(asked) & set(GEM_PARTS):
+        mnist.images_file()
+    if set(asked) - {"two teachers", "language"}:
         tasks.scikit_learn("datasets")
     for name in ("page", "keep"):
         path = getattr(arguments, name)

@@ -21,7 +21,7 @@ from elaswave.errors import ConfigError
         (
             {"data": {"source": "web"}},
             "data.source",
-            "one of clusters, digits, masked, permuted digits, stdlib, datasets, text, tokens, or package.module:Class",
+            "one of clusters, digits, .*, stdlib, datasets, text, tokens, or package.module:Class",
         ),
         ({"data": {"source": "text"}}, "data.path", "needs a path"),
         ({"optimizer": {"lr": 1e-4, "min_lr": 1e-3}}, "optimizer.min_lr", "must not exceed"),

@@ -1,0 +1,118 @@
+"""Gradient episodic memory (GEM): no step may raise the loss on the samples that are kept of an earlier task.
+
+Paper: https://arxiv.org/abs/1706.08840. A gradient that has a negative product with that of an earlier task is replaced
+by the nearest one that has none. This takes products of whole gradients, so unlike the other methods it can't be
+computed shard by shard.
+"""
+
+from collections.abc import Mapping, Sequence
+from importlib import import_module
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+RIDGE = 1e-3  # added to the diagonal, as in the authors' code: the gradients of tasks may be linearly dependent
+
+
+class EpisodicMemory:
+    """Samples of earlier tasks, equally many of each, for a perceptron with ReLU that learns by cross entropy.
+
+    `margin`: the least multiple of each earlier task's gradient in a replaced gradient; above 0 these tasks improve.
+    """
+
+    def __init__(self, margin: float) -> None:
+        self._margin = margin
+        self._samples: list[Tensor] = []
+        self._classes: list[Tensor] = []
+
+    def remember(self, x: Tensor, y: Tensor) -> None:
+        """End a task, and keep these of its samples: (samples, features), and their classes."""
+        self.load_state_dict({"samples": [*self._samples, x], "classes": [*self._classes, y]})
+
+    def state_dict(self) -> dict[str, list[Tensor]]:
+        return {"samples": list(self._samples), "classes": list(self._classes)}
+
+    def load_state_dict(self, state: Mapping[str, Sequence[Tensor]]) -> None:
+        self._samples = list(state["samples"])
+        self._classes = list(state["classes"])
+        if self._samples:
+            samples = torch.stack(self._samples)
+            self._by_sample = _SparseRows(samples, diagonal=False)
+            self._by_feature = _SparseRows(samples.mT, diagonal=True)
+
+    @torch.no_grad()
+    def project(self, parameters: Sequence[Tensor]) -> None:
+        """Change the parameters' gradients if they work against an earlier task; call it before the optimizer steps.
+
+        `parameters`: layer by layer the weights, (..., in, out), and the biases; leading dimensions have size 1.
+        """
+        if not self._samples:
+            return
+        gradients = []
+        for parameter in parameters:
+            assert parameter.grad is not None, "call backward before"
+            gradients.append(parameter.grad.view(-1))
+        earlier = self.gradients(parameters)
+        pairs = list(zip(earlier, gradients, strict=True))
+        products = torch.stack([of_tasks @ gradient for of_tasks, gradient in pairs]).sum(0)
+        if not (products < 0).any():
+            return
+        gram = torch.stack([of_tasks @ of_tasks.T for of_tasks in earlier]).sum(0)
+        multiples = nearest_multiples(gram, products, self._margin)
+        for of_tasks, gradient in pairs:
+            gradient.addmv_(of_tasks.T, multiples)
+
+    @torch.no_grad()
+    def gradients(self, parameters: Sequence[Tensor]) -> list[Tensor]:
+        """For each parameter (tasks, its elements): the gradients of each task's mean loss, all in one pass."""
+        weights = [weight.view(weight.shape[-2:]) for weight in parameters[::2]]
+        biases = [bias.view(-1) for bias in parameters[1::2]]
+        classes = torch.stack(self._classes)
+        tasks, samples = classes.shape
+        output = self._by_sample.times(weights[0]).add_(biases[0]).view(tasks, samples, -1)
+        hidden = []
+        for weight, bias in zip(weights[1:], biases[1:], strict=True):
+            hidden.append(output.relu_())
+            output = functional.linear(hidden[-1], weight.T, bias)
+        slope = (output.softmax(-1) - functional.one_hot(classes, output.shape[-1])) / samples
+        backwards = []
+        for weight, layer_input in zip(reversed(weights[1:]), reversed(hidden), strict=True):
+            backwards += [slope.sum(1), layer_input.mT @ slope]
+            slope = (slope @ weight.T).mul_(layer_input.sign())
+        backwards += [slope.sum(1), self._by_feature.times(slope.flatten(0, 1))]
+        return [gradient.view(tasks, -1) for gradient in reversed(backwards)]
+
+
+def nearest_multiples(gram: Tensor, products: Tensor, margin: float) -> Tensor:
+    """(tasks,) v >= margin that minimises |g + G'v|, given G G' and G g for the gradients G of earlier tasks.
+
+    This is the dual of the search for the nearest gradient. With G G' = L L' it is a problem
+    of least squares in v - margin, which must not be negative. Needs SciPy, which comes with scikit-learn.
+    """
+    matrix = gram.double() + RIDGE * torch.eye(len(gram), dtype=torch.float64)
+    lower = torch.linalg.cholesky(matrix)
+    slope_at_margin = products.double() + margin * matrix.sum(1)
+    target = -torch.linalg.solve_triangular(lower, slope_at_margin[:, None], upper=False)[:, 0]
+    above_margin, _ = import_module("scipy.optimize").nnls(lower.T.numpy(), target.numpy())
+    return torch.from_numpy(above_margin + margin).to(products.dtype)
+
+
+class _SparseRows:
+    """Matrices below one another, without their zeros, which are four of five pixels of a handwritten digit.
+
+    `blocks`: (matrices, rows, columns). `diagonal`: each matrix has columns of its own.
+    """
+
+    def __init__(self, blocks: Tensor, *, diagonal: bool) -> None:
+        block, row, column = blocks.nonzero(as_tuple=True)
+        lengths = blocks.count_nonzero(2).flatten()
+        self._values = blocks[block, row, column]
+        self._columns = column + block * blocks.shape[2] if diagonal else column
+        self._starts = lengths.cumsum(0) - lengths
+
+    def times(self, matrix: Tensor) -> Tensor:
+        # a weighted sum of rows is a sparse product, and this kernel is twice as fast as that of torch.sparse
+        return functional.embedding_bag(
+            self._columns, matrix.detach(), self._starts, mode="sum", per_sample_weights=self._values
+        )
