@@ -239,6 +239,7 @@ class Loop(WholeState):
         seal.end()
         crew.share(lambda: self._begin(after, mark))
         unmark_denormals(self.kept.optimizers)
+        self.files.catch_up()
         self.restored, self.is_new, self.stepped = None, False, False
         self.together = len(self.kept.things)
         return True
@@ -266,6 +267,13 @@ class Loop(WholeState):
             if after and self.is_new:
                 self.hints.tell("after", OTHER_DIGITS)
             member.step += after
+
+    def state(self) -> dict[str, Any]:
+        return super().state() | {"files": self.files.written}
+
+    def load(self, state: Mapping[str, Any]) -> None:
+        super().load(state)
+        self.files.written = [*state.get("files", ())]
 
     # -- the end ---------------------------------------------------------------------------------------------
 

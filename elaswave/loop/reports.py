@@ -2,6 +2,7 @@
 
 import math
 import os
+import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
@@ -9,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from elaswave import seal
+from elaswave.checkpoint import folders
 from elaswave.config import ENDLESS, LOOP, Numerics
 from elaswave.coordination import run_folder
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
@@ -140,11 +143,21 @@ class Trackers:
                 os.environ.setdefault("WANDB_RESUME", "allow")
 
 
+WRITTEN_MAX = 64
+
+
 class Files:
-    """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile."""
+    """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile.
+
+    Attributes:
+        written: where the last values of `save` lie, the newest last; part of the job's state.
+    """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
+        self.written: list[str] = []
+        self._links: dict[Path, Path] = {}  # files in this worker's own folder, and those that they stand for
+        self._missed: Path | None = None  # of the last value that the others saved before this worker took part
         self._due: list[Path] = []
         self._folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
         self._results: dict[str, Any] = {}  # of `on_main`, by name of the function
@@ -190,10 +203,65 @@ class Files:
 
     def save(self, path: Path, value: Any) -> None:
         self._check_place("job.save", str(path))
-        if value is not None:
-            self._write(path, lambda at: checkpoints.save(at, value))
-        elif not self._loop.behind:
-            self._due.append(path)  # the state includes what the script still does in this step
+        if value is None:
+            if not self._loop.behind:
+                self._due.append(path)  # the state includes what the script still does in this step
+        elif self._loop.behind and not self._loop.member.done:
+            self._missed = None if self._loop.gives_up else path
+        elif used := self._write(path, lambda at: checkpoints.save(at, value)):
+            self.written = [*(other for other in self.written if other != str(used)), str(used)][-WRITTEN_MAX:]
+            self._unlink_deleted()
+            if used != path and not self._link(used, path):
+                checkpoints.save(path, value)
+
+    def catch_up(self) -> None:
+        """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
+        missed, self._missed = self._missed, None
+        if missed is None or folders.is_remote(missed) or not self.written:
+            return
+        last = Path(self.written[-1])
+        if missed == last or missed.name != last.name:
+            return
+        if not last.is_file():
+            seal.tell(
+                f"this process lacks {missed}: job.save has written it to {last.parent}, the folder of another "
+                "process, where it can't be found. Give what the script loads again the same path in every process"
+            )
+            return
+        self._note(missed, last)
+        self._knows = True
+        for own, to in self._folders.items():
+            for used in map(Path, self.written):
+                if to in used.parents:
+                    self._link(used, own / used.relative_to(to))
+
+    def _link(self, used: Path, own: Path) -> bool:
+        """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
+
+        Such scripts load from there what they have saved, as with the best weights in a temporary directory.
+        """
+        if folders.is_remote(own) or not own.parent.is_dir():
+            return True
+        aside = own.with_name(f".{own.name}.{os.getpid()}")
+        try:
+            try:
+                aside.hardlink_to(used)
+            except OSError:  # another file system, or one without links
+                shutil.copyfile(used, aside)
+            aside.replace(own)
+        except OSError:
+            return False
+        finally:
+            aside.unlink(missing_ok=True)
+        self._links[own] = used
+        return True
+
+    def _unlink_deleted(self) -> None:
+        """A script deletes its older checkpoints on one worker; their links would keep the disk full."""
+        for own, used in [*self._links.items()]:
+            if used.parent.is_dir() and not used.exists():
+                own.unlink(missing_ok=True)
+                del self._links[own]
 
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""
@@ -201,8 +269,8 @@ class Files:
         for path in due:
             self._write(path, self._loop.checkpoints.write, state=True)
 
-    def _write(self, path: Path, write: Callable[[Path], None], *, state: bool = False) -> None:
-        """Let the first worker write a file, or the next one if that is lost; all continue when it exists.
+    def _write(self, path: Path, write: Callable[[Path], None], *, state: bool = False) -> Path | None:
+        """Let the first worker write a file, or the next one if that is lost; returns where it is, once it exists.
 
         Some scripts have a folder for each process, named after its start. All files go to that of the first main
         worker, also when it is lost. Every worker raises an OSError if writing failed.
@@ -212,11 +280,11 @@ class Files:
         if loop.member.done:
             if crew.is_first:
                 write(path)
-            return
+            return None
         if loop.behind:
-            return
+            return None
 
-        def attempt() -> list[str | None]:
+        def attempt() -> tuple[Path, list[str | None]]:
             error = None
             rows = crew.gather(f"calls job.save for {path.name}", [str(path), self._knows])
             main = rows[crew.worker_ids.index(loop.main)]
@@ -228,11 +296,14 @@ class Files:
                         write(at)
                     except (OSError, RuntimeError) as raised:  # torch raises the latter when a disk is full
                         error = f"{at} was not written: {raised}"
-            return crew.gather(f"calls job.save for {path.name}", error)
+            return at, crew.gather(f"calls job.save for {path.name}", error)
 
         with suppress(PeerLost):  # the step will be offered again
-            if problem := next(filter(None, crew.together(attempt)), None):
+            used, errors = crew.together(attempt)
+            if problem := next(filter(None, errors), None):
                 raise OSError(problem)
+            return used
+        return None
 
     def _note(self, path: Path, used: Path) -> Path:
         """Remember which folder is used in place of this worker's own; returns `used`."""

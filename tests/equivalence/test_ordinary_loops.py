@@ -9,12 +9,13 @@ from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
 SCRIPT = str(ROOT / "tests/support/ordinary_script.py")
-RESULT = re.compile(r"bits \w+ of 192 samples")
+FORMS = ROOT / "docs/loop_forms.md"
+RESULT = re.compile(r"bits \w+ of \d+ samples")
 
 
 def test_ordinary_features_have_the_bits_of_one_process_through_losses(job: TrainJob, tmp_path: Path):
     alone = warm.run([SCRIPT], timeout_s=100)
-    assert RESULT.search(alone.stdout), alone.stdout + alone.stderr
+    assert "of 192 samples" in alone.stdout, alone.stdout + alone.stderr
     (tmp_path / "faults.toml").write_text(fault([0], "forward", 4) + fault([2], "reduce", 7))
     agent = job.torchrun(3, command=[SCRIPT], environment={"ELASWAVE_FAULTS": str(tmp_path / "faults.toml")})
     assert job.ended(agent) == 0, job.story()
@@ -33,3 +34,15 @@ def test_what_depends_on_the_workers_is_refused(mistake, told, job: TrainJob):
     agent = job.torchrun(2, command=[SCRIPT, mistake])
     assert job.ended(agent) == 1, job.story()
     assert told in job.output(agent), job.story()
+
+
+def test_the_forms_of_the_manual_have_the_bits_of_one_process(job: TrainJob, tmp_path: Path, monkeypatch):
+    script = tmp_path / "forms.py"
+    script.write_text("\n".join(re.findall(r"```python\n(.*?)```", FORMS.read_text(), re.DOTALL)))
+    monkeypatch.chdir(tmp_path)
+    alone = warm.run([str(script)], timeout_s=100)
+    assert alone.returncode == 0, alone.stderr
+    (result,) = re.findall(r"^accuracy 0\.9.*$|^accuracy 1.*$", alone.stdout, re.MULTILINE)
+    agent = job.torchrun(2, command=[str(script)])
+    assert job.ended(agent) == 0, job.story()
+    assert result in job.output(agent), job.story()

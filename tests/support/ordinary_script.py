@@ -7,6 +7,8 @@ import hashlib
 import itertools
 import random
 import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import numpy as np
 import torch
@@ -66,7 +68,9 @@ def earlier(targets):
 model = Model()
 optimizers = torch.optim.SparseAdam(model.table.parameters()), torch.optim.SGD(model.head.parameters(), 0.1, 0.9)
 loader = DataLoader(Subset(Numbers(), range(5, 45)), 4, sampler=Endless())
-with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+with ew.join(ew.load_config(None, ["--run.progress=false"])) as job, TemporaryDirectory() as folder:
+    best = Path(folder) / "best.pt"
+    torch.save(model.state_dict(), best)
     job.keep(model, *optimizers, buffers={"center": "mean", "counts": "sum"})
     for step in job.steps(loader, batches_per_step=4, steps=12):
         model.head.bias.requires_grad_(step.number < 6)
@@ -78,5 +82,8 @@ with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
             optimizer.step()
         if "saves" in sys.argv and step.number == 3 and job.is_main:
             job.save("model.pt", model.state_dict())
+        if step.number in (2, 12):
+            job.save(best, model.state_dict())
+    model.load_state_dict(torch.load(best))
     bits = hashlib.sha256(b"".join(tensor.numpy().tobytes() for tensor in model.state_dict().values())).hexdigest()
     sys.stdout.write(f"bits {bits[:16]} of {int(model.counts.sum())} samples\n")
