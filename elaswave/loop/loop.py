@@ -269,11 +269,11 @@ class Loop(WholeState):
             member.step += after
 
     def state(self) -> dict[str, Any]:
-        return super().state() | {"files": self.files.written}
+        return super().state() | {"files": self.files.state()}
 
     def load(self, state: Mapping[str, Any]) -> None:
         super().load(state)
-        self.files.written = [*state.get("files", ())]
+        self.files.load(state.get("files"))
 
     # -- the end ---------------------------------------------------------------------------------------------
 

@@ -147,17 +147,16 @@ WRITTEN_MAX = 64
 
 
 class Files:
-    """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile.
-
-    Attributes:
-        written: where the last values of `save` lie, the newest last; part of the job's state.
-    """
+    """Files that a script lets one worker write for all; they exist on return, even if workers are lost meanwhile."""
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self.written: list[str] = []
+        self._written: list[str] = []  # where the last values of `save` lie, the newest last
+        self._saves = 0  # values that the job has saved
+        self._run = ""  # folder of the run that has saved the last one
         self._links: dict[Path, Path] = {}  # files in this worker's own folder, and those that they stand for
-        self._missed: Path | None = None  # of the last value that the others saved before this worker took part
+        self._missed: Path | None = None  # own path of the last value that was saved before this worker took part
+        self._missed_saves = 0
         self._due: list[Path] = []
         self._folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
         self._results: dict[str, Any] = {}  # of `on_main`, by name of the function
@@ -207,20 +206,32 @@ class Files:
             if not self._loop.behind:
                 self._due.append(path)  # the state includes what the script still does in this step
         elif self._loop.behind and not self._loop.member.done:
-            self._missed = None if self._loop.gives_up else path
+            if not self._loop.gives_up:
+                self._missed = path
+                self._missed_saves += 1
         elif used := self._write(path, lambda at: checkpoints.save(at, value)):
-            self.written = [*(other for other in self.written if other != str(used)), str(used)][-WRITTEN_MAX:]
+            self._written = [*(other for other in self._written if other != str(used)), str(used)][-WRITTEN_MAX:]
+            self._saves += 1
+            self._run = str(self._loop.member.run_folder)
             self._unlink_deleted()
             if used != path and not self._link(used, path):
                 checkpoints.save(path, value)
 
+    def state(self) -> dict[str, Any]:
+        return {"written": self._written, "saves": self._saves, "run": self._run}
+
+    def load(self, state: Mapping[str, Any] | None) -> None:
+        """Older checkpoints have no such state."""
+        if state is not None:
+            self._written, self._saves, self._run = [*state["written"]], state["saves"], state["run"]
+
     def catch_up(self) -> None:
         """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
         missed, self._missed = self._missed, None
-        if missed is None or folders.is_remote(missed) or not self.written:
-            return
-        last = Path(self.written[-1])
-        if missed == last or missed.name != last.name:
+        if missed is None or self._missed_saves != self._saves:
+            return  # its last call isn't the job's last one, so their paths may differ for other reasons
+        last = Path(self._written[-1])
+        if folders.is_remote(missed) or missed == last or missed.name != last.name:
             return
         if not last.is_file():
             seal.tell(
@@ -228,12 +239,12 @@ class Files:
                 "process, where it can't be found. Give what the script loads again the same path in every process"
             )
             return
-        self._note(missed, last)
-        self._knows = True
-        for own, to in self._folders.items():
-            for used in map(Path, self.written):
-                if to in used.parents:
-                    self._link(used, own / used.relative_to(to))
+        own, other = _differing_folders(missed, last)
+        for used in map(Path, self._written):
+            if other in used.parents:
+                self._link(used, own / used.relative_to(other))
+        if self._run == str(self._loop.member.run_folder):  # a resumed run writes nothing to the earlier one's folder
+            self._folders[own], self._knows = other, True
 
     def _link(self, used: Path, own: Path) -> bool:
         """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
@@ -307,8 +318,13 @@ class Files:
 
     def _note(self, path: Path, used: Path) -> Path:
         """Remember which folder is used in place of this worker's own; returns `used`."""
-        own, other = path, used
-        while own.name == other.name:
-            own, other = own.parent, other.parent
+        own, other = _differing_folders(path, used)
         self._folders[own] = other
         return used
+
+
+def _differing_folders(own: Path, other: Path) -> tuple[Path, Path]:
+    """Two different paths without the end that they have in common."""
+    while own.name == other.name:
+        own, other = own.parent, other.parent
+    return own, other

@@ -49,7 +49,7 @@ def train(*words: str, rate: float = 0.1, samples: int = 8, stop_at: int = 0, be
             optimizer.step()
             done.append(step.number)
             if step.number == stop_at:
-                signal.raise_signal(signal.SIGINT)
+                signal.raise_signal(signal.SIGTERM)
     return done
 
 
