@@ -8,6 +8,7 @@ import fcntl
 import os
 import posix
 import shutil
+import stat
 import threading
 from collections.abc import Callable
 from functools import partial
@@ -96,6 +97,15 @@ def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
         real(_locks[descriptor], operation)
 
 
+def _status(_: Rules, real: Function, fd: int) -> os.stat_result:
+    """A stand-in looks like a file with a name: filelock opens its file again and again while that seems deleted."""
+    status = real(fd)
+    if status.st_nlink or descriptors.real_path(fd) is None:
+        return status
+    fields, further = status.__reduce__()[1]
+    return os.stat_result((*fields[: stat.ST_NLINK], 1, *fields[stat.ST_NLINK + 1 :]), further)
+
+
 def _start_program(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
     return programs.started(rules, partial(real, *arguments, **options))
 
@@ -114,6 +124,7 @@ REPLACED: dict[str, dict[str, Function]] = {
     "io": {"open": _open_file},
     "os": {
         "open": _open_descriptor,
+        "fstat": _status,
         "mkdir": _make_folder,
         **dict.fromkeys(("system", "posix_spawn", "posix_spawnp"), _start_program),
         **dict.fromkeys(("link", "symlink"), _make_link),

@@ -166,6 +166,7 @@ def test_a_lock_of_a_cache_still_excludes_other_processes():
     def work():
         with pytest.raises(filelock.Timeout):
             filelock.FileLock("out/lock").acquire(timeout=0)
+        filelock.FileLock("out/free lock").acquire(timeout=0)
 
     with filelock.FileLock("out/lock"):
         sealed(work)
