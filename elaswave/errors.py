@@ -61,7 +61,7 @@ class Dismissed(ElasWaveError):
     """A spare or newcomer is not needed, as the job is finished or this node leaves it; the process may exit with 0."""
 
 
-class Interrupted(KeyboardInterrupt, SystemExit):
+class Interrupted(SystemExit, KeyboardInterrupt):
     """Ctrl-C has stopped the job after a whole step. Unless the script catches it, its process ends quietly."""
 
 
