@@ -240,7 +240,7 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
                 raise DeadlineExceeded(text)
             time.sleep(LOOK_S)
         if not place.stat().st_size:
-            with role.alone():  # the main worker may be waiting for the lock
+            with role.alone(as_main=True):  # scripts expect the first one to be the main one: `download=is_main`
                 yield True
             file.write("done\n")
             return

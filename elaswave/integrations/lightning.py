@@ -1,10 +1,12 @@
 """Elastic Lightning: import this module, and pass `strategy="elaswave"` to `Trainer` or `Fabric`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
 import torch
+from lightning.fabric import Fabric
 from lightning.fabric import connector as fabric_connector
 from lightning.fabric.strategies import STRATEGY_REGISTRY, DDPStrategy, SingleDeviceStrategy
 from lightning.pytorch.strategies import DDPStrategy as TrainerDDPStrategy
@@ -174,6 +176,16 @@ def _connect(connector: Any, kind: type) -> None:
     connector.__init__ = init
 
 
+@contextmanager
+def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
+    """See `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one."""
+    is_elastic = isinstance(fabric.strategy, FabricStrategy)
+    with launched.once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
+        yield
+
+
+_rank_zero_first = Fabric.rank_zero_first
+Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
 launched.check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open", "evaluate"))
 _connect(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _connect(fabric_connector._Connector, FabricStrategy)
