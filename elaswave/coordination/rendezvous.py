@@ -52,7 +52,7 @@ def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
-    from elaswave.coordination.launch_settings import FOLLOWED, are_loopback, seeds_of, settings_of
+    from elaswave.coordination.launch_settings import FOLLOWED, RANKS_PENDING, are_loopback, seeds_of, settings_of
     from elaswave.coordination.launcher import torch_contract
     from elaswave.coordination.protocol import handshake
 
@@ -75,6 +75,8 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         from elaswave.coordination.launcher import fork_server, local_agent
 
         os.environ.pop(bootstrap.SUPERVISE, None)
+        if params.max_nodes > 1 and not handler.is_below:  # `elaswave run` has one node, whatever it allows
+            os.environ[RANKS_PENDING] = "1"
         local_agent.install()
         fork_server.start(command)
         gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster

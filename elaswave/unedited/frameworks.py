@@ -11,16 +11,18 @@ import contextlib
 import importlib
 import os
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from elaswave.coordination.last_words import HERE, is_worker
-from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
+from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING
 from elaswave.coordination.launcher import started_script
 from elaswave.coordination.run_folder import VARIABLE
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, LaunchError
 from elaswave.import_hooks import AfterImport
+from elaswave.unedited import progress
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every door imports it
@@ -44,8 +46,11 @@ def install(words: Sequence[str]) -> None:
     global _names_accelerate
     _names_accelerate = imports.accelerate
     AfterImport([TORCH], _watch_groups).begin()
+    progress.watch()
     if may_become_elastic:
         follow()
+    else:
+        _await_ranks()
 
 
 def follow(*modules: str) -> None:
@@ -92,6 +97,7 @@ def replace(plain: type, elastic: type) -> None:
 
 TORCH = "torch.distributed.distributed_c10d"  # the module that creates process groups
 FOLDER = "processes"
+AGENT_LOOKS_S = 60.0  # an agent has seen a mark by then
 GROUP = "has created a process group"
 
 
@@ -136,10 +142,21 @@ def _refuse_group_if_elastic() -> None:
         raise ConfigError("torch.distributed", "the default process group", launched.OWN_GROUP)
 
 
+def _await_ranks() -> None:
+    """If the nodes have yet to agree on ranks, ask the agent for that: it ends this process, and starts another."""
+    if os.environ.get(RANKS_PENDING) != "1":
+        return
+    with contextlib.suppress(KeyError, OSError):
+        Path(os.environ[OWN_PROCESSES]).write_text(GROUP)
+        time.sleep(AGENT_LOOKS_S)
+    raise LaunchError(f"this process could not tell its agent that it needs a rank; is {os.environ[VARIABLE]} full?")
+
+
 def _creates_group() -> None:
+    _await_ranks()
     script, size = os.path.basename(sys.argv[0]), os.environ.get("WORLD_SIZE", "1")
-    if os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
-        why = "elaswave keeps such processes on one machine only; start them without --rdzv-backend=elaswave"
+    if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
+        why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
         raise ConfigError("torchrun", script, f"creates a torch process group over several nodes: {why}")
     with contextlib.suppress(KeyError, OSError):
         Path(os.environ[OWN_PROCESSES]).write_text(GROUP)

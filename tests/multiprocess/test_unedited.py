@@ -3,6 +3,7 @@
 That no process is left is checked at the end of every job.
 """
 
+import os
 import signal
 import sys
 import time
@@ -93,13 +94,14 @@ Trainer(model, arguments, train_dataset=[dict(input_ids=row, labels=row) for row
 AGAIN = "The script begins again as under torchrun"
 
 
-def train(job: ToyJob, name: str, kills: str = "none", workers: int = 3) -> tuple[str, bytes]:
+def train(job: ToyJob, name: str, kills: str = "none", workers: int = 3, nodes: int = 1) -> tuple[str, bytes]:
     """What a job shows, and the snapshot that it leaves."""
     folder = job.folder / name
     folder.mkdir()
     short = "--rdzv-conf=start_timeout_s=1,wait_for_workers_s=0.5"  # the limits are those of processes that join
-    agent = job.torchrun(workers, options=[short], command=[str(SCRIPT), str(folder), kills], environment=FORKED)
-    assert job.ended(agent) == 0, job.story()
+    started = {"options": [short] * (nodes == 1), "command": [str(SCRIPT), str(folder), kills], "environment": FORKED}
+    agent, *others = (job.torchrun(workers // nodes, str(nodes), **started) for _ in range(nodes))
+    assert [job.ended(node) for node in (agent, *others)] == [0] * nodes, job.story()
     assert len(list(folder.glob("done-*"))) == workers
     weights, state, _ = torch.load(folder / "snapshot.pt")
     tensors = [*weights.values(), state["state"][0]["exp_avg"]]
@@ -133,10 +135,7 @@ def test_a_script_that_loses_processes_leaves_the_same_snapshot(job: ToyJob):
 )
 def test_a_signal_reaches_the_script(begin, number, left, job: ToyJob):
     command = begin(job, WAITS)
-    deadline = Deadline(60.0)
-    while len(list(job.folder.glob("waits-?"))) < 2:
-        assert not deadline.passed(), job.story()
-        time.sleep(LOOK_S)
+    wait_files(job, "waits-?", 2)
     command.send_signal(number)
     assert job.ended(command) in (-number, 128 + number), job.story()
     assert {path.name for path in job.folder.glob("*ed-?")} == ({f"{left}-0", f"{left}-1"} if left else set())
@@ -197,8 +196,84 @@ def test_a_stopped_process_counts_as_lost(job: ToyJob):
     assert "rank 1" in job.output(agent)
 
 
-def test_a_process_group_over_several_nodes_is_refused(job: ToyJob):
-    patience = "--rdzv-conf=wait_for_workers_s=3"  # one may have ended before the other looks for it
-    agents = [start(job, GROUP, "2", patience) for _ in "ab"]
-    assert [job.ended(agent) for agent in agents] == [1, 1]
-    assert "start them without --rdzv-backend=elaswave" in job.output(agents[0])
+HICCUPS = """
+import os, pathlib, torch.distributed as dist
+dist.init_process_group("gloo")
+snapshot = pathlib.Path("snapshot")
+for step in range(int(snapshot.read_text()) + 1 if snapshot.exists() else 1, 100):
+    dist.barrier()
+    if dist.get_rank() == dist.get_world_size() - 1:
+        snapshot.write_text(str(min(step, 35)))
+        if step % 10 == 9:
+            raise OSError("the disk hiccups")
+"""
+
+
+def test_progress_resets_the_count_of_an_error_and_all_nodes_name_its_cause(job: ToyJob):
+    """Snapshots get newer until step 35, so only the error of step 39 repeats without progress."""
+    agents = [start(job, HICCUPS, "2") for _ in "ab"]
+    assert [job.ended(agent) for agent in agents] == [1, 1], job.story()
+    for agent in agents:
+        assert job.output(agent).count("rank 3 (pid") >= 6
+        assert job.output(agent).count("all processes began again on 2 nodes") == 6
+        assert job.output(agent).endswith("elaswave: error: OSError: the disk hiccups\n")
+    assert "".join(map(job.output, agents)).count("Traceback") == 1, job.story()
+
+
+@pytest.mark.slow
+def test_processes_lost_on_several_nodes_leave_the_same_snapshot(job: ToyJob):
+    _, undisturbed = train(job, "undisturbed")
+    shown, wounded = train(job, "wounded", SEVERAL, nodes=3)
+    assert wounded == undisturbed
+    assert shown.count("SIGKILL; all processes began again on 3 nodes") == len(SEVERAL.split(",")), shown
+    assert "Traceback" not in shown
+
+
+def wait_files(job: ToyJob, pattern: str, count: int) -> None:
+    deadline = Deadline(60.0)
+    while len(list(job.folder.glob(pattern))) < count:
+        assert not deadline.passed(), job.story()
+        time.sleep(LOOK_S)
+
+
+@pytest.mark.slow
+def test_nodes_that_are_all_told_to_end_let_the_script_save(job: ToyJob):
+    slow = WAITS.replace('tell("saved")', 'time.sleep(4 * (dist.get_rank() == 0)); tell("saved")')
+    agents = [start(job, slow, "2", "--rdzv-conf=leave_status=75") for _ in "ab"]
+    wait_files(job, "waits-?", 4)
+    for agent in agents:
+        agent.send_signal(signal.SIGTERM)
+    assert [job.ended(agent) for agent in agents] == [128 + signal.SIGTERM] * 2, job.story()
+    assert len(list(job.folder.glob("saved-?"))) == 4
+
+
+@pytest.mark.slow
+def test_a_script_that_needs_all_nodes_waits_for_another_and_then_ends(job: ToyJob):
+    text = WAITS.replace('tell("waits")', 'tell("waits" + os.environ["TORCHELASTIC_RESTART_COUNT"])')
+    patience = "--rdzv-conf=leave_status=75,wait_for_workers_s=8"
+    first, second = (start(job, text, "2", patience) for _ in "ab")
+    wait_files(job, "waits0-?", 4)
+    second.send_signal(signal.SIGTERM)
+    assert job.ended(second) == 75, job.story()
+    third = start(job, text, "2", patience)
+    wait_files(job, "waits1-?", 4)
+    third.kill()
+    assert job.ended(first) == os.EX_UNAVAILABLE, job.story()
+    assert "1 of the 2 nodes that --nnodes asks for are left, and no other has come" in job.output(first)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("text", "variables", "status", "told"),
+    [
+        (REFUSED, {}, 0, "processes: 4 restarts: 0"),
+        (COUNTS, {}, 1, "set ELASWAVE_OWN_PROCESSES=1 on each"),
+        (COUNTS, {"ELASWAVE_OWN_PROCESSES": "1"}, 0, "processes: 4"),
+    ],
+    ids=["refused", "refused later", "asked for"],
+)
+def test_a_framework_that_is_not_elastic_keeps_its_processes_on_several_nodes(text, variables, status, told, job):
+    job.environment |= variables
+    agents = [start(job, text, "2") for _ in "ab"]
+    assert [job.ended(agent) for agent in agents] == [status] * 2, job.story()
+    assert told in "".join(map(job.output, agents))

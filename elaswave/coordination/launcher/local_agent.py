@@ -100,7 +100,7 @@ class ElasticAgent(LocalElasticAgent):
             return super()._monitor_workers(worker_group)
         if self._handler.leaving:
             self._leave(context)
-            if status := self._status_after_leave():
+            if status := self._status_after_leave(context):
                 raise SystemExit(status)
             return RunResult(
                 state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
@@ -128,11 +128,11 @@ class ElasticAgent(LocalElasticAgent):
         """If this node was fenced, rejoin as a new node with new workers; raise any other error of the service."""
         service = self._handler.node()
         error = service.error
-        if error is None or (service.view is not None and service.view.finished) or context.workers.own_processes:
+        if error is None or (service.view is not None and service.view.finished) or not context.workers.needs_job:
             return
         if not isinstance(error, Fenced):
             context.workers.let_end(Deadline(self._handler.settings.leave_timeout_s))
-            if context.workers.own_processes:  # known only when the worker that has failed has told why
+            if not context.workers.needs_job:  # known only when the worker that has failed has told why
                 return
             raise error
         log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
@@ -164,12 +164,12 @@ class ElasticAgent(LocalElasticAgent):
             wait_end(handler, deadline)
         context.close(signal.SIGTERM)
 
-    def _status_after_leave(self) -> int:
+    def _status_after_leave(self, context: PerRankContext) -> int:
         service = self._handler.node()
         view = service.wait_empty(Deadline(OTHERS_S))
         if view is not None and view.finished:
             return 0
-        if view is not None and view.members:
+        if view is not None and context.workers.others_go_on(view):
             return self._handler.settings.leave_status
         return 128 + (self._notice.signal or signal.SIGTERM)
 

@@ -26,6 +26,7 @@ from elaswave.coordination.launcher.started_script import PYTHON, StartedScript
 from elaswave.coordination.processes import kill_session, open_process
 from elaswave.coordination.protocol.messages import Failed
 from elaswave.coordination.supervise import Action, Death, History, decide, describe_exit
+from elaswave.topology import View
 
 if TYPE_CHECKING:
     from elaswave.coordination.service.node import NodeService
@@ -118,7 +119,7 @@ class LocalWorkers:
             self._check_spares()
             service = self._service
             line = self._notice.look(self._now(), service.view, service.waits_for)
-            if line and not self.own_processes:
+            if line and self.needs_job:
                 log.warning("elaswave: %s", line)
             return None
         context = self._context
@@ -133,6 +134,15 @@ class LocalWorkers:
     def own_processes(self) -> bool:
         """Whether the script keeps its own processes, and joins no job: see `elaswave/unedited/`."""
         return False
+
+    @property
+    def needs_job(self) -> bool:
+        """Whether this node's processes depend on the job: they join it, or they need those of other nodes."""
+        return True
+
+    def others_go_on(self, view: View) -> bool:
+        """Whether the job continues after this node has left it."""
+        return bool(view.members)
 
     def ask_to_end(self, number: int, deadline: Deadline) -> None:
         """Pass a signal on to processes that the script keeps, and wait for their end; members leave with the node."""

@@ -117,9 +117,25 @@ class NodeWorkers:
     _activated: dict[int, str] = field(default_factory=dict)
     _dead: dict[str, Worker] = field(default_factory=dict)
     _told_coming: int = 0
+    _own_member: msg.WorkerRecord | None = None  # see `announce`
+
+    def announce(self, member: msg.WorkerRecord) -> None:
+        """Let the node itself be the one member for all its processes, which don't join; again for a new address."""
+        known = self._own_member
+        is_in_a_view = known is not None and known.worker_id == member.worker_id and known.member
+        self._own_member = replace(member, member=is_in_a_view)
+        self.expected_workers = 1
+        self.changed = True
+
+    def withdraw(self, fate: msg.Fate) -> None:
+        """The member of `announce` ends as planned."""
+        if self._own_member is not None and self._own_member.member:
+            self._fates[self._own_member.worker_id] = fate
+        self._own_member = None
+        self.changed = True
 
     def report(self) -> msg.Report:
-        records = [worker.record() for worker in self._workers.values()]
+        records = [self._own_member, *(worker.record() for worker in self._workers.values())]
         self._told_coming = self._coming
         return msg.Report(
             workers=tuple([record for record in records if record is not None]),
@@ -309,7 +325,8 @@ class NodeWorkers:
         """Ask every member to leave at its next step boundary; dismiss spares and newcomers."""
         if self.leaving:
             return
-        self.leaving = self.changed = True
+        self.leaving = True
+        self.withdraw(msg.Fate.DEPARTED)
         for worker in list(self._workers.values()):
             if worker.rank >= 0 and worker.progress.stage == msg.RESTS:
                 self._planned_end(worker, msg.Fate.DEPARTED)
@@ -334,6 +351,8 @@ class NodeWorkers:
                 reason = f"view {view.epoch} does not contain it: {view.reason}"
                 self.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=worker.worker_id))
         members = set(view.worker_ids())
+        if self._own_member is not None and self._own_member.worker_id in members and not self._own_member.member:
+            self._own_member = replace(self._own_member, member=True)
         self._fates = {w: fate for w, fate in self._fates.items() if w in members}
         self._evidence = {w: text for w, text in self._evidence.items() if w in members}
         if view.finished and not self.finished:

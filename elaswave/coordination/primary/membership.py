@@ -59,6 +59,7 @@ class Changes:
     # statuses of `State.electorate`; empty: the members alone decide
     electors: Mapping[str, Status] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
+    addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
 
     @property
     def lost(self) -> bool:
@@ -66,7 +67,7 @@ class Changes:
 
     @property
     def any(self) -> bool:
-        return bool(self.joiners or self.unreachable) or any(
+        return bool(self.joiners or self.unreachable or self.addresses) or any(
             status is not Status.ALIVE for status in self.statuses.values()
         )
 
@@ -93,7 +94,15 @@ def changes(state: State) -> Changes:
     unreachable = frozenset(
         worker for worker in state.unreachable if statuses.get(worker) is Status.ALIVE and not finished
     )
-    return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable)
+    addresses = {} if finished else _new_addresses(view, state)
+    return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable, addresses=addresses)
+
+
+def _new_addresses(view: View, state: State) -> dict[str, Mapping[str, object]]:
+    """A worker's never changes; a node that is a member itself tells the others its state by it."""
+    known = {member.worker_id: member.address for member in view.members}
+    reported = {worker.worker_id: worker.join.address for node in _live(state) for worker in node.report.workers}
+    return {worker_id: address for worker_id, address in reported.items() if known.get(worker_id, address) != address}
 
 
 def _live(state: State) -> list[NodeState]:
@@ -225,6 +234,9 @@ def _form(state: State) -> tuple[View | None, str]:
 
 def _succeed(old: View, state: State, found: Changes) -> View:
     staying = [m for m in old.members if found.statuses[m.worker_id] is Status.ALIVE]
+    staying = [
+        replace(m, address=found.addresses[m.worker_id]) if m.worker_id in found.addresses else m for m in staying
+    ]
     free = vacancies_after(state, staying)
     ranks = assign_ranks(found.joiners, free, staying)
     joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in found.joiners]
@@ -323,6 +335,7 @@ def reason_for(old: View, state: State, found: Changes, joined: Sequence[Member]
         parts += [f"{verb} rank {m.rank}{_because(m, state)}" for m in gone]
     parts += [f"joined rank {m.rank}" for m in joined]
     parts += [f"connections to rank {m.rank} broke" for m in old.members if m.worker_id in found.unreachable]
+    parts += [f"news of rank {m.rank}" for m in old.members if m.worker_id in found.addresses]
     shown = parts[:8] + ([f"and {len(parts) - 8} more"] if len(parts) > 8 else [])
     return "; ".join(shown)
 

@@ -353,7 +353,7 @@ def _check(message: Message) -> None:
 
 def delta_between(old: View, new: View) -> NewView:
     before, after = {m.worker_id: m for m in old.members}, {m.worker_id: m for m in new.members}
-    moved = {w for w in before.keys() & after.keys() if before[w] != after[w]}
+    moved = {w for w in before.keys() & after.keys() if (before[w], before[w].address) != (after[w], after[w].address)}
     return NewView(
         base_epoch=old.epoch,
         gone=tuple(sorted((before.keys() - after.keys()) | moved)),

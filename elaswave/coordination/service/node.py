@@ -5,7 +5,7 @@ import contextlib
 import os
 import secrets
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -19,7 +19,7 @@ from elaswave.coordination.node.failover import Dial, Failover
 from elaswave.coordination.node.workers import Kill, NodeWorkers, ToWorker
 from elaswave.coordination.primary.membership import Policy, Published, Record
 from elaswave.coordination.protocol.handshake import Tls
-from elaswave.coordination.protocol.messages import NODES_MAX, Failed, NodeEntry, Terms
+from elaswave.coordination.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
 from elaswave.coordination.service import reactor
 from elaswave.coordination.service.doors import NodeDoor, WorkerDoor
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
@@ -337,6 +337,14 @@ class NodeService:
     def forget(self, worker_id: str) -> None:
         """Report that a process has ended; the caller is its parent, and has reaped it."""
         self._command(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))
+
+    def announce(self, member_id: str, address: Mapping[str, object]) -> None:
+        """Make this node one member, in place of workers; every node finds its newest `address` in the view."""
+        member = WorkerRecord(worker_id=member_id, pid=os.getpid(), local_rank=0, join=Join(address=address))
+        self._command(lambda core, now: core.workers.announce(member))
+
+    def withdraw(self, fate: Fate) -> None:
+        self._command(lambda core, now: core.workers.withdraw(fate))
 
     def failed(self, failed: Failed) -> None:
         self._command(lambda core, now: core.workers.failed(failed))
