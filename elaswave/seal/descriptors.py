@@ -26,7 +26,7 @@ def every() -> Iterator[tuple[int, os.stat_result]]:
     """All open descriptors but the standard streams."""
     for descriptor in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:
         try:
-            yield descriptor, os.fstat(descriptor)
+            yield descriptor, posix.fstat(descriptor)
         except OSError:  # that of the listing
             continue
 
