@@ -49,6 +49,7 @@ def __dir__() -> list[str]:
 
 
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # torch reads it at a process's first matrix product only
+os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # transformers' flash-attn ignores torch's own setting
 import_module("elaswave.plugins").keep_old_names()
 import_module("elaswave.optim.late_compiler").install()  # at import, as scripts create optimizers before they join
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on

@@ -27,7 +27,8 @@ class Model(nn.Module):
         self.head = nn.Linear(WIDTH, WORDS)
 
     def forward(self, text: torch.Tensor) -> torch.Tensor:
-        x, mask = self.words(text) + self.places.weight, nn.Transformer.generate_square_subsequent_mask(LENGTH)
+        x = self.words(text) + self.places.weight
+        mask = nn.Transformer.generate_square_subsequent_mask(LENGTH, device=x.device)
         for block in self.blocks:
             x = block(x, src_mask=mask, is_causal=True)
         return self.head(x)
@@ -42,7 +43,7 @@ def main() -> None:
     text = (start + distance * torch.arange(LENGTH + 1)) % WORDS  # sequences that count in steps of 1 to 3
     loader = DataLoader(TensorDataset(text), batch_size=16, shuffle=True)
     with ew.join() as job:  # in place of dist.init_process_group()
-        model = Model()
+        model = Model().to(job.device)
         for block in model.blocks:
             fully_shard(block)
         fully_shard(model)
@@ -50,7 +51,8 @@ def main() -> None:
         job.keep(model, optimizer)
         for step in job.steps(loader, batches_per_step=4, steps=arguments.steps):
             for (batch,) in step:
-                loss = cross_entropy(model(batch[:, :-1]).flatten(0, 1), batch[:, 1:].flatten())
+                words = batch.to(job.device)
+                loss = cross_entropy(model(words[:, :-1]).flatten(0, 1), words[:, 1:].flatten())
                 loss.backward()
                 step.log(loss=loss)
             clip_grad_norm_(model.parameters(), 1.0)

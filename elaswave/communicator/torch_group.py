@@ -6,6 +6,7 @@ links, which have authenticated them. Sums are of integers, so they are bitwise 
 
 import base64
 import os
+import select
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,6 +22,7 @@ from torch.torch_version import TorchVersion
 
 from elaswave.clock import Deadline
 from elaswave.communicator.group import Group
+from elaswave.communicator.link import Link
 from elaswave.communicator.mesh import Mesh
 from elaswave.communicator.spans import Spans, blocks, collect, equal_spans, spread
 from elaswave.config import Collectives
@@ -29,7 +31,10 @@ from elaswave.encoding import count
 from elaswave.errors import ConfigError, DeadlineExceeded
 
 FORM_S = 60.0  # timeout for a process group to form
-OPERATION_S = 30.0  # timeout of one operation, which all members begin together
+OPERATION_S = 30.0  # timeout of one operation, from when all members have begun it
+UNWATCHED = timedelta(days=1)
+"""The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
+GUARD_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
 TELL_S = 2.0  # timeout for this member's first entries, without which others can't connect
 LOOK_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
@@ -38,6 +43,7 @@ FORMING_MAX = 4
 OF_ONE_GROUP = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on over the links
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
+    "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
 }
 """Read when a process group is made; groups of the script's own keep theirs."""
 NCCL_SETTINGS = {
@@ -55,6 +61,16 @@ def resolve(kind: Collectives, device: torch.device) -> Collectives:
     if kind is not Collectives.AUTO:
         return kind
     return Collectives.LINKS if _problem(Collectives.NCCL, device) else Collectives.NCCL
+
+
+def why_slow(device: torch.device) -> str:
+    """Why `auto` stands for the links although the device is a GPU of NVIDIA; else empty."""
+    if device.type != "cuda" or not _problem(Collectives.NCCL, device):
+        return ""
+    return (
+        f"gradients travel through the host's memory, which may take most of a step: NCCL needs torch {OLDEST} or "
+        f"newer, built with it, and this is {torch.__version__}"
+    )
 
 
 def check(kind: Collectives, device: torch.device) -> None:
@@ -81,7 +97,7 @@ def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
-def _nccl(store: dist.Store, rank: int, size: int, timeout: timedelta, device: torch.device) -> Any:
+def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
     """An NCCL process group that connects with its first operation.
 
     Non-blocking mode limits the time for this. In torch 2.13, `_reduce_scatter_base` and `_allgather_base` wait for a
@@ -91,7 +107,7 @@ def _nccl(store: dist.Store, rank: int, size: int, timeout: timedelta, device: t
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
     options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking, options._timeout = 0, timeout  # pyrefly: ignore [missing-attribute]
+    options.config.blocking, options._timeout = 0, UNWATCHED  # pyrefly: ignore [missing-attribute]
     with _MAKING:
         added = OF_ONE_GROUP.keys() - os.environ
         os.environ.update({name: OF_ONE_GROUP[name] for name in added})
@@ -123,13 +139,39 @@ class TorchGroup(Apart):
         self._store, self._known = dist.HashStore(), set[str]()
         self._store.set_timeout(timedelta(seconds=FORM_S))
         timeout = timedelta(seconds=self._timeout_s)
-        made = partial(_nccl, device=device) if kind is Collectives.NCCL else partial(_gloo, host=host)
+        by_nccl = kind is Collectives.NCCL
+        make = partial(_nccl, device=device) if by_nccl else partial(_gloo, timeout=timeout, host=host)
         self._backend: Any = None
         self.state, self._ended = "", threading.Event()
+        self._ending = threading.Lock()  # taken for good by whoever ends the group first
         self.thread = threading.Thread(
-            target=self._form, args=(partial(made, self._store, self.rank, self.size, timeout),), daemon=True
+            target=self._form, args=(partial(make, self._store, self.rank, self.size),), daemon=True
         )
         self.thread.start()
+        if by_nccl:
+            links = [*group.mesh.links.values()]
+            threading.Thread(target=self._guard, args=(links,), name="elaswave-nccl-guard", daemon=True).start()
+
+    def _guard(self, links: Sequence[Link]) -> None:
+        """End the group as soon as a link to any worker closes; this reads nothing, so the main thread may.
+
+        NCCL's kernels never end without a member. Once their stream is full, the main thread stands still in a launch
+        or an allocation, where it hears of no view. Members of other groups count, too, as ours may wait for them.
+        """
+        closed = select.poll()
+        for link in links:
+            closed.register(link.fd, select.POLLRDHUP)
+        while not self._ended.is_set():
+            if any(link.dead for link in links) or closed.poll(1e3 * GUARD_S):
+                self.end()
+
+    @property
+    def _live_backend(self) -> Any:
+        """Raises RuntimeError if the group has ended: operations that were aborted seem to have worked."""
+        backend = self._backend
+        if self._ended.is_set() or backend is None:
+            raise RuntimeError("the process group was aborted, as a link to a worker has closed")
+        return backend
 
     def _form(self, make: Callable[[], Any]) -> None:
         try:
@@ -185,9 +227,9 @@ class TorchGroup(Apart):
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             theirs = torch.empty_like(rows)
-            wait(self._backend.alltoall_base(theirs.view(-1), rows.view(-1), [], []))
+            wait(self._live_backend.alltoall_base(theirs.view(-1), rows.view(-1), [], []))
             return torch.sum(theirs, 0, out=part)
-        wait(self._backend._reduce_scatter_base(part, rows.view(-1)))
+        wait(self._live_backend._reduce_scatter_base(part, rows.view(-1)))
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
@@ -197,7 +239,7 @@ class TorchGroup(Apart):
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:mine].copy_(x[at : at + mine])
             rows = part.new_empty(self.size, width)
-            self._wait(self._backend._allgather_base(rows.view(-1), part))
+            self._wait(self._live_backend._allgather_base(rows.view(-1), part))
             for row, cut in zip(rows, cuts, strict=True):
                 spread(row, cut, out)
             at += mine
@@ -210,6 +252,7 @@ class TorchGroup(Apart):
     def finish(self) -> None:
         if self.device != CPU:
             self._until(mark(self.device).query)
+            _ = self._live_backend
 
     def _wait(self, work: dist.Work) -> None:
         """Order later work on the device after an operation; for gloo, block until it is complete."""
@@ -234,10 +277,13 @@ class TorchGroup(Apart):
 
     def end(self) -> None:
         """Abort the process group in a thread of its own, as one may finish only together with others on the device."""
+        if not self._ending.acquire(blocking=False):
+            return
         self._ended.set()
         forming = self.thread
-        self.thread = threading.Thread(target=lambda: (forming.join(), self._abort()), daemon=True)
-        self.thread.start()
+        ending = threading.Thread(target=lambda: (forming.join(), self._abort()), daemon=True)
+        ending.start()
+        self.thread = ending
 
     def _abort(self) -> None:
         backend, self._backend = self._backend, None

@@ -14,7 +14,7 @@ import torch
 from elaswave.clock import Deadline
 from elaswave.communicator.group import Group
 from elaswave.communicator.mesh import Mesh
-from elaswave.communicator.torch_group import FORMING_MAX, DeviceGroup, TorchGroup, Ways, check, resolve
+from elaswave.communicator.torch_group import FORMING_MAX, DeviceGroup, TorchGroup, Ways, check, resolve, why_slow
 from elaswave.config import Collectives
 from elaswave.device import serial
 from elaswave.errors import DeadlineExceeded, PeerLost, ProtocolError
@@ -111,6 +111,8 @@ class Carrier:
         `work` does it, given a function from group to transport. It is called again after a process group failed, so it
         must start from the beginning.
         """
+        if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
+            self._recorder.emit(Error, message=why)
         self.used, self._kind = Collectives.LINKS, resolve(self._kind, device)
         if self._kind is not Collectives.LINKS and everyone.size > 1:
             self._meet(everyone, groups, device)

@@ -195,6 +195,7 @@ class Life:
         """Try once: detect, agree, plan, relink, restore. Returns a newer view to enter instead, if one came."""
         member, engine, times = self._member, self._engine, dict[str, float]()
         with member.phase(Phase.DETECT, times, since=interrupted_at):
+            member.carrier.end()  # first, as sums that can't end hold memory, and allocations may wait for them
             engine.release()
         with member.phase(Phase.AGREE, times):
             same = target is not None and target.epoch == member.entered_epoch

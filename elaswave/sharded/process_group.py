@@ -2,14 +2,16 @@
 
 import pickle
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from elaswave.communicator.group import Group
 from elaswave.communicator.process_group import ElasticProcessGroup, done
+from elaswave.device import fetch_all
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.sharded.grid import ALL, ALONG
 from elaswave.sharded.torch_fsdp import in_backward, name_of
@@ -103,6 +105,9 @@ class JobGroup(ElasticProcessGroup):
             self._reduce_scatter_base(output, own, opts)
         return done(list(outputs))
 
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        return self._loop.member.mesh.read(tensors) if self._loop.is_live else fetch_all(tensors)
+
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
             why = "is used by another thread than the one that has joined the job; call it from that one"
@@ -130,15 +135,28 @@ class JobGroup(ElasticProcessGroup):
 def _steady(name: str) -> Callable[..., dist.Work]:
     operation = getattr(ElasticProcessGroup, name)
 
+    def through_host(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
+        """The links only carry host memory. All operations but `send` write to the tensors of their first argument."""
+        far = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor) and not leaf.is_cpu]
+        if not far:
+            return operation(self, *args, **options)
+        with torch.no_grad():
+            copies = dict(zip(far, self.read(far), strict=True))
+            operation(self, *tree_map_only(torch.Tensor, lambda tensor: copies.get(tensor, tensor), args), **options)
+            results = [] if name == "send" else tree_leaves(args[0])
+            for result in results:
+                result.copy_(copies.get(result, result))
+        return done(results)
+
     def method(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
         self.check(name.strip("_"))
         try:
-            return operation(self, *args, **options)
+            return through_host(self, *args, **options)
         except PeerLost:
             self._loop.lose()
             if self._loop.whole_tensors.writes:
                 raise
-            return operation(self, *args, **options)
+            return through_host(self, *args, **options)
 
     return method
 

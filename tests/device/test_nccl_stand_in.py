@@ -5,10 +5,13 @@ The other member has the same gradients. The device fails where somebody does no
 
 import ctypes
 import os
+import socket
 import threading
 from collections.abc import Callable, Iterator
+from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pretend
 import pytest
@@ -18,7 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.communicator.torch_group import TorchGroup, resolve
+from elaswave.communicator.torch_group import GUARD_S, TorchGroup, resolve, why_slow
 from elaswave.config import Collectives, Numerics
 from elaswave.device import bring, settle
 from elaswave.job import Job
@@ -58,6 +61,7 @@ class Nccl:
         self._stream, self.handles_errors = torch.Stream(DEVICE), variable("TORCH_NCCL_ASYNC_ERROR_HANDLING")
         if torch.are_deterministic_algorithms_enabled() and variable("NCCL_ALGO") is None:
             os.putenv("NCCL_ALGO", "^NVLS")
+        self.timeout, self.sleeps_ms = options._timeout, variable("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC")
         self.made.append(self)
 
     def abort(self) -> None:
@@ -110,6 +114,8 @@ def test_gpus_exchange_by_nccl_unless_something_else_is_set(monkeypatch: pytest.
     assert resolve(Collectives.LINKS, gpu) is resolve(auto, DEVICE) is Collectives.LINKS
     monkeypatch.setattr(torch, "__version__", "2.9.1")
     assert resolve(auto, gpu) is Collectives.LINKS
+    assert "needs torch 2.10" in why_slow(gpu)
+    assert not why_slow(DEVICE)
 
 
 def test_groups_that_are_made_at_once_all_survive_errors(members: Any):
@@ -131,6 +137,25 @@ def test_members_connect_beside_the_training_and_by_any_algorithm(group: TorchGr
     assert variable("TORCH_NCCL_ASYNC_ERROR_HANDLING") is None  # groups of the script end the process
 
 
+def test_the_watchdog_of_nccl_lets_other_members_take_their_time(group: TorchGroup):
+    assert Nccl.made[-1].timeout >= timedelta(hours=1)
+    assert Nccl.made[-1].sleeps_ms == b"0"
+
+
+def test_a_link_that_closes_aborts_the_group_while_the_main_thread_hears_nothing(members: Any):
+    near, far = socket.socketpair()
+    with near, far, patch.dict(members.mesh.links, another=SimpleNamespace(fd=near.fileno(), dead=False)):
+        group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
+        group.thread.join(30)
+        far.send(b"a message")
+        assert not Nccl.made[-1].ended.wait(3 * GUARD_S)
+        far.close()
+        assert Nccl.made[-1].ended.wait(30)
+        assert near.recv(9) == b"a message"
+    with pytest.raises(RuntimeError, match="aborted"):
+        group.finish()
+
+
 @pytest.mark.parametrize("hears", ["at once", "at the next step"])
 def test_a_group_that_forms_is_given_up_when_a_member_is_lost(hears: str, members: Any):
     """The first sum never ends, as a member that has connected is lost before it."""
@@ -145,7 +170,7 @@ def test_a_group_that_forms_is_given_up_when_a_member_is_lost(hears: str, member
         assert Nccl.made[-1].ended.is_set()
     finally:
         pretend.hang(hangs=False)
-    assert "another member has not taken part" in found.state
+    assert "another member has not taken part" in found.state or "aborted" in found.state
 
 
 @pytest.mark.parametrize("early", [False, True])

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 from support import pretended, warm
-from support.collectives import hurt_one, kill_one
+from support.collectives import kill_one
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -92,14 +92,23 @@ def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, t
     assert violations(check(job.run_folder)) == []
 
 
-def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(job: TrainJob):
-    """Two workers share a GPU at first; the second one is replaced by one that has its own."""
-    environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": "1"}
+def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(job: TrainJob, tmp_path: Path):
+    """Two workers share a GPU at first; the second one is replaced by one that has its own.
+
+    The next loss leaves the others in an operation that never ends, where they hear of no view.
+    """
+    order = tmp_path / "die"
+    environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": "1", "DIES_IN_NCCL": str(order)}
     agent = job.torchrun(3, command=[SCRIPT, "distill", "--training.device=pretend"], environment=environment)
     job.wait("step_committed", step=5)
     kill_one(job)
     assert not [event for event in job.events if "collectives" in event or event["kind"] == "error"]
-    hurt_one(job, "nccl")
+    job.wait("step_committed", collectives="nccl")
+    since = job.poll()
+    order.touch()
+    job.wait("death", since)
+    job.wait_size(3, since)
+    job.wait("step_committed", job.poll(), collectives="nccl")
     job.hurry()
     assert job.ended(agent) == 0, job.story()
     assert bits(job.output(agent)) == bits(alone("distill")), job.story()

@@ -8,7 +8,7 @@ import pytest
 import torch
 import torch.distributed.checkpoint as dcp
 from safetensors.torch import load_file
-from support import warm
+from support import pretended, warm
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
@@ -88,14 +88,20 @@ def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(job: TrainJ
 
 
 @pytest.mark.parametrize(
-    ("workers", "kills"),
-    [(4, "clip1:1 batch3:2 gather:0"), pytest.param(5, "clip3:1 batch4:2 save:4 full:3", marks=pytest.mark.slow)],
+    ("workers", "kills", "device"),
+    [
+        (4, "clip1:1 batch3:2 gather:0", "pretend"),
+        pytest.param(4, "clip1:1 batch3:2 gather:0", "cpu", marks=pytest.mark.slow),
+        pytest.param(5, "clip3:1 batch4:2 save:4 full:3", "cpu", marks=pytest.mark.slow),
+        pytest.param(5, "clip3:1 batch4:2 save:4 full:3", "pretend", marks=pytest.mark.slow),
+    ],
 )
-def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, job: TrainJob, tmp_path: Path):
+def test_what_scripts_do_around_their_steps_survives_losses(workers, kills, device, job: TrainJob, tmp_path: Path):
     """Norms of their own, weights changed by hand, and whole weights and checkpoints behind the loop."""
     healthy = warm.run([HABITS, "plain", str(tmp_path / "one")], timeout_s=150)
     assert healthy.returncode == 0, healthy.stderr
-    agent = job.torchrun(workers, command=[HABITS, "plain", str(tmp_path)], environment={"KILLS": kills})
+    there = {**pretended.environment(), "GLOO_FOR_NCCL": "apart"} if device == "pretend" else {}
+    agent = job.torchrun(workers, command=[HABITS, "plain", str(tmp_path)], environment={"KILLS": kills, **there})
     assert job.ended(agent) == 0, job.story()
     job.poll()
     lost = {rank for event in job.events if event["kind"] == "recovery" for rank in event["lost"]}
@@ -123,3 +129,11 @@ def test_a_model_that_one_worker_uses_alone_is_named(job: TrainJob, tmp_path: Pa
     agent = job.torchrun(2, command=[HABITS, "alone", str(tmp_path)])
     assert job.ended(agent) != 0
     assert "rank 0 uses the sharded module Sequential outside of job.share" in job.output(agent)
+
+
+@pytest.mark.slow
+def test_the_example_trains_on_an_accelerator_as_on_a_cpu(job: TrainJob):
+    command = [str(ROOT / "examples/sharded.py"), "--steps=4"]
+    agent = job.torchrun(2, command=command, environment=pretended.environment())
+    assert job.ended(agent) == 0, job.story()
+    assert TOLD.findall(job.output(agent)) == TOLD.findall(warm.run(command, timeout_s=150).stdout) != []

@@ -19,6 +19,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 
+if os.environ.get("GLOO_FOR_NCCL"):
+    import support.gloo_for_nccl  # noqa: F401
+
 KIND, FOLDER = sys.argv[1], Path(sys.argv[2])
 
 
@@ -37,7 +40,7 @@ def train():
             reach(f"batch{step.number}")
             model.set_requires_gradient_sync(number == 3)
             step.weigh(1 + int(x[0, 0] > 0))
-            model(x).square().mean().backward()
+            model(x.to(job.device)).square().mean().backward()
         reach(f"clip{step.number}")
         gradients = [parameter.grad for parameter in model.parameters()]
         clip_grads_with_norm_(model.parameters(), 0.01, get_total_norm(gradients))
@@ -55,7 +58,7 @@ FOLDER.mkdir(exist_ok=True)
 torch.manual_seed(0)
 loader = DataLoader(TensorDataset(torch.randn(160, 48)), batch_size=8)
 with ew.join(ew.load_config(None, sys.argv[3:])) as job:
-    model = fully_shard(nn.Sequential(nn.Linear(48, 61), nn.Tanh(), nn.Linear(61, 2)))
+    model = fully_shard(nn.Sequential(nn.Linear(48, 61), nn.Tanh(), nn.Linear(61, 2)).to(job.device))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     weights, values = model.state_dict(), {}
     job.keep(model, optimizer, values)
@@ -70,6 +73,6 @@ with ew.join(ew.load_config(None, sys.argv[3:])) as job:
     digest = hashlib.sha256(repr(values).encode())
     for tensor in weights.values():
         reach("full")
-        digest.update(tensor.full_tensor().numpy().tobytes())
+        digest.update(tensor.full_tensor().cpu().numpy().tobytes())
     if job.is_main:
         sys.stdout.write(f"bits {digest.hexdigest()[:16]}\n")

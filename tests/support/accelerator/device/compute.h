@@ -138,16 +138,18 @@ Tensor& set_whole_storage(Tensor& x, at::Storage storage) {
   return set_storage(x, std::move(storage), 0, {size}, {1});
 }
 
+/* FSDP2 frees gathered weights by a size of 0, while tensors of this storage remain. */
+void resize_storage(const c10::Storage& storage, size_t size) {
+  auto data = memory.allocate(size);
+  if (size_t kept = std::min(size, storage.nbytes())) memcpy(bytes_of(data.get()), bytes_of(storage.data()), kept);
+  storage.set_data_ptr_noswap(std::move(data));
+  storage.set_nbytes(size);
+}
+
 const Tensor& give_size(const Tensor& x, IntArrayRef size, optional<at::MemoryFormat>) {
   auto* impl = x.unsafeGetTensorImpl();
   size_t wanted = (c10::multiply_integers(size) + x.storage_offset()) * x.element_size();
-  const auto& storage = x.storage();
-  if (storage.nbytes() < wanted) {
-    auto data = memory.allocate(wanted);
-    if (storage.nbytes()) memcpy(bytes_of(data.get()), bytes_of(storage.data()), storage.nbytes());
-    storage.set_data_ptr_noswap(std::move(data));
-    storage.set_nbytes(wanted);
-  }
+  if (x.storage().nbytes() < wanted) resize_storage(x.storage(), wanted);
   impl->set_sizes_contiguous(size);
   return x;
 }

@@ -108,9 +108,7 @@ struct Hooks final : at::PrivateUse1HooksInterface {
   bool isPinnedPtr(const void* address) const override { return pinned.has(address); }
   c10::Allocator* getPinnedMemoryAllocator() const override { return &pinned; }
   c10::Device getDeviceFromPtr(void*) const override { return Guard::device(); }
-  void resizePrivateUse1Bytes(const c10::Storage&, size_t) const override {
-    TORCH_CHECK(false, "pretend: storages keep their size");
-  }
+  void resizePrivateUse1Bytes(const c10::Storage& storage, size_t size) const override { resize_storage(storage, size); }
 };
 
 int begin() {
