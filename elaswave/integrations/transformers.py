@@ -114,10 +114,10 @@ class Progress:
         return [one for one in every if isinstance(one, ExportableState) and not isinstance(one, TrainerControl)]
 
 
-def lists_of(trainer: Any) -> dict[str, list[float]]:
+def lists_of(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
     """Where TRL's trainers collect numbers until they log them; empty for others."""
     is_trl = any(one.__module__.startswith("trl.") for one in type(trainer).__mro__)
-    return getattr(trainer, "_metrics", {}).get("train", {}) if is_trl else {}
+    return getattr(trainer, "_metrics", {}).get(mode, {}) if is_trl else {}
 
 
 class Numbers:
@@ -491,15 +491,20 @@ class Elastic(_Other):
 
         def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
             """The first call computes all batches, and processes logits before they are sent."""
+            numbers = lists_of(self, "eval")
             if not found:
                 shared = self.__job.share(loader)
                 for own in shared:
                     loss, logits, labels = compute(model, own, loss_only, ignore_keys=ignore_keys)
                     if process is not None and logits is not None:
                         logits = process(logits, labels)
-                    shared.collect((loss, logits, labels))
+                    shared.collect(((loss, logits, labels), dict(numbers)))
+                    numbers.clear()
                 found.extend(shared.collected)
-            return found.popleft()
+            prediction, numbers_of_batch = found.popleft()
+            for name, values in numbers_of_batch.items():
+                numbers.setdefault(name, []).extend(values)
+            return prediction
 
         self.prediction_step, self.preprocess_logits_for_metrics = next_prediction, None
         try:

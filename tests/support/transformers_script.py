@@ -43,21 +43,21 @@ class Counting(Trainer):
     def __init__(self, *args, **more):
         super().__init__(*args, **more)
         self._step = self._total_train_tokens = 0
-        self._metrics = {"train": defaultdict(list)}
+        self._metrics = {"train": defaultdict(list), "eval": defaultdict(list)}
 
     def compute_loss(self, model, inputs, *args, **more):
         self._step += 1
         size, index = len(inputs["input_ids"]), self.accelerator.process_index
         gathered = self.accelerator.gather(inputs["input_ids"])
         assert torch.equal(gathered[index * size : (index + 1) * size], inputs["input_ids"])
+        self._metrics["train" if model.training else "eval"]["mean"].append(inputs["input_ids"].double().mean().item())
         if model.training:
-            self._metrics["train"]["mean"].append(inputs["input_ids"].double().mean().item())
             self._total_train_tokens += int((inputs["labels"] >= 0).sum())
             self._metrics["train"]["num_tokens"] = [self._total_train_tokens]
         return super().compute_loss(model, inputs, *args, **more)
 
     def log(self, logs, *args, **more):
-        numbers = self._metrics["train"]
+        numbers = self._metrics["train" if self.model.training else "eval"]
         super().log(logs | {name: sum(found) / len(found) for name, found in numbers.items()}, *args, **more)
         numbers.clear()
 
@@ -107,7 +107,7 @@ def main():
     found = hashlib.sha256(b"".join(value.numpy().tobytes() for value in model.state_dict().values()))
     loss = trainer.evaluate()["eval_loss"]
     sys.stdout.write(f"step {done.global_step} loss {done.training_loss:.6f} evaluated {loss:.6f}\n")
-    numbers = [(one["num_tokens"], one["mean"]) for one in trainer.state.log_history if "num_tokens" in one]
+    numbers = [(line.get("num_tokens"), line["mean"]) for line in trainer.state.log_history if "mean" in line]
     sys.stdout.write(f"numbers beside what was evaluated {numbers}\n")
     sys.stdout.write(f"bits {found.hexdigest()[:16]}\n")
 
