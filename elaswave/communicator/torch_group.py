@@ -211,6 +211,9 @@ class TorchGroup(Apart):
                 self._store.set(key, base64.b64decode(value))  # pyrefly: ignore [bad-argument-type]
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        if self._is_one_piece(x, out, spans):
+            self._wait(self._live_backend._reduce_scatter_base(out, x))
+            return
         at = 0
         for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK):
             width, mine = max(map(count, cuts)), count(cuts[self.rank])
@@ -223,6 +226,12 @@ class TorchGroup(Apart):
             out[at : at + mine].copy_(part)
             at += mine
 
+    def _is_one_piece(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
+        """Whether NCCL takes both as they are, without copies in blocks: the members' parts are equal, and in order."""
+        if not (whole.device == part.device == self.device != CPU and whole.numel() == part.numel() * self.size > 0):
+            return False
+        return spans is None or [*map(tuple, spans)] == equal_spans(whole.numel(), self.size)
+
     def _sum(self, rows: torch.Tensor, wait: Callable[[dist.Work], object]) -> torch.Tensor:
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
@@ -233,6 +242,9 @@ class TorchGroup(Apart):
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        if self._is_one_piece(out, x, spans):
+            self._wait(self._live_backend._allgather_base(out, x))
+            return
         at = 0
         for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK):
             width, mine = max(map(count, cuts)), count(cuts[self.rank])

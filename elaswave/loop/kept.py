@@ -194,7 +194,12 @@ class Kept:
 
     def weigh(self, read: Read = fetch_all) -> Digests:
         """As `digest`, without waiting: it is the `total` of the result."""
-        return weighed({name: flat(one).float() for name, one in self._of_modules().items()}, read)
+        weights = {name: flat(parameter) for name, parameter in self._of_modules().items()}
+        others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
+        digests = weighed(weights, read)
+        for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
+            digests.add("", None, {name: weight.float()})
+        return digests
 
     def tell(self, digests: Digests) -> None:
         """Add a digest of what `digest` leaves out: parameters of optimizers alone, and further bits of float64."""

@@ -109,6 +109,7 @@ def to_float(
 
 
 BLOCK = 1 << 16  # elements that are summed at a time, so that they stay in the cache
+ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 WIDEST = 8  # largest size of an element in bytes
 Crew = Group | TorchGroup | DeviceGroup
 Largest = tuple[list[int], torch.Tensor]  # the largest magnitudes in the gradients of some parameters
@@ -463,20 +464,24 @@ class Sums(Scaled):
         self, crew: Crew, weight: float, some: range, held: Mapping[int, torch.Tensor]
     ) -> list[torch.Tensor]:
         stream = self._stream if held is not self._held else None
-        total = self._packed(some, held)
+        total = self._packed(some, held, crew.size)
+        bounds = self._bounds[some.start : some.stop]
         with on(stream, total):
             spans = equal_spans(len(total), crew.size)
-            every = torch.empty(len(total), dtype=torch.float32, device=self.device)
+            # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
+            offset = bounds[0][0] % ALIGNED if bounds else 0
+            every = torch.empty(offset + len(total), dtype=torch.float32, device=self.device)[offset:]
             part, ((start, stop),) = total, spans[crew.rank]
             if crew.size > 1:
                 total = total.int() if self._is_compact else total
                 part = total.new_empty(stop - start)
                 crew.reduce_scatter(total, part, spans)
-            out, bounds = every[start:stop], self._bounds[some.start : some.stop]
+            out = every[start:stop]
             places = [(low - bounds[0][0], high - bounds[0][0]) for low, high in bounds]
             if self._is_exact:
                 scales = [(*place, self._scale(index)) for place, index in zip(places, some, strict=True)]
-                to_float(part, [(start, stop)], every, scales)
+                padding = (places[-1][1] if places else 0, len(every), 0)
+                to_float(part, [(start, stop)], every, [*scales, padding])
             else:
                 out.copy_(part)
             if weight != 1.0:
@@ -485,8 +490,8 @@ class Sums(Scaled):
                 crew.all_gather(out, every, spans)
         return [every[low:high] for low, high in places]
 
-    def _packed(self, some: range, held: Mapping[int, torch.Tensor]) -> torch.Tensor:
-        """The sums of some neighbouring parameters, in one piece."""
+    def _packed(self, some: range, held: Mapping[int, torch.Tensor], parts: int) -> torch.Tensor:
+        """The sums of some neighbouring parameters, in one piece; a bucket is padded to so many equal `parts`."""
         if held is self._held:  # all parameters, in the main thread
             self._accumulate_held()
             for index in some:
@@ -494,7 +499,9 @@ class Sums(Scaled):
                     self._total[slice(*self._bounds[index])].zero_()
             return self._total
         first, last = self._bounds[some.start][0], self._bounds[some.stop - 1][1]
-        found = torch.empty(last - first, dtype=self._kind, device=self.device)
+        found = torch.empty(last - first + (first - last) % parts, dtype=self._kind, device=self.device)
+        if len(found) > last - first:
+            found[last - first :].zero_()
         self._early += self._put(held, found, first)
         for index in set(some) - held.keys():
             start, stop = self._bounds[index]

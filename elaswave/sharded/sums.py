@@ -6,6 +6,7 @@ computes which batch, or on the number of workers.
 
 import math
 from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ import torch.distributed as dist
 from torch import nn
 
 from elaswave.config import Numerics
-from elaswave.device import Owed, Read
+from elaswave.device import Owed, Read, bring
 from elaswave.errors import ConfigError
 from elaswave.kernels import in_torch, loops
 from elaswave.numerics.digests import Digests
@@ -67,6 +68,7 @@ class CutSums(Scaled):
         self.largest, self.touched = [0.0] * len(self._parts), [False] * len(self._parts)
         self._bound, self._used = bound_of(batches), list[float]()
         self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
+        self._unread: list[tuple[list[int], torch.Tensor]] = []  # parameters, and their largest gradients on a device
         self.shown.forget()
         for parameter in self.parameters:
             parameter.grad = None
@@ -81,7 +83,13 @@ class CutSums(Scaled):
         """Sums are always complete."""
 
     def owed(self) -> list[Owed]:
-        return []
+        return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
+
+    def _take(self, values: torch.Tensor) -> None:
+        indices = [index for some, _ in self._unread for index in some]
+        self._unread.clear()
+        for index, largest in zip(indices, values.tolist(), strict=True):
+            self._note(index, largest)
 
     def expect(self, unit: Unit, *, counts: bool) -> None:
         """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
@@ -127,7 +135,7 @@ class CutSums(Scaled):
         """
         size, kind, own = rows.shape[1], torch.int64 if self._is_exact else torch.float32, crew.rank % len(rows)
         if crew.size == 1:
-            return self._add_up([rows[0]], places) if counts else rows.new_zeros(size, dtype=kind)
+            return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
         if rows.is_cpu:
             mine = rows.view(-1) if counts else None
             with crew.showing([mine]) as others:
@@ -141,23 +149,37 @@ class CutSums(Scaled):
                             there = np.array([[address + width * size * own, width * size]])
                             others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
                     return self._add_up(parts, places)
-        every = rows.new_zeros(rows.shape, dtype=kind)
-        if counts:
-            for row, one in zip(every, rows, strict=True):
-                row.copy_(self._add_up([one], places))
-        every = every.repeat(crew.size // len(rows), 1)
+        every = self._converted(rows, places) if counts else rows.new_zeros(rows.shape, dtype=kind)
+        if crew.size > len(rows):
+            every = every.repeat(crew.size // len(rows), 1)
         crew.reduce_scatter(every.view(-1), found := rows.new_empty(size, dtype=kind))
         return found
 
+    def _converted(self, rows: torch.Tensor, places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
+        """Gradients as they are summed; a device converts all in one launch, and keeps the largest until the vote."""
+        if not self._is_exact:
+            return rows.clone()
+        fixed = rows.new_zeros(rows.shape, dtype=torch.int64)
+        indices = [index for _ in range(len(rows)) for index, _, _ in places]
+        values = [row[start:stop] for row in rows for _, start, stop in places]
+        targets = [row[start:stop] for row in fixed for _, start, stop in places]
+        exponents = [self.exponents[index] for index in indices]
+        if rows.is_cpu:
+            for index, largest in zip(indices, map(loops.add_fixed, values, targets, exponents), strict=True):
+                self._note(index, largest)
+        elif indices:
+            self._unread.append((indices, in_torch.add_all(values, [None] * len(values), targets, exponents)))
+        return fixed
+
     def _add_up(self, parts: Sequence[torch.Tensor], places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
+        """The sum of what several workers have computed for this one's rows, on the host."""
         size = len(parts[0]) if parts else max((stop for *_, stop in places), default=0)
         if not self._is_exact:
             return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size, dtype=torch.float32)
-        found = torch.zeros(size, dtype=torch.int64, device=parts[0].device if parts else None)
-        add = loops.add_fixed if found.is_cpu else in_torch.add_fixed
+        found = torch.zeros(size, dtype=torch.int64)
         for part in parts:
             for index, start, stop in places:
-                self._note(index, float(add(part[start:stop], found[start:stop], self.exponents[index])))
+                self._note(index, loops.add_fixed(part[start:stop], found[start:stop], self.exponents[index]))
         return found
 
     def reduce(self, crew: Crew, weight: float) -> None:
@@ -165,6 +187,7 @@ class CutSums(Scaled):
 
     def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean over the step as the gradient of this worker's rows."""
+        divisor = cache(partial(bring, torch.tensor(self._divisor, dtype=torch.float32)))  # by device
         for index, one in enumerate(self._parts):
             total = self._totals[index]
             if not touched[index] or total is None:
@@ -175,7 +198,7 @@ class CutSums(Scaled):
                 mean = torch.empty(len(total), dtype=torch.float32, device=total.device)
                 loops.to_float(total, mean, self.exponents[index])
             if self._divisor != 1.0:
-                mean.div_(torch.tensor(self._divisor, dtype=torch.float32, device=mean.device))
+                mean.div_(divisor(mean.device))
             if math.isinf(largest[index]):
                 mean.fill_(math.nan)
             one.sharded_param.grad = torch_fsdp.gradient_of(one, mean.to(one.sharded_param.dtype))
@@ -218,7 +241,7 @@ class BothSums:
         self._both[0].settle()
 
     def owed(self) -> list[Owed]:
-        return self._both[0].owed()
+        return [*self._both[0].owed(), *self.cut.owed()]
 
     def misfit(self, largest: Sequence[float]) -> bool:
         return any(one.misfit(own) for one, own in self._parts(largest))

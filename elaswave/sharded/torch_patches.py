@@ -18,6 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, placement_types
 from torch.nn.utils import clip_grad
 
+from elaswave.device import bring
 from elaswave.sharded.torch_fsdp import own_rows, part_of
 
 aten = torch.ops.aten
@@ -154,7 +155,7 @@ def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages
 
 def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
     """A number that all workers of a sharded tensor have."""
-    local = torch.tensor(value, dtype=torch.float64).to(like.device, dtype or like.dtype)
+    local = bring(torch.tensor(value, dtype=torch.float64).to(dtype or like.dtype), like.device)
     return DTensor.from_local(local, like.device_mesh, [Replicate()] * like.device_mesh.ndim, run_check=False)
 
 

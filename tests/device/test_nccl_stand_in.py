@@ -21,11 +21,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.communicator.torch_group import GUARD_S, TorchGroup, resolve, why_slow
+from elaswave.communicator.torch_group import BLOCK, GUARD_S, TorchGroup, resolve, why_slow
 from elaswave.config import Collectives, Numerics
 from elaswave.device import bring, settle
 from elaswave.job import Job
 from elaswave.kernels import in_torch
+from elaswave.loop.kept import Kept
 from elaswave.loop.loop import Step
 from elaswave.numerics.sums import Sums
 
@@ -192,6 +193,8 @@ def test_sums_of_a_loop(numerics: Numerics, early: bool, group: TorchGroup):
     sums.reduce(group, 4.0)
     group.finish()
     sums.give([True] * 4, [1.0] * 4)
+    offsets = [parameter.grad.data_ptr() % 16 // 4 for parameter in parameters]
+    assert offsets == [0, 1, 1, 0], "as in one buffer for all, since the bits of a norm depend on it"
     for number, size in ((0, 2), (1, 150_000)):  # the other member makes the rest
         found = parameters[number].grad
         assert found is not None
@@ -210,6 +213,27 @@ def test_a_gradient_that_changes_unseen_is_found(changes: bool, group: TorchGrou
     sums.push(group)
     settle(sums.owed())
     assert sums.changed is changes
+
+
+def test_equal_parts_go_to_nccl_as_they_are(group: TorchGroup):
+    whole, part = torch.ones(2 * BLOCK + 2, device=DEVICE), torch.empty(BLOCK + 1, device=DEVICE)
+    before = len(Nccl.awaited_on)
+    group.reduce_scatter(whole, part)
+    group.all_gather(part, whole)
+    assert len(Nccl.awaited_on) - before == 2
+    assert whole.cpu().unique().tolist() == [2.0]
+
+
+def test_weights_of_16_bits_are_weighed_without_a_copy_of_all():
+    kept, model = Kept(), nn.Sequential(*(nn.Linear(256, 256) for _ in range(64))).bfloat16()
+    kept.add(model)
+    on_host = kept.digest()
+    model.to(DEVICE)
+    kept.digest()  # makes tables, which stay
+    torch.accelerator.reset_peak_memory_stats()
+    assert kept.digest() == on_host
+    counts = pretend.counts()
+    assert counts.bytes_most - counts.bytes_now < sum(parameter.nbytes for parameter in model.parameters()) / 2
 
 
 def test_a_step_keeps_within_its_budget(job: Job, group: TorchGroup, monkeypatch: pytest.MonkeyPatch):
