@@ -193,14 +193,14 @@ def _entries(thing: Any, most: int) -> list[tuple[str | int, Any]]:
 def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
     """What an object refers to, besides its entries: attributes, its class, and what its code uses."""
     kind = type(thing)
-    if kind in (dict, list, tuple) or _is_product(kind.__module__):
+    if kind in (dict, list, tuple) or _is_product(_module_of(kind)):
         return
     if kind is FunctionType:
         yield from _parts_of_function(thing)
     elif issubclass(kind, type):
         yield from _parts_of_class(thing)
     else:
-        with suppress(AttributeError, TypeError):
+        with suppress(Exception):  # it has no attributes, or is a proxy that asks another object for them
             yield from [*object.__getattribute__(thing, "__dict__").items()]
         yield "class", kind
         if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)):
@@ -218,14 +218,19 @@ def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]
 
 
 def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
-    module = getattr(sys.modules.get(str(kind.__module__)), "__dict__", {})
-    is_of_script = kind.__module__ == "__main__" or not _is_installed(module.get("__file__") or STANDARD_LIBRARY)
-    if is_of_script and not _is_product(kind.__module__):
+    name = _module_of(kind)
+    module = getattr(sys.modules.get(name), "__dict__", {})
+    is_installed = name != "__main__" and _is_installed(module.get("__file__") or STANDARD_LIBRARY)
+    if not is_installed and not _is_product(name):
         yield from [*vars(kind).items()]
     else:
         yield from _generators_among(vars(kind))
         yield from _generators_among(module)
     yield "bases", kind.__bases__
+
+
+def _module_of(kind: type) -> str:
+    return str(getattr(kind, "__module__", ""))
 
 
 def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:

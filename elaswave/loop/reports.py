@@ -235,8 +235,8 @@ class Files:
             return
         if not last.is_file():
             seal.tell(
-                f"this process lacks {missed}: job.save has written it to {last.parent}, the folder of another "
-                "process, where it can't be found. Give what the script loads again the same path in every process"
+                f"{missed} may be missing, or an older file: job.save has written it to {last.parent}, the folder of "
+                "another process, where it can't be found. Give what the script loads again one path in all processes"
             )
             return
         own, other = _differing_folders(missed, last)
