@@ -1,6 +1,8 @@
-"""Notices scripts that accumulate gradients over several steps, although each step begins without gradients."""
+"""Each step begins without gradients: notices scripts that count on those of earlier steps, or on their memory."""
 
 from typing import TYPE_CHECKING
+
+import torch
 
 from elaswave.errors import ConfigError
 from elaswave.loop.kept import is_cut
@@ -24,13 +26,32 @@ class UnusedGradients:
         self.begin_loop()
 
     def begin_loop(self) -> None:
+        self._earlier = self._smallest_gradient()
         self._is_updated = False  # an optimizer has stepped since the last commit
         self._committed: tuple[Step, bool] | None = None  # the last step, and whether an optimizer has stepped in it
         self._first_unused = 0  # of the steps since the last update; 0: none
         self._was_suspect = False  # the last update has followed unused steps
 
+    def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """A gradient from before the loop, and a copy of it."""
+        gradients = [parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None]
+        dense = [gradient for gradient in gradients if not is_cut(gradient) and not gradient.is_sparse]
+        smallest = min(dense, key=torch.numel, default=None)
+        return None if smallest is None else (smallest, smallest.detach().clone())
+
     def note_update(self) -> None:
+        """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
         self._is_updated = True
+        if self._earlier is None or self._loop.computing:
+            return
+        (gradient, copy), self._earlier = self._earlier, None
+        is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
+        if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
+            why = (
+                "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
+                "CUDA graph does. Each batch begins with .grad = None; behind the replay, set .grad to a clone of those"
+            )
+            raise ConfigError("optimizer.step()", f"step {self._loop.member.step + 1}", why)
 
     def note_commit(self, step: "Step") -> None:
         self._committed = step, self._is_updated

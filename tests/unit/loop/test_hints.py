@@ -1,6 +1,6 @@
 """Where a loop can't do what plain torch would, it is refused, or told so once; and the remedy works."""
 
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import pytest
 import torch
@@ -59,6 +59,22 @@ def test_accumulation_over_steps_is_refused(updates, zeroes, more, told):
 def test_a_step_may_be_left_out(updates, zeroes, lines, capsys):
     train(updates, zeroes)
     assert capsys.readouterr().err.count("were never used") == lines
+
+
+@pytest.mark.parametrize("hands_over", [False, True])
+def test_gradients_in_the_memory_of_a_captured_graph_are_refused_or_handed_over(hands_over):
+    model = nn.Linear(1, 1, bias=False)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+    static = model.weight.grad = torch.zeros(1, 1)
+    expected = model.weight.item() - 1.5
+    refusal = nullcontext() if hands_over else pytest.raises(ConfigError, match="captured CUDA graph")
+    with refusal, joined(model, optimizer) as job:
+        for step in job.steps(DataLoader(torch.tensor([[1.0], [2.0]])), batches_per_step=2):
+            for x in step:
+                static.copy_(x)
+                model.weight.grad = static.clone() if hands_over else None
+            optimizer.step()
+        assert model.weight.item() == pytest.approx(expected)
 
 
 class Centered(nn.Linear):
