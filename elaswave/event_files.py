@@ -76,6 +76,8 @@ class JsonlSink:
             if len(self._waiting) > WAITING_MAX:
                 self._waiting.popleft()
                 self.dropped += 1
+            if self._worker_id is not None and self._fd is None:  # the fork of a spare has an id of its own
+                self._worker_id = event.get("worker_id", self._worker_id)
             self._try(event.get("rank"))
 
     def close(self) -> None:

@@ -1,10 +1,10 @@
-"""Do something to modules as soon as a script has imported them."""
+"""Change modules: as soon as a script has imported them, and wherever they know a function by name."""
 
 import contextlib
 import importlib.abc
 import importlib.util
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -62,3 +62,14 @@ class AfterImport(importlib.abc.MetaPathFinder):
             self._waiting.remove(imported[0])
             with self._under_way():
                 self._then(imported[0])
+
+
+def replace_everywhere(replacements: Mapping[int, object]) -> None:
+    """In all modules, replace the objects with these ids; Python's own imports keep the originals."""
+    for name, module in [*sys.modules.items()]:
+        if issubclass(type(module), ModuleType) and name not in ("posix", "_io"):
+            names = object.__getattribute__(module, "__dict__")  # a lazy module would load itself
+            if not replacements.keys().isdisjoint(map(id, names.values())):
+                names.update(
+                    {key: replacements[id(value)] for key, value in names.items() if id(value) in replacements}
+                )

@@ -122,7 +122,7 @@ class Handle:
     @property
     def size(self) -> int:
         """The number of workers in the job now, as far as this one knows; 0 until it has joined."""
-        return 0 if self.member.view is None else len(self.member.view.members)
+        return self.member.size
 
     @property
     def step(self) -> int:
@@ -176,12 +176,17 @@ class Job(Handle, _Inner):
 
     @property
     def device(self) -> "torch.device":
-        """The device of this worker, for `model.to(job.device)`. A warm spare waits in here until it has a rank."""
+        """The device of this worker, for `model.to(job.device)`. On an accelerator, a spare waits here for a rank."""
         return self.member.device
 
     @property
     def is_main(self) -> bool:
         """Whether this worker prints for all; if it is lost, another one does."""
+        from elaswave.loop.script import openings
+
+        return self.member.engine.answer(openings.answered(self._is_main()))
+
+    def _is_main(self) -> bool:
         member, is_main = self.member, self.member.engine.is_main
         if is_main is not None:
             return is_main
@@ -226,7 +231,7 @@ class Job(Handle, _Inner):
         epoch: int | None = None,
         limit: int | None = None,
     ) -> "Iterator[Step]":
-        """Offer every step of a training loop. A warm spare waits in here until it is needed.
+        """Offer every step of a training loop. A spare or new worker also lives through the past steps.
 
         A job may have several such loops, one after another. `len()` of the result is the number of steps in the whole
         loop, for schedulers and progress bars.

@@ -9,7 +9,7 @@ import os
 import select
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Protocol
 
 import numpy as np
@@ -173,14 +173,13 @@ class Mesh:
         timeout_s: float = 60.0,
         on_broken: Callable[[str, str], None] | None = None,
     ) -> None:
-        self.worker_id, self.timeout_s = worker_id, timeout_s
+        self.timeout_s = timeout_s
         self.inbox, self._patience = Inbox(), Patience()
         self.links: dict[str, Link] = {}
         self.outbox = Outbox(self.links)
         self.payload_target, self.arrived = self.inbox.payload_target, self.inbox.arrived  # links call these
         self._secret, self._on_broken = secret, on_broken
         self._reads_peers = transport is Transport.AUTO
-        self._probe = ReadProbe()
         self._groups: dict[str, Group] = {}
         self._by_fd: dict[int, Link] = {}
         self._scratch = np.empty(0, np.uint8)
@@ -189,9 +188,17 @@ class Mesh:
         self._events = self.edits = 0
         self._known: Mapping[str, object] = {}  # workers of this view; others may have connected from a later one
         self._others: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
-        self._epoll = select.epoll()
-        self._doors = Doors(worker_id, host_id, transport, bind)
         self._notifier: DeviceNotifier | None = None
+        self._open_doors = partial(Doors, host_id=host_id, transport=transport, bind=bind)
+        self.open(worker_id)
+
+    def open(self, worker_id: str) -> None:
+        """Listen for other workers. A fork of a process without links may `close` this mesh, and open it anew."""
+        self.worker_id = worker_id
+        self._others.clear()
+        self._probe = ReadProbe()
+        self._epoll = select.epoll()
+        self._doors = self._open_doors(worker_id)
         self.address = self._doors.address
         for fd in self._doors.listeners:
             self._epoll.register(fd, select.EPOLLIN)

@@ -411,15 +411,15 @@ class Elasticity(Section):
     background_migration: bool = True
     """Move optimizer state to its new layout while training continues; false: finish the move first."""
     spares: Count = 1
-    """Warm spare processes per node: they have imported everything, and join within a fraction of a second."""
+    """Spare processes per node, which join within a fraction of a second. Each has its own model and data set."""
     transport: Transport = Transport.AUTO
     """`auto`, `shm` or `tcp`."""
     collectives: Annotated[Collectives, Field(repr=False)] = Collectives.AUTO  # see `Data.encoding`
     """What carries gradients and weights: `links`, `nccl` (between CUDA devices) or `gloo`; `auto`: `nccl` where each
     worker has a GPU of its own, or else `links`. The bits are the same."""
     script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
-    """Variables and objects that your script changes in its own loop, without `job.keep`: `share` gives them to new
-    workers and stores them in checkpoints, `name` only names them, `off` does nothing."""
+    """New workers and resumed runs live through the past steps of your script; then its variables are compared. `share`
+    gives them those that differ, `name` only names these, `off` leaves out the steps and the comparison."""
     bind: str = "127.0.0.1"
     """Address on which this node listens."""
     monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""

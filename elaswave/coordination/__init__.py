@@ -14,4 +14,5 @@ __all__ = [
     "processes",
     "run_folder",
     "supervise",
+    "understudy",
 ]

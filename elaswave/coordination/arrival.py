@@ -5,11 +5,12 @@ import time
 from pathlib import Path
 
 from elaswave import seal
-from elaswave.coordination.last_words import ERROR_FILE, is_worker
+from elaswave.coordination.last_words import ERROR_FILE, HERE, is_worker
 from elaswave.coordination.launch_settings import OWN_PROCESSES
 from elaswave.coordination.run_folder import LATER, VARIABLE, began
 
 SPARE = "ELASWAVE_SPARE"
+EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
 LOOK_S = 0.05
 
 
@@ -44,7 +45,7 @@ def seal_if_late() -> None:
 
 def unseal_if_first() -> None:
     """A spare has got a rank; before the first step, that makes it one of the first workers."""
-    if not began(_first_folder()):
+    if not began(_first_folder()) and not HERE.replays:
         seal.end()
 
 

@@ -34,6 +34,8 @@ _STATUSES = (
 
 def status_of(error: BaseException) -> int | None:
     """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
+    if HERE.replays and isinstance(error, errors.ConfigError):  # the others have passed this place of the script
+        return bootstrap.EXIT_DIFFERS
     return next((status for kind, status in _STATUSES if isinstance(error, kind)), None)
 
 
@@ -42,7 +44,12 @@ class Place:
     step: int = -1  # the last committed one; -1 before the first
     epoch: int = -1  # of its view; -1 before any
     done: bool = False  # it has seen the end of the job: only the script's own work is left
-    behind: bool = False  # it is new, and runs through code that the others have finished
+    behind: bool = False  # it is a member without the state
+    replays: bool = False  # it lives through steps that the others have done
+
+    @property
+    def lacks_state(self) -> bool:
+        return self.behind or self.replays
 
 
 HERE = Place()

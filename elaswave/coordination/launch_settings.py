@@ -30,6 +30,7 @@ begins: set if it must keep them, as an elastic class has refused it."""
 ELASTIC = ".elastic"  # is added to the file's name when it doesn't keep them any more
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
 """For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
+JOURNAL = "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed
 FOLLOWED = "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
 TORCH_CONF_KEYS = frozenset(
     {

@@ -104,6 +104,7 @@ class NodeClient(NodeClientCore):
         self._stream, self._life = stream, life
         self._inbox: collections.deque[msg.Message] = collections.deque()
         self._pulse = msg.Pulse()
+        self._stands_by = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
@@ -116,21 +117,25 @@ class NodeClient(NodeClientCore):
         Raises LaunchError without a node, AuthenticationError if it has another secret, and RefusedError if it has
         another protocol version, or this worker id is already connected.
         """
-        path = os.environ.get(NODE_SOCKET, "")
-        if not path:
-            raise LaunchError(f"{NODE_SOCKET} is not set: start this with torchrun --rdzv-backend=elaswave")
-        worker_id = os.environ.get(WORKER_ID, "")
-        worker_id = worker_id if msg.is_id(worker_id) else secrets.token_hex(6)
-        secret = job_secret(os.environ.get(RUN_ID, "")) if secret is None else secret
-        life = Life()
-        stream = Stream(_dial(path), Channel(secret, initiator=True, context=CONTEXT))
-        client = cls(stream, life, worker_id)
+        client = cls(*_open_connection(secret))
         try:
             client._introduce(deadline)
         except BaseException:
             client.close()
             raise
         return client
+
+    def let_go(self) -> None:
+        """In a fork of this client's process: close the connection here, and leave it to that process."""
+        self._stream.close()
+        os.close(self._life.descriptor)
+
+    def reconnect(self, deadline: Deadline) -> None:
+        """After `let_go`: be the client of this process, with the worker id that the environment has now."""
+        on_view = self.on_view
+        NodeClient.__init__(self, *_open_connection(None))
+        self.on_view = on_view
+        self._introduce(deadline)
 
     def _introduce(self, deadline: Deadline) -> None:
         while not self._stream.channel.ready:
@@ -200,13 +205,19 @@ class NodeClient(NodeClientCore):
         if not is_spare():
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         if self.local_rank is None:
-            self._post(msg.Standby())
+            self.stand_by()
             self._wait_activated(until)
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))
         unseal_if_first()
         return self.local_rank, True
+
+    def stand_by(self) -> None:
+        """Tell the node that this spare can take over a rank; it joins when it has one."""
+        if not self._stands_by:
+            self._stands_by = True
+            self._post(msg.Standby())
 
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
         while self.local_rank is None and not until():
@@ -316,6 +327,18 @@ class NodeClient(NodeClientCore):
                 if not self._stream.unsent:
                     self._stream.channel.send(self._pulse)
                 self._send_queued()
+
+
+def _open_connection(secret: bytes | None) -> tuple[Stream, Life, str]:
+    """The connection to the node, what tells it of this process's death, and the worker id."""
+    path = os.environ.get(NODE_SOCKET, "")
+    if not path:
+        raise LaunchError(f"{NODE_SOCKET} is not set: start this with torchrun --rdzv-backend=elaswave")
+    worker_id = os.environ.get(WORKER_ID, "")
+    worker_id = worker_id if msg.is_id(worker_id) else secrets.token_hex(6)
+    secret = job_secret(os.environ.get(RUN_ID, "")) if secret is None else secret
+    life = Life()
+    return Stream(_dial(path), Channel(secret, initiator=True, context=CONTEXT)), life, worker_id
 
 
 def _dial(path: str) -> socket.socket:

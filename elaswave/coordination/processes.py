@@ -4,13 +4,16 @@ import contextlib
 import ctypes
 import errno
 import fcntl
+import json
 import mmap
 import os
 import signal
+import socket
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from pathlib import Path
+from typing import Any
 
 from elaswave.clock import SYSTEM
 from elaswave.errors import ProtocolError
@@ -213,3 +216,23 @@ class Watch:
             if code in (0, errno.EOWNERDEAD):
                 _libc.pthread_mutex_unlock(self._mutex)
             return
+
+
+LENGTH_BYTES = 4
+DESCRIPTORS_MAX = 3
+
+
+def send_message(channel: socket.socket, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
+    """Between an agent and a process that forks workers for it."""
+    data = json.dumps(message).encode()
+    socket.send_fds(channel, [len(data).to_bytes(LENGTH_BYTES)], descriptors)
+    channel.sendall(data)
+
+
+def receive_message(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
+    """A message and its file descriptors."""
+    length, descriptors, _, _ = socket.recv_fds(channel, LENGTH_BYTES, DESCRIPTORS_MAX)
+    data = channel.recv(int.from_bytes(length), socket.MSG_WAITALL) if length else b""
+    if not data:
+        raise ConnectionError("the other process has ended")
+    return json.loads(data), descriptors

@@ -186,7 +186,7 @@ class Accelerator(accelerate.Accelerator):
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
         """See accelerate. Call it before the training loop."""
         folder = Path(os.path.expanduser(input_dir or "."))
-        if self.__job.member.view is not None:
+        if self.__job.member.is_in_job:
             why = "must be loaded before the training loop; later the workers would have different states"
             raise ConfigError("a checkpoint", str(folder), why)
         if (folder / PLACE).is_file():

@@ -135,7 +135,8 @@ class Outputs:
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
         can = not (self._busy or torch.is_grad_enabled() or self._modules[index].training)
-        if not can or not loop_of(self._job).is_between:
+        loop = loop_of(self._job)
+        if not can or loop.behind or not loop.is_between:
             return compute(*args, **more)
         try:
             call = _call_of([args, more], self._batch)
@@ -143,10 +144,11 @@ class Outputs:
             return compute(*args, **more)
         self._busy, name = True, f"{index} {call}"
         try:
-            if name not in self._calls:
-                return self._learn(name, partial(compute, *args, **more))
-            known = self._calls[name]
-            leaves = self._shared(name, known, compute, call) if known is not None and self.together else None
+            with loop.replay.unrecorded():  # a new worker computes all outputs itself
+                if name not in self._calls:
+                    return self._learn(name, partial(compute, *args, **more))
+                known = self._calls[name]
+                leaves = self._shared(name, known, compute, call) if known is not None and self.together else None
             if known is None or leaves is None:
                 return compute(*args, **more)
             pairs = zip(leaves, known.devices, strict=True)
@@ -246,7 +248,7 @@ class Batchwise:
             except GeneratorExit:
                 # The script has counted the step as done, but this worker has a further batch in it, for which all
                 # that is put back. The script will leave its loop again after that batch.
-                if script_loop.was_left and not self._waits and loop_of(self.job).changes.will_put_back:
+                if script_loop.was_left and not self._waits and loop_of(self.job).script.will_put_back:
                     self._unfinished = epoch
                     script_loop.enter_again(ConfigError("return", f"step {self.job.step + 1}", LEFT_TOO_SOON))
                 raise
@@ -269,7 +271,7 @@ class Batchwise:
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             epochs.resume(loader, start)
-        self._epochs, loop_of(job).changes.one_of = epoch + 1, workers
+        self._epochs, loop_of(job).script.one_of = epoch + 1, workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
         self._trains = True
         try:
@@ -280,7 +282,7 @@ class Batchwise:
                 yield copy.deepcopy(next(iter(loader)))
         finally:
             self._step, self._trains, self.whole = None, False, True
-            loop_of(job).changes.one_of = 0
+            loop_of(job).script.one_of = 0
 
     def _check(self, batch: int, skipped: int) -> None:
         """Check that a script which goes on with steps of another size has counted with that size.
@@ -421,7 +423,7 @@ class Loader:
                 batch = self._move(raw)
                 with outputs.of(batch):
                     yield batch
-                if loop_of(training.job).behind:
-                    return  # a new worker skips what the others have done, and needs no more than a batch
+                if loop_of(training.job).replay.has_run and not loop_of(training.job).replay.follows:
+                    return  # a script that skips the loops before a checkpoint needs no more than a batch
         finally:
             training.outputs = before

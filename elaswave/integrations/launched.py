@@ -120,7 +120,7 @@ def refuse_fsdp() -> None:
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
     role.meet()
-    if _held is not None and _held.view is not None:
+    if _held is not None and _held.member.is_in_job:
         release(_held)  # the script begins another training, and has not ended this one
     config = Config()
     if seed is not None:  # otherwise the seed that the script has given to torch counts
@@ -137,7 +137,7 @@ def join(seed: int | None) -> Job:
 
 def check_joined(job: Job, package: str, entry: str) -> None:
     """Check, behind a training, that it took place in the job."""
-    if job.member.view is None:
+    if not job.member.is_in_job:
         why = "has trained in each worker alone, past the classes of elaswave; is something replaced in the script?"
         raise ConfigError(package, entry, why)
 
@@ -232,6 +232,8 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
         return
     place = run / FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
     place.parent.mkdir(exist_ok=True)
+    if arrival.is_spare():  # it is sealed, and could not do the work for the others
+        arrival.wait_for_first_step()
     deadline = Deadline(patience_s)
     with place.open("a") as file:
         while not _locked(file.fileno()):

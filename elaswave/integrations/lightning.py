@@ -123,7 +123,7 @@ class FabricStrategy(SingleDeviceStrategy):
 
     def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
         found = super().load_checkpoint(*args, **more)
-        if (place := found.pop(PLACE, None)) is not None and self.job.member.view is None:
+        if (place := found.pop(PLACE, None)) is not None and not self.job.member.is_in_job:
             self.__training.go_on(place)
         return found
 

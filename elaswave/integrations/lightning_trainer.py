@@ -175,6 +175,9 @@ class Progress:
         weights = {keystr(path): one for path, one in leaves if isinstance(one, torch.Tensor) and one.numel() > 1}
         if not weights:
             return
+        if loop_of(job).behind:
+            job.on_main(dict)  # its weights are untrained
+            return
         digests = {name: f"{digest_of_all({name: flat(one.float())}):016x}" for name, one in weights.items()}
         for name, digest in job.on_main(lambda: digests).items():
             if digests.get(name) != digest:
@@ -230,7 +233,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     def __update_role(self) -> None:
-        is_fitting = self.job is not None and self.job.member.view is not None and not self.job.member.done
+        is_fitting = self.job is not None and self.job.member.is_in_job and not self.job.member.done
         rank_zero_only.rank = 0 if role.is_main() else 1
         self.local_rank = rank_zero_only.rank if is_fitting else 0  # one prints
 
@@ -339,7 +342,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         if (before := saved.get("accumulate", self.accumulate)) != self.accumulate:
             why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
             raise ConfigError("Trainer(accumulate_grad_batches)", self.accumulate, why)
-        if self.job.member.view is None:  # later the job also keeps the modules of earlier trainings
+        if not self.job.member.is_in_job:  # later the job also keeps the modules of earlier trainings
             loop_of(self.job).gradients.resume(saved["exponents"])
         of_older = {"loop": 0, "before": 0, "step": self.trainer.global_step, "seed": int(os.environ.get(SEED, "0"))}
         return loop_of(self.job).go_on(loader, saved.get("position") or of_older)

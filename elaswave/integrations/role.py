@@ -19,9 +19,11 @@ from functools import partial
 
 from elaswave.clock import Deadline
 from elaswave.communicator.mesh import LOOK_S, Mesh
+from elaswave.coordination.bootstrap import is_own_worker
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
 from elaswave.loop.loop import Loop
+from elaswave.loop.script import openings
 from elaswave.member.joining import Stay, current_stay
 from elaswave.topology import View
 
@@ -66,7 +68,7 @@ class Role:
     def is_main(self) -> bool:
         """Whether this worker is the main one, as far as it knows."""
         if (loop := self._loop()) is not None and loop.main:
-            if loop.changes.will_put_back:
+            if loop.script.will_put_back:
                 return False  # the script is not to see that these lines run once more, so they write nothing
             self._become(loop.is_main)
         elif self._is_main is None:
@@ -84,7 +86,11 @@ class Role:
                     self._wait_behind_training(stay, position)
                 elif (loop := self._loop()) is not None:
                     self._wait_in_training(loop, position)
-        return self.is_main()
+        is_main = self.is_main()
+        if self._stands_in:
+            return is_main
+        openings.answered(is_main)
+        return is_main if (loop := self._loop()) is None else loop.answer(is_main)
 
     def meet(self) -> None:
         """All workers come to this place of the script: what the main one had to do before is done."""
@@ -131,12 +137,13 @@ class Role:
 
     def _position(self) -> bytes | None:
         """None where the workers don't run through the same lines: in a batch, in a new worker, in another thread."""
-        if self._is_alone or os.getpid() != self._pid or threading.current_thread() is not threading.main_thread():
+        is_child = os.getpid() != self._pid and not is_own_worker()  # the copy of a spare is a worker itself
+        if self._is_alone or is_child or threading.current_thread() is not threading.main_thread():
             return None
         stay, loop = current_stay(), self._loop()
         if stay is not None and stay.has_state:
             stretch = STRETCH.pack(stay.training, 0)
-        elif loop is not None and loop.is_between and not loop.member.departed:
+        elif loop is not None and loop.is_between and not (loop.behind or loop.member.departed):
             stretch = STRETCH.pack(loop.member.training, loop.crew.agreed)
         else:
             return None

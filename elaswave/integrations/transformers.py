@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from torch.utils.data import IterableDataset
 from transformers.integrations import TensorBoardCallback
 from transformers.trainer_callback import ExportableState, TrainerCallback, TrainerControl
+from transformers.trainer_utils import EvalLoopOutput
 from transformers.utils.logging import set_verbosity
 
 from elaswave.errors import ConfigError
@@ -30,6 +31,8 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.job import Job, loop_of
 from elaswave.loop.loop import Step
+from elaswave.loop.replay.replay import Kind
+from elaswave.loop.script import openings
 from elaswave.member.member import run_folder
 from elaswave.numerics.digests import digest_of_all, flat
 
@@ -40,6 +43,7 @@ launched.hide()  # before a script makes its TrainingArguments
 GO_ON = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
 OWN = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
+PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
 TOKENS = "_total_train_tokens"  # attribute in which TRL's trainers count
 SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
 """Attributes from which the Trainer computes mean losses."""
@@ -89,6 +93,7 @@ class Progress:
             sums["_tr_loss"] = float(trainer._tr_loss)
         state = {"state": known, "sums": sums, "flos": trainer.current_flos, "numbers": lists_of(trainer)}
         state["callbacks"] = [one.state() for one in self._callbacks()]
+        state["output"] = [str(run_folder()), trainer.args.output_dir]
         return {"trainer": json.dumps(state), "others": self._others.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -101,6 +106,9 @@ class Progress:
             for name, value in known["attributes"].items():
                 setattr(one, name, value)
         self._trainer.current_flos, self._sums = trainer["flos"], trainer["sums"]
+        run, folder = trainer.get("output", ("", ""))
+        if run_folder() is not None and run == str(run_folder()) and Path(folder).is_dir():
+            self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
         lists_of(self._trainer).update(trainer.get("numbers", {}))
 
     def resume(self) -> None:
@@ -172,7 +180,7 @@ class Scales(TrainerCallback, ExportableState):
     def follow(self, job: Job) -> None:
         """Start with the scales of a checkpoint, if there are any, and then use the job's."""
         self._job = job
-        if self.exponents and job.member.view is None:  # later the job also keeps the models of earlier trainings
+        if self.exponents and not job.member.is_in_job:  # later the job also keeps the models of earlier trainings
             loop_of(job).gradients.resume(self.exponents)
 
     def note(self) -> None:
@@ -290,6 +298,7 @@ class Elastic(_Other):
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
         self.__check_role()
+        openings.answered(True)
         set_verbosity(self.args.get_process_log_level())
         handler, every = self.callback_handler, self.callback_handler.callbacks
         handler.callbacks = [callback for callback in every if type(callback).__module__.startswith("transformers.")]
@@ -316,7 +325,6 @@ class Elastic(_Other):
         if not self.__given:
             self.job = self.__job = launched.join(self.args.seed)
         role.follow(self.__job, self.__take_over)
-        name_logs(self.callback_handler.callbacks, self.args.output_dir)
         with nullcontext() if self.__given else self.__job:
             self.__trains = True
             try:
@@ -376,6 +384,7 @@ class Elastic(_Other):
         sampler = getattr(loader.batch_sampler, "sampler", None)
         if isinstance(sampler, SeedableRandomSampler) and self.args.data_seed is None:
             sampler.initial_seed = self.args.seed  # by default it is torch's last seed, which a new worker lacks
+        loop_of(job).replayed.needs_batches = False
         position = self.__scales.position
         epoch = None if position is None else loop_of(job).go_on(loader, position)
         self.__steps = job.steps(
@@ -386,7 +395,10 @@ class Elastic(_Other):
             epoch=epoch,
         )
         self.__step = next(self.__steps, None)
+        name_logs(self.callback_handler.callbacks, self.args.output_dir)
         self.__check_role()
+        if not self.state.is_world_process_zero:  # callbacks open their files by these next
+            self.state.is_world_process_zero = self.state.is_local_process_zero = openings.NotMain()
         return epochs if self.__step is None else self.__step.epoch, 0
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
@@ -406,7 +418,6 @@ class Elastic(_Other):
         **_: Any,
     ) -> None:
         """Run the rest of an epoch. The next step begins only when everything that follows the last one is done."""
-        self.__progress.resume()
         norm = rate = None
 
         def log_save_evaluate() -> None:
@@ -416,6 +427,7 @@ class Elastic(_Other):
 
         while (step := self.__step or next(self.__steps, None)) is not None:
             self.__step = None
+            self.__progress.resume()
             self.__check_role()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             self.__compute(model, step)
@@ -482,10 +494,27 @@ class Elastic(_Other):
         return super()._evaluate(*args, skip_scheduler=skip_scheduler, **more)
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
-        """See transformers. While the job trains, its workers share the batches."""
+        """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.meet()
+        if self.__job is None or not loop_of(self.__job).is_between:
+            return super().evaluation_loop(dataloader, *args, **more)
+        replay = loop_of(self.__job).replay
+        if replay.follows:
+            told = replay.decode(replay.take(Kind.EVALUATION))
+            replay.resume()
+            if told is not None:
+                *output, numbers = told
+                lists_of(self, "eval").update(numbers)
+                return EvalLoopOutput(*output)
+            return super().evaluation_loop(dataloader, *args, **more)
+        with replay.unrecorded():
+            output = self.__evaluate_together(dataloader, *args, **more)
+        replay.tell(Kind.EVALUATION, lambda: replay.encode([*output, dict(lists_of(self, "eval"))], PREDICTIONS_MAX))
+        return output
+
+    def __evaluate_together(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         loader, process = getattr(dataloader, "base_dataloader", dataloader), self.preprocess_logits_for_metrics
-        if self.__job is None or not loop_of(self.__job).is_between or isinstance(loader.dataset, IterableDataset):
+        if isinstance(loader.dataset, IterableDataset):
             return super().evaluation_loop(dataloader, *args, **more)
         found, compute = deque[Any](), self.prediction_step
 

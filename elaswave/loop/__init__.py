@@ -12,10 +12,8 @@ __all__ = [
     "holders",
     "kept",
     "loop",
-    "place_values",
-    "places",
+    "order",
     "reports",
     "states",
     "streams",
-    "taking_over",
 ]

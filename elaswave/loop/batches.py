@@ -25,7 +25,8 @@ from elaswave.loop import states, streams
 from elaswave.loop.epochs import BEHIND, DATA, EVALUATION, Place, kept_by, seed_all
 from elaswave.loop.generators import OwnGenerators, restoring
 from elaswave.loop.order import Order
-from elaswave.loop.places import digest_of
+from elaswave.loop.replay.replay import Kind
+from elaswave.loop.script.values import digest_of
 from elaswave.loop.streams import Ahead, Coming, Lanes, Whole, without_batches
 from elaswave.rng import key_of
 
@@ -145,6 +146,14 @@ class Batches:
             data = Seeded(self._loader, self._seed)
             self._loading = Ahead(self._loader, data, self._coming, self._wanted, self._needs_new_processes)
         return self._loading.get(place)
+
+    def get_alone(self, place: Place) -> Any:
+        """One batch, without leaving processes of the loader behind."""
+        if not self.stream:
+            return Seeded(self._loader, self._seed).__getitems__(self._wanted(place))
+        batch = self.stream.get(place)
+        self.stream.close()
+        return batch
 
     def close(self) -> None:
         for one in (self._loading, self.stream):
@@ -279,6 +288,16 @@ class Shared:
         known = ", ".join(values) or "nothing"
         raise KeyError(f"{name!r}: known is {known}; log it in the loop over the batches, and read it after that loop")
 
+    def _results(self) -> list[Any]:
+        """For the journal; see `_learn`."""
+        return [dict(self.means), dict(self.totals), self._loop.replay.encode(self.collected)]
+
+    def _learn(self, results: Sequence[Any] | None) -> None:
+        """In a replay: take what the batches of the others have led to."""
+        if results is not None:
+            self.means, self.totals, collected = results
+            self.collected = self._loop.replay.decode(collected) or []
+
     def _begin_batch(self) -> None:
         self._weight, self._logged = 1.0, {}
         self._mine.pop(self._loop.shares.current, None)  # of an earlier pass
@@ -347,14 +366,21 @@ class Evaluation(Shared):
 
     Args:
         get: returns a batch by its number.
+        first: returns the first batch, for a process that gets no others.
         end: called after the loop.
     """
 
     def __init__(
-        self, loop: "Loop", size: int, get: Callable[[int], Any], end: Callable[[], None] = lambda: None
+        self,
+        loop: "Loop",
+        size: int,
+        get: Callable[[int], Any],
+        first: Callable[[], Any],
+        end: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(loop)
-        self._size, self._get, self._end, self._number = size, get, end, loop.evaluations
+        self._size, self._get, self._first, self._end = size, get, first, end
+        self._number = loop.evaluations
 
     def __len__(self) -> int:
         return self._size
@@ -365,9 +391,29 @@ class Evaluation(Shared):
         return self._loop.shares.current
 
     def __iter__(self) -> Iterator[Any]:
+        loop = self._loop
+        if loop.replay.follows:
+            yield from self._replayed()
+        elif not loop.behind:
+            loop.replay.pause()
+            yield from self._shared_out()
+            loop.replay.tell(Kind.EVALUATION, self._results)
+            loop.replay.resume()
+
+    def _replayed(self) -> Iterator[Any]:
+        """The first batch, so that the script's variables exist; then the results of the others."""
+        loop, replay = self._loop, self._loop.replay
+        if replay.expect(Kind.EVALUATION):
+            batch = self._first()
+            replay.shortcuts.begin()
+            with restoring(loop.generators.keys):
+                yield batch
+            self._learn(replay.take(Kind.EVALUATION))
+        loop.draw_for(loop.member.step, EVALUATION, self._number, BEHIND)
+        replay.resume()
+
+    def _shared_out(self) -> Iterator[Any]:
         loop, crew = self._loop, self._loop.crew
-        if loop.behind:
-            return
         if loop.computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError("job.share", f"step {loop.member.step + 1}", why)
@@ -432,12 +478,12 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
     if (size := found.whole_size()) is None:
         why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
         raise ConfigError("job.share", type(found).__name__, why)
-    return Evaluation(loop, size, lambda number: found.get((0, number)), found.close)
+    return Evaluation(loop, size, lambda number: found.get((0, number)), lambda: found.get_alone((0, 0)), found.close)
 
 
 def share_list(loop: "Loop", batches: Sequence[Any]) -> Evaluation:
     loop.settle()
-    return Evaluation(loop, len(batches), batches.__getitem__)
+    return Evaluation(loop, len(batches), batches.__getitem__, lambda: batches[0])
 
 
 def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
@@ -446,7 +492,7 @@ def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
     for batch in step:
         is_idle = False
         yield batch
-    if not is_idle:
+    if not is_idle or loop.replay.is_on:
         return
     gradients = [(parameter, parameter.grad) for parameter in loop.kept.parameters()]
     for parameter, _ in gradients:

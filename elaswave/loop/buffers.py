@@ -19,8 +19,9 @@ from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from elaswave.device import Owed, bring
-from elaswave.errors import ConfigError, WorkersDiffer
+from elaswave.errors import ConfigError, Differs, WorkersDiffer
 from elaswave.loop import states
+from elaswave.loop.crew import DIFFERS
 from elaswave.loop.kept import LOOSE, is_cut, put_beside
 from elaswave.numerics.digests import Digests, combine, flat
 
@@ -457,6 +458,7 @@ class Alike:
             "others": [results.get(LOOSE, 0), len(trained), zlib.crc32(trained)],
             "buffers": loop.buffers.digest(results),
             "watched": self._is_watched,
+            "since": loop.crew.since,
         }
 
     def check(self, rows: Sequence[dict[str, Any]]) -> bool:
@@ -465,6 +467,7 @@ class Alike:
         weights, others = {one["weights"] for one in rows} - {""}, {str(one["others"]) for one in rows}
         if len(weights) > 1 or len(others) > 1:
             step = self._loop.member.step
+            self._leave_out_new_members(rows)
             why = (
                 f"differs between the workers after step {step}. Something that the scripts decide by differs between "
                 "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
@@ -472,6 +475,18 @@ class Alike:
             )
             raise WorkersDiffer("job.keep", self._first_difference(), why)
         return len({one["buffers"] for one in rows}) == 1
+
+    def _leave_out_new_members(self, rows: Sequence[dict[str, Any]]) -> None:
+        """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
+        crew, oldest = self._loop.crew, min(row["since"] for row in rows)
+        states_of_oldest = [(row["weights"], row["others"]) for row in rows if row["since"] == oldest]
+        weights, others = states_of_oldest[0]
+        if any(state != (weights, others) for state in states_of_oldest):
+            return
+        name, own = self._first_difference(), rows[crew.group.rank]
+        if own["others"] != others or own["weights"] not in ("", weights):
+            raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
+        crew.group.barrier()  # until those that differ are gone
 
     def _first_difference(self) -> str:
         crew, mine = self._loop.crew, self._loop.kept.tell_each()

@@ -3,15 +3,13 @@
 Agreements between members are numbered. A member that has passed an agreement tells this to members that were
 interrupted before its end, so nothing that was agreed is ever rolled back.
 
-A new worker runs the script from its start. It skips the training loops that the others have finished, waits in their
-current loop, and receives the state there when the next step begins. The same goes for the trainings of a script that
-has several.
+A new worker lives through the steps that the others have done, see `replay`. Between two steps it gets the lines of the
+journal that it lacks, and the state when it has lived through all.
 """
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import torch
@@ -32,8 +30,9 @@ from elaswave.errors import (
 )
 from elaswave.event_fields import Left, RecoveryFields
 from elaswave.events import BY_SCRIPT, Phase
-from elaswave.loop import taking_over
+from elaswave.loop import states
 from elaswave.loop.hints import remedy_for
+from elaswave.loop.replay import journal
 from elaswave.member.carrier import Carrier, gather_json
 from elaswave.member.joining import Stay, begin_stay, take_rank
 from elaswave.member.life import Life, status_of
@@ -48,14 +47,13 @@ Result = TypeVar("Result")
 CREW = "crew"
 """Group of the members that have the state. New members are only in the group of all until they have received it."""
 Place = tuple[int, ...]  # training of the script, and training loop in it; both from 0
-LATER = 1 << 30
-LEAST_S = 1.0
+PATIENCE_S = 0.5  # the members wait so long for new ones that are about to catch up; twice as long if it was in vain
+LINES_BYTES_MAX = 16 << 20  # of the journal that are sent at once
+LOOK_S = 0.02
 NAMED_MAX = 3
-DIFFERS = (
-    "The script has changed something that a new worker does not know: give it to job.keep, or compute it from what is "
-    "kept. The others go on"
-)
-READY_TAG = 0x5A06  # of the messages in which a new member tells that it is ready for the state
+DIFFERS = "Its script has come to something else than theirs in the steps before. The others go on"
+READY_TAG = 0x5A06  # of the messages in which a new member tells that it has lived through all it knows
+MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
 
 class Crew:
@@ -72,9 +70,10 @@ class Crew:
         self.worker_ids: tuple[str, ...] = ()  # of the same, in order of rank
         self._heard: dict[str, Handle] = {}
         self._since = 0
-        self._at: Place = self.place
-        self._seen_s = self._between_s = 0.0
-        self._loops_behind, self._slack = 0, 2.0
+        self._signals: list[Handle] = []
+        self._patience_s = PATIENCE_S
+        self._expects_news = False  # new members have just come, or have just got the lines that they lacked
+        self._members = frozenset[str]()  # of the last view
         self._begins = self._has_begun = False
         if member.stay is not None:
             known = member.stay.known
@@ -86,9 +85,9 @@ class Crew:
 
     @property
     def loop(self) -> int:
-        """Loop that the members with the state are in; -1 or `LATER` if they are in another training."""
+        """Loop that the members with the state are in; -1 if they have not begun this training."""
         training, loop = self.place
-        return loop if training == self._member.training else LATER if training > self._member.training else -1
+        return loop if training == self._member.training else -1
 
     @loop.setter
     def loop(self, loop: int) -> None:
@@ -108,6 +107,21 @@ class Crew:
         return self.has_state and self.worker_ids[0] == self.me
 
     @property
+    def is_first_of_node(self) -> bool:
+        """Whether this member writes the journal of its node; the main one does, as it knows the most numbers."""
+        neighbours = self._of_my_node((self._loop.main, *self.worker_ids))
+        return self.has_state and neighbours[:1] == [self.me]
+
+    def _of_my_node(self, workers: Sequence[str]) -> list[str]:
+        view, node = self._member.view, self._member.client.node_id
+        return [worker for worker in workers if view and (member := view.member(worker)) and member.node_id == node]
+
+    @property
+    def since(self) -> int:
+        """Agreements that the others had passed when this member got the state."""
+        return self._since
+
+    @property
     def turn(self) -> int:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
         ids = self.worker_ids
@@ -122,8 +136,9 @@ class Crew:
     def begin(self) -> None:
         """Join the job; or, if this script has trained before, begin the next training together with the others."""
         member = self._member
+        is_new = member.view is None
         take_rank(member)
-        if member.stay is None:
+        if is_new:
             self.enter("start")
         elif self.has_state:
             self._loop.set_members(dict.fromkeys(self.worker_ids))
@@ -139,11 +154,15 @@ class Crew:
     def _meet(self) -> int:
         """All members with the state begin a training; returns the loop that it goes on from."""
         training = f"training {self._member.training + 1}"
-        rows = self.gather(f"begins {training}", [self._first_loop(), self._member.identity])
-        for _, identity in rows:
+        rows = self.gather(
+            f"begins {training}", [self._first_loop(), self._member.identity, bool(self._loop.inherited)]
+        )
+        for _, identity, _ in rows:
             if names := [name for name, value in rows[0][1].items() if identity.get(name) != value]:
                 why = "workers begin it with different values; start every worker with the same"
                 raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
+        if rows[0][2]:
+            self._loop.inherit(states.broadcast(self.group, self._loop.inherited if self.is_first else None, 0))
         return rows[0][0]
 
     def _first_loop(self) -> int:
@@ -181,7 +200,7 @@ class Crew:
 
     def restore(self, times: dict[str, float]) -> RecoveryFields | None:
         """Continue with the members of a view just entered; returns None on a new member, which lacks the state."""
-        world, own = self._member.world(), {"agreed": self.agreed, "place": self.place, "form": self._loop.form}
+        world, own = self._member.world(), {"agreed": self.agreed, "form": self._loop.form}
         row = {**own, "has_state": self.has_state, "lasts": self._loop.lasts}
         with self._member.phase(Phase.RESTORE, times):
             rows = gather_json(world, {**row, "batches": sorted(self._loop.shares.done)})
@@ -196,15 +215,18 @@ class Crew:
         self.all_begin = not any(reports[worker_id]["lasts"] for worker_id in crew)
         if self.all_begin:
             crew = ()
-        if not crew and self._member.began:
+        has_trained = self._member.began or (
+            self._member.training and not any(row["has_state"] for row in reports.values())
+        )
+        if not crew and has_trained:
             raise Unrecoverable(f"every worker that held state is gone. {self._member.checkpoints.advice()}")
         begun = crew or self._loop.begun_by(tuple(reports))
         self._loop.form = reports[begun[0]]["form"]
+        self._expects_news = not self._members.issuperset(reports)
+        self._members = frozenset(reports)
         self._regroup(begun)
         if not crew:
             self.loop = max(gather_json(self._member.world(), self._loop.start() if self.has_state else 0))
-        elif not self.has_state:  # a member with the state may still have to begin the loop that others are in
-            self.place = min(tuple(reports[worker_id]["place"]) for worker_id in crew)
         newest = max(row["agreed"] for row in reports.values())
         if self.has_state:
             self.agreed = newest
@@ -272,13 +294,20 @@ class Crew:
 
     def boundary(self, *, over: bool) -> None:
         """Between two steps: let members leave and join, and go on together; or agree that the training is `over`."""
-        member = self._member
+        member, of_main = self._member, self._loop.script.of_main
         while True:
             try:
                 self._loop.recut(is_new=False)
                 now = f" after step {member.step}" + (f" in training loop {self.loop + 1}" if self.loop else "")
-                own = [member.newest_epoch(), member.client.leaving, self._all_wait()]
+                changed = of_main.report()
+                own = [
+                    member.newest_epoch(),
+                    member.client.leaving,
+                    self._all_wait(),
+                    self._loop.main == self.me and changed,
+                ]
                 rows = self.gather(f"{'has ended its training' if over else 'goes on'}{now}", own)
+                of_main.learn(rows[self.worker_ids.index(self._loop.main)][3])
                 if over:
                     self._loop.save_last()
                     if self.agree():
@@ -297,7 +326,8 @@ class Crew:
                         self._end_script()
                 elif all(row[2] for row in rows) and len(self.worker_ids) < len(self._loop.seated(members)):
                     with member.phase(Phase.MIGRATE, {}):
-                        self._welcome(self.loop)
+                        self._call_new_members()
+                        self._welcome(can_join=False)
                 elif self.agree():
                     return
             except PeerLost:
@@ -312,73 +342,129 @@ class Crew:
         sys.exit(status_of(member.client))
 
     def _all_wait(self) -> bool:
-        world, began_s = self._member.world(), self._member.recorder.clock.monotonic()
-        if self.place != self._at:
-            self._at, self._between_s = self.place, began_s - self._seen_s
+        """Whether all new members have lived through what they know of the journal."""
+        world = self._member.world()
         for peer, worker_id in enumerate(world.members):
             if worker_id not in self.worker_ids and worker_id not in self._heard:
                 self._heard[worker_id] = world.irecv(torch.zeros(1, dtype=torch.int64), peer, READY_TAG)
-        if self.place == (0, 0) or not (self._member.began or self._member.training):  # they have nothing to skip
+        if not (self._member.began or self._member.training):  # all begin together
             world.wait(list(self._heard.values()))
-        elif self._loops_behind:
-            self._wait_for_followers()
-        self._seen_s = self._member.recorder.clock.monotonic()
+        elif self._expects_news:
+            self._wait_for_new_members()
         return all(handle.done for handle in self._heard.values())
 
-    def _wait_for_followers(self) -> None:
-        """New members have just learnt which loop this is: wait for as long as the script takes to get here.
-
-        Otherwise they would never catch up where the code between the loops takes longer than a loop.
-        """
-        loops, self._loops_behind = self._loops_behind, 0
+    def _wait_for_new_members(self) -> None:
+        """They lack a few steps at most. Without a wait they would lack further ones each time."""
+        self._expects_news = False
         try:
             self._member.mesh.wait(
                 lambda: all(handle.done for handle in self._heard.values()),
-                timeout_s=LEAST_S + self._slack * loops * self._between_s,
-                what=lambda: "new workers on their way to this loop",
+                timeout_s=self._patience_s,
+                what=lambda: "new workers that live through the last steps",
                 needs=lambda: [worker_id for worker_id, handle in self._heard.items() if not handle.done],
             )
         except DeadlineExceeded:
-            self._slack *= 2
+            self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
 
-    def _welcome(self, loop: int) -> None:
-        """Give the state to the new members that are in this `loop`, and tell the others which loop that is."""
-        world, here, new = self._member.world(), (self._member.training, loop), not self.has_state
-        rows = gather_json(world, [here, self._member.began])
-        places, began = [tuple(place) for place, _ in rows], rows[self._source()][1]
-        there = places[self._source()]
-        self._heard, self._loops_behind = {}, max(_loops_between(place, there) for place in places)
-        if new:
-            self.place = there
-        if places.count(there) == len(self.worker_ids):
-            return  # no new member is in this loop
-        meets = here == there
-        if new:
-            agreed = self._loop.take(self._source(), loop=loop if meets else -1)
-            self.agreed = self._since = agreed if meets else 0
+    def _new_members(self) -> list[int]:
+        """Their numbers in the group of all."""
+        return [peer for peer, worker_id in enumerate(self._member.world().members) if worker_id not in self.worker_ids]
+
+    def _call_new_members(self) -> None:
+        if self.is_first:
+            world, word = self._member.world(), torch.zeros(1, dtype=torch.int64)
+            self._signals = [world.isend(word, peer, MEET_TAG) for peer in self._new_members()]
+
+    def _welcome(self, *, can_join: bool) -> None:
+        """Give new members the lines that they lack, or the state if they lack none; all members call this."""
+        member, replay, world = self._member, self._loop.replay, self._member.world()
+        rows = gather_json(world, [replay.journal.count, can_join, replay.has_run or replay.was_resumed, member.began])
+        count, _, was_resumed, began = rows[self._source()]
+        oldest = min(rows[peer][0] for peer in self._new_members())
+        self._heard, self._expects_news = {}, oldest < count
+        if oldest < count:
+            self._pass_lines(oldest)
+        joining = [peer for peer in self._new_members() if rows[peer][:2] == [count, True]]
+        if not self.has_state and replay.journal.count >= count and world.rank not in joining:
+            raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
+        if joining:
+            self._admit(joining, compares=was_resumed or any(rows[peer][2] for peer in joining), checks_data=began)
+
+    def _pass_lines(self, oldest: int) -> None:
+        world, own_journal = self._member.world(), self._loop.replay.journal
+        data = None
+        if self.is_first:
+            lines = own_journal.lines_from(oldest, LINES_BYTES_MAX)
+            data = torch.frombuffer(bytearray(b"\n" + journal.encoded(lines)), dtype=torch.uint8)
+        data = states.broadcast(world, data, self._source())
+        if self.has_state:
+            return
+        lines = journal.in_order(journal.decoded(data.numpy().tobytes()), own_journal.count)
+        if not lines and own_journal.count == oldest:
+            raise Differs(
+                "can't live through the steps, as the journal lacks some; was the disk for temporary files full?"
+            )
+        own_journal.accept(lines)
+        if not own_journal.is_shared or self._of_my_node((*self.worker_ids, *world.members))[0] == self.me:
+            own_journal.append(lines)
+
+    def _admit(self, joining: Sequence[int], *, compares: bool, checks_data: bool) -> None:
+        """Give the state to new members that have lived through all steps; `compares`: their scripts' values, too."""
+        world, source, loop = self._member.world(), self._source(), self._loop
+        joins = world.rank in joining
+        if self.has_state:
+            loop.give(source)
         else:
-            self._loop.give(self._source())
-        data = gather_json(world, self._loop.batches.identity() if began and (self.is_first or (new and meets)) else "")
-        joins = [place == there and one == data[self._source()] for place, one in zip(places, data, strict=True)]
-        alike = [one for one, same in zip(world.members, joins, strict=True) if same or one in self.worker_ids]
-        self._regroup(tuple(self._loop.seated(alike)))
-        if new and meets and self.me not in alike:
-            raise Differs(f"has other data in training loop {loop + 1} than the other workers. {DIFFERS}")
+            agreed = loop.take(source, joins=joins)
+            self.agreed = self._since = agreed if joins else 0
+        if compares:
+            loop.script.compare(
+                world, [world.members.index(worker_id) for worker_id in self.worker_ids], joining, self._member.device
+            )
+        data = gather_json(world, loop.batches.identity() if checks_data and (self.is_first or joins) else "")
+        admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
+        self._regroup(
+            tuple(loop.seated([worker for worker in world.members if worker in (*self.worker_ids, *admitted)]))
+        )
+        self.loop, self._patience_s = loop.index, PATIENCE_S
+        if joins and self.me not in admitted:
+            raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
 
-    def receive(self, loop: int) -> bool:
-        """Wait, as a new member in this `loop`, for the state of the others; false when they are in a later one."""
-        while not self.has_state and loop >= self.loop:
-            try:
-                world, word = self._member.world(), torch.zeros(1, dtype=torch.int64)
-                crew = [peer for peer, worker_id in enumerate(world.members) if worker_id in self.worker_ids]
-                world.wait([world.isend(word, peer, READY_TAG) for peer in crew])
-                with self._member.phase(Phase.MIGRATE, {}):
-                    self._welcome(loop)
-                if self.has_state:
-                    self._life.tell_recovery(self._outcome())
-            except PeerLost:
-                self.enter()
-        return self.has_state
+    def receive(self, *, can_join: bool) -> None:
+        """As a new member that has lived through all it knows: meet the others between two of their steps.
+
+        `can_join`: its script is between two steps, too.
+        """
+        mesh, world = self._member.mesh, self._member.world()
+        try:
+            word = torch.zeros(1, dtype=torch.int64)
+            self._signals = [world.isend(word, world.members.index(worker), READY_TAG) for worker in self.worker_ids]
+            answer = world.irecv(torch.zeros(1, dtype=torch.int64), self._source(), MEET_TAG)
+            mesh.wait(
+                lambda: answer.done or self._is_left_behind,
+                what=lambda: "the other workers to end their step",
+                needs=lambda: self.worker_ids[:1],
+                look_s=LOOK_S,
+            )
+            if not answer.done:
+                raise PeerLost(mesh.inbox.ahead)
+            with self._member.phase(Phase.MIGRATE, {}):
+                self._welcome(can_join=can_join)
+            if self.has_state:
+                self._life.tell_recovery(self._outcome())
+        except PeerLost:
+            self.enter()
+
+    @property
+    def _is_left_behind(self) -> bool:
+        """Whether the others have entered a view that has interrupted nothing, as one with a further member."""
+        return self._member.mesh.inbox.ahead > self._member.entered_epoch
+
+    def poll(self) -> None:
+        """As a new member, while it lives through steps: raise PeerLost if the others wait for it in another view."""
+        self._member.mesh.poll()
+        if self._is_left_behind:
+            raise PeerLost(self._member.mesh.inbox.ahead)
 
     def _source(self) -> int:
         return self._member.world().members.index(self.worker_ids[0])
@@ -391,31 +477,28 @@ class Crew:
         except Dismissed:
             pass  # the others have finished and left already
         if isinstance(member.client, NodeClient):
-            self._stay()
+            self.stay()
         else:
             member.client.finish()
         member.done = HERE.done = True
         member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if early else "finished")
 
-    def follow(self) -> None:
-        """This worker is new, and the others are in a later training: follow them."""
-        taking_over.find(self._loop, self._member.run_folder or Path())
-        self._stay()
-        self._member.done = True
-
-    def _stay(self) -> None:
+    def stay(self) -> None:
+        """The training is over, and this process stays in the job for a further one."""
         member = self._member
         assert isinstance(member.client, NodeClient)
         known = self.agreed, self.place, self.has_state, self.worker_ids, self._heard, self._since, self._life.entry
-        leave = None
-        if self.is_first and member.run_folder is not None and self._loop.computes_alone:
-            leave = taking_over.leaver(self._loop, member.run_folder)
-        links = member.client, member.mesh, member.course
-        successors = self._loop.main, *self.worker_ids
-        begin_stay(Stay(member.training + 1, *links, known, leave, self.has_state, self.is_first, successors))
-        member.stays = True
-
-
-def _loops_between(place: Place, there: Place) -> int:
-    """How many loops the script has to skip on its way from one to another."""
-    return max(0, there[1] - place[1] if place[0] == there[0] else (there[1] + 1) * (place < there))
+        stay = Stay(
+            training=member.training + 1,
+            client=member.client,
+            mesh=member.mesh,
+            course=member.course,
+            offer=member.prepare_offer(),
+            known=known,
+            lasting=self._loop.lasting,
+            has_state=self.has_state,
+            is_main=self.is_first,
+            successors=(self._loop.main, *self.worker_ids),
+        )
+        begin_stay(stay)
+        member.stays = member.done = True

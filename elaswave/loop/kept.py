@@ -16,7 +16,7 @@ from elaswave.config import Numerics
 from elaswave.device import Owed, Read, fetch_all
 from elaswave.errors import ConfigError
 from elaswave.loop import states
-from elaswave.loop.place_values import attributes, put
+from elaswave.loop.script.objects import attributes_of, set_attribute
 from elaswave.member.identity import option_texts, shapes_identity, text_of
 from elaswave.numerics.digests import Digests, digest_of_all, flat, weighed
 from elaswave.numerics.sums import Sums, make_sums
@@ -51,12 +51,11 @@ class Attributes:
         self.thing = thing
 
     def state_dict(self) -> dict[str, Any]:
-        held = {name: value for (how, name), value in attributes(self.thing).items() if how == "attribute"}
-        return {name: value for name, value in held.items() if states.is_storable(value)}
+        return {name: value for name, value in attributes_of(self.thing).items() if states.is_storable(value)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for name, value in state.items():
-            put(self.thing, ("attribute", name), value)
+            set_attribute(self.thing, name, value)
 
 
 def is_cut(tensor: torch.Tensor) -> bool:

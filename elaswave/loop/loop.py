@@ -3,21 +3,22 @@
 import copy
 import math
 import sys
+from collections import abc
 from collections.abc import Iterator, Mapping
 from contextlib import nullcontext
 from dataclasses import replace
+from types import FrameType
 from typing import Any
 
 import torch
-from torch.optim.optimizer import register_optimizer_step_pre_hook
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
-from elaswave import seal
 from elaswave.config import Denormals
 from elaswave.device import CPU, give_back, keep_freed, settle
-from elaswave.errors import ConfigError, Dismissed, LaunchError, PeerLost, is_failure
+from elaswave.errors import ConfigError, Dismissed, PeerLost, is_failure
 from elaswave.event_fields import Left
 from elaswave.events import StepPart
 from elaswave.loop import epochs as bookmark
@@ -29,7 +30,11 @@ from elaswave.loop.epochs import BEFORE, BEHIND, Epochs, Generator, Place, Wante
 from elaswave.loop.generators import OwnGenerators, script_variables
 from elaswave.loop.hints import Hints
 from elaswave.loop.kept import Kept
+from elaswave.loop.replay.newcomer import Newcomer
+from elaswave.loop.replay.replay import Kind
+from elaswave.loop.replay.steps import ReplayedSteps
 from elaswave.loop.reports import Files, Reports
+from elaswave.loop.script import openings
 from elaswave.loop.sparse import SparseGradients
 from elaswave.loop.whole_state import WholeState
 from elaswave.member.engine import settle_denormals, unmark_denormals
@@ -58,7 +63,6 @@ class Loop(WholeState):
 
     buffers: Buffers
     epochs: Epochs
-    _wanted: Wanted
 
     def __init__(self, member: Member, kept: Kept | None = None) -> None:
         super().__init__(member, kept)
@@ -69,9 +73,11 @@ class Loop(WholeState):
         self.generators = OwnGenerators()
         self.hints = Hints(self)
         self.unused_gradients = UnusedGradients(self)
-        self._hook: RemovableHandle | None = None
+        self.replayed = ReplayedSteps(self)
+        self._hooks: list[RemovableHandle] = []
+        self._listened: list[bool] = []  # whether numbers were noted when the optimizers began that are stepping
         self._open: tuple[Step, float] | None = None
-        self._left = False
+        self._left = self._is_last_by_break = False
 
     def for_models(self) -> "Loop":
         """The engine that suits the kept models."""
@@ -91,17 +97,18 @@ class Loop(WholeState):
         if self._open is not None and not self._left:
             why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
             raise ConfigError("job.steps", f"step {self._open[0].number}", why)
-        self.settle()
+        self.replay.pause()
+        self.settle(resumes=False)
         mark = bookmark.read(loader)
         if mark is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
             self._first = mark["loop"]
         if self.index < 0:
             self.script_seed = torch.initial_seed()
-        member, self.index, self._wanted = self.member, max(self._first, self.index + 1), wanted
+        member, self.index, self.wanted = self.member, max(self._first, self.index + 1), wanted
         if member.done:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
-        self.changes.begin(loader)
+        self.script.begin(loader)
         by_end = wanted.steps is None
         self.batches = Batches(loader, self.data_seed, self._ahead, wanted.batches_per_step, by_end=by_end)
         bookmark.place(loader, self.position_for_script)
@@ -113,8 +120,11 @@ class Loop(WholeState):
         size = self.batches.size(wanted.first)
         self.epochs, self.place = wanted.begun(member.step, size), mark.get("place") if mark else None
         try:
-            if not self._arrive(wanted.after, mark):
-                return  # this worker joined later, and the others have finished this loop
+            self._prepare_loop()
+            if not (yield from self._catch_up(mark)):
+                self._pass_loop()
+                return
+            self._arrive(wanted.after, mark)
             self.epochs = wanted.begun(self.before, size)
             if self.place is None:
                 per_step = self.old_per_step or wanted.batches_per_step
@@ -125,23 +135,18 @@ class Loop(WholeState):
                 epoch, numbers = self._next_batches()
                 if not numbers:
                     break  # iterable data: the previous step was the last one after all
-                step = Step(self, member.step + 1, epoch, numbers, ends_epoch=self.epochs.ends(member.step + 1))
+                step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends(member.step + 1))
                 if self.batches.stream:
                     self.batches.stream.forget_before((epoch, numbers[0]))
-                self._open, self.evaluations = (step, member.recorder.clock.monotonic()), 0
+                self.replay.tell(Kind.STEP, step._place)
                 self.draw_for(step.number, BEFORE)
                 member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
-                try:
-                    yield step
-                except GeneratorExit:
-                    self._left = True
-                    if not member.inside and by_choice(sys._getframe().f_back):
-                        with reported(member):
-                            self.end(early=True)
-                    raise
-                self._commit()
+                yield from self.offer(step)
+                self.commit()
             self.unused_gradients.check()
             self.alike.level()
+            self.replay.tell(Kind.END)
+            self.replay.resume()
             if not member.inside:  # otherwise `with job:` ends the job
                 self.end()
         except Dismissed as dismissed:
@@ -151,9 +156,37 @@ class Loop(WholeState):
         finally:
             self.batches.close()
 
+    def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> "Step":
+        step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
+        self._open, self.evaluations = (step, self.member.recorder.clock.monotonic()), 0
+        return step
+
+    def offer(self, step: "Step") -> Iterator["Step"]:
+        """Let the script's code of a step run."""
+        self.replay.resume()
+        try:
+            yield step
+        except GeneratorExit:
+            self._left = True
+            if not self.member.inside and by_choice(_frame_of_script()):
+                with reported(self.member):
+                    self.end(early=True)
+            raise
+        self.replay.pause()
+
+    def commit(self) -> None:
+        """The script's code of a step has ended."""
+        if self.replay.is_on:
+            assert self._open is not None
+            (step, _), self._open = self._open, None
+            self.replayed.commit(step)
+        else:
+            self._is_last_by_break = self._left
+            self._commit()
+
     def _is_open(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
-        wanted, before = self._wanted, self.epochs.last
+        wanted, before = self.wanted, self.epochs.last
         assert self.place is not None
         epoch, number = self.place
         while epoch != self.epochs.until:
@@ -204,7 +237,7 @@ class Loop(WholeState):
         member.liveness.stepped(step_s)
         member.mark_begun()
         self.reports.commit(step, self.weighed, step_s)
-        self.changes.compare(member.step)
+        self.replay.tell(Kind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
         self.save_if_due()
         self.files.write_due()
 
@@ -223,26 +256,55 @@ class Loop(WholeState):
 
     # -- the begin of a loop ---------------------------------------------------------------------------------
 
-    def _arrive(self, after: int, mark: Mapping[str, Any] | None) -> bool:
-        """Start a loop with the others; false if they are in a later one. `mark`: position loaded by the script."""
+    def _prepare_loop(self) -> None:
+        """The script has come to a loop, which it may have to live through; with the first, the training begins."""
+        if self._hooks:
+            return
         member, crew = self.member, self.crew
-        if self._hook is None:
-            self._hook = register_optimizer_step_pre_hook(self._before_step)
-            member.corpus = self.batches.identity()
-            length = self.epochs.last - self.epochs.before  # differs if workers have loaded different states
-            self.reports.describe(self.index, self.epochs, length)
+        self._hooks = [
+            register_optimizer_step_pre_hook(self._before_step),
+            register_optimizer_step_post_hook(self._after_step),
+        ]
+        member.corpus = self.batches.identity()
+        length = self.epochs.last - self.epochs.before  # differs if workers have loaded different states
+        self.reports.describe(self.index, self.epochs, length)
+        member.prepare_offer()
+        self.replay.begin_training(crew, Newcomer(member, crew, self.replay.journal), is_later=member.stay is not None)
+        if member.view is not None:
             crew.begin()
-        if crew.loop > self.index:
+
+    def _catch_up(self, mark: Mapping[str, Any] | None) -> abc.Generator["Step", None, bool]:
+        """Live through the steps that the journal has of this loop; returns whether the loop goes on behind them."""
+        done = mark["step"] + self.wanted.after if mark else -self.wanted.after or None
+        if not (yield from self.replayed.of_loop(done)):
             return False
-        if not crew.has_state and not crew.receive(self.index):
+        if self.crew.loop > self.index:  # the checkpoint of a later loop, without a journal
+            self.replay.repeat_code()
             return False
-        seal.end()
-        crew.share(lambda: self._begin(after, mark))
+        if self.replay.was_resumed and self.replay.has_run and self.crew.loop < self.index:
+            self.replayed.check_reached()
+        return True
+
+    def _pass_loop(self) -> None:
+        """The others, or an earlier run, have finished this loop."""
+        self.replay.resume()
+        if not self.member.inside:
+            self.end()
+
+    def _arrive(self, after: int, mark: Mapping[str, Any] | None) -> None:
+        """Start a loop with the others, or go on in theirs. `mark`: position loaded by the script."""
+        older = self.inherited.get("changes")
+        self.replay.end()
+        self.crew.share(lambda: self._begin(after, mark))
         unmark_denormals(self.kept.optimizers)
         self.files.catch_up()
+        self.restore_script()
         self.restored, self.is_new, self.stepped = None, False, False
         self.together = len(self.kept.things)
-        return True
+        if not self.replayed.has_entered:
+            beginning = {"index": self.index, "epoch": self.wanted.epoch, "before": self.before}
+            beginning |= {"step": self.member.step, "seeds": [self.seed, self.script_seed]}
+            self.replay.tell(Kind.LOOP, lambda: beginning | {"older": self.replay.encode(older)}, is_stored=True)
 
     def _begin(self, after: int, mark: Mapping[str, Any] | None) -> None:
         """Begin a loop in a worker that has the state; see `_arrive`."""
@@ -255,8 +317,6 @@ class Loop(WholeState):
             self.before = member.step
             if crew.loop < self.index:
                 crew.loop = self.index
-                if self.changes.look_again():
-                    self.batches.redraw()
                 self.share_new()
             if mark is not None:
                 self.before, member.step, self.seed = mark["before"], mark["step"], mark.get("seed", self.seed)
@@ -277,29 +337,39 @@ class Loop(WholeState):
 
     # -- the end ---------------------------------------------------------------------------------------------
 
-    def settle(self) -> None:
-        """If the script has left a loop within a step, commit what it has done of the step, and close the loop."""
+    def settle(self, *, resumes: bool = True) -> None:
+        """If the script has left a loop within a step, commit what it has done of the step, and close the loop.
+
+        `resumes`: code of the script follows.
+        """
         if self._open is not None and self._left:
-            if self._open[0].passes:
-                self._commit()
+            self.replay.pause()
+            if self._open[0].passes or self.replay.is_on:
+                self.commit()
+            else:
+                self.replay.tell(Kind.COMMIT)
             self._open, self._left = None, False
+            if resumes:
+                self.replay.resume()
 
     def end(self, *, early: bool = False) -> None:
         """End the job with all others, or raise LaunchError; `early`: the script has left its last loop too soon."""
         member, crew = self.member, self.crew
-        if self.index < 0 or member.view is None or member.done or member.departed:
+        if not member.is_in_job or self.index < 0 or member.done or member.departed:
             return
         self._left = True
-        self.settle()
-        if not crew.has_state and crew.place[0] > member.training:
-            crew.follow()
+        self.replay.pause()
+        self.replay.hold_back()
+        self.settle(resumes=False)
+        if not crew.has_state:
+            self.replay.expect(Kind.TRAINING)
+            crew.stay()
+            self.replay.resume()
             return
-        if not crew.has_state and not member.client.newest.finished:
-            raise LaunchError(
-                f"the others are in training loop {crew.loop + 1}, and the script of rank {member.rank} "
-                f"has ended after {self.index + 1}: the number of loops must be the same on every worker"
-            )
+        if self.replay.has_run:
+            self.replayed.check_reached()
         crew.finish(early=early or member.step < self.epochs.last)
+        self.replay.resume()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
         try:
@@ -316,8 +386,13 @@ class Loop(WholeState):
             member.close()
 
     def close(self) -> None:
-        if self._hook is not None:
-            self._hook.remove()
+        for hook in self._hooks:
+            hook.remove()
+        if self._hooks:
+            if self.crew.has_state:  # also if the replay of a resumed run has failed
+                self.replay.end()
+            self.replay.end_training(is_last=not self.member.stays)
+            openings.note_until_batches(is_on=True)
             give_back()
 
     # -- used while the script computes ----------------------------------------------------------------------
@@ -326,10 +401,20 @@ class Loop(WholeState):
         """Check that an optimizer is kept, and used at the right place."""
         self.kept.check_optimizer(optimizer)
         self.stepped = True
-        self.unused_gradients.note_update()
         if self.computing and not self.by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
+        self._listened.append(self.replay.numbers.listens)
+        self.replay.numbers.listens = False  # optimizers ask for the step count of each parameter
+        if not self.replay.is_on:
+            self.unused_gradients.note_update()
+        elif any(optimizer is kept for kept in self.kept.optimizers):
+            self.replayed.before_optimizer(optimizer)
+
+    def _after_step(self, *_: object) -> None:
+        if self._listened and self._listened.pop():
+            self.replay.numbers.listens = True
+        self.replayed.after_optimizer()
 
     def draw_for(self, *place: int) -> None:
         seed_all(self.seed, *place, own=self._own)
@@ -338,6 +423,8 @@ class Loop(WholeState):
 
     def _ahead(self, place: Place) -> Iterator[Place]:
         """Places of the batches that this worker will need after `place`, if members stay the same."""
+        if self.replay.is_on:
+            return iter(())
         return self.epochs.ahead(self.member.step + 1, place, self.shares.missing, self.shares.even)
 
     # -- for frameworks --------------------------------------------------------------------------------------
@@ -345,19 +432,20 @@ class Loop(WholeState):
     @property
     def is_between(self) -> bool:
         """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
-        return self.index >= 0 and not (self.member.done or self.behind or self.computing)
+        is_along = self.replay.follows or not self.behind
+        return self.index >= 0 and is_along and not (self.member.done or self.computing)
 
     @property
     def position(self) -> dict[str, Any] | None:
         """Position in the data, for the checkpoints of a framework, see `go_on`; None before a loop."""
-        return None if self.member.view is None else self._position()
+        return self._position() if self.member.is_in_job else None
 
     def go_on(self, loader: Any, position: Mapping[str, Any]) -> int | None:
         """Let the next loop, over this loader, begin at a `position` that a framework has saved.
 
         Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
         """
-        if self.member.view is None:
+        if not self.member.is_in_job:
             bookmark.resume(loader, position)
             return None
         moved, loop = self.member.step - position["before"], position["loop"]
@@ -379,6 +467,14 @@ class Loop(WholeState):
         stream = self.batches.stream and self.batches.stream.known
         position = {"loop": self.index, "before": self.before, "step": number, "place": place}
         return position | {"seed": self.seed, "stream": stream}
+
+
+def _frame_of_script() -> FrameType | None:
+    """The frame whose `for` is closing the steps of a loop."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals["__name__"].startswith(f"{__package__}."):
+        frame = frame.f_back
+    return frame
 
 
 class Step(Shared):
@@ -406,10 +502,19 @@ class Step(Shared):
     @property
     def batch_number(self) -> int:
         """In the loop over the batches: the number of the current one in its epoch, from 0."""
-        return self.batches[self._loop.shares.current]
+        return 0 if self._loop.replay.is_on else self.batches[self._loop.shares.current]  # a stand-in is the first
+
+    def _place(self) -> list[int]:
+        """For the journal."""
+        return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
 
     def __iter__(self) -> Iterator[Any]:
         loop = self._loop
+        openings.note_until_batches(is_on=False)
+        if loop.replay.is_on:
+            yield from loop.replayed.batches(self)
+            return
+        loop.replay.pause()
         if loop.gives_up:
             yield self._any_batch()
             return
@@ -420,7 +525,7 @@ class Step(Shared):
             loop.gradients.proven = False
         sums, buffers = loop.gradients.open(), loop.buffers
         self.passes, self.whole, self._handed_out = self.passes + 1, False, False
-        loop.changes.shown.clear()
+        loop.script.shown.clear()
         loop.shares.begin(len(self.batches))
         buffers.begin()
         loop.alike.begin()
@@ -446,9 +551,11 @@ class Step(Shared):
             return
         loop.shares.end()
         self.whole = True
+        loop.replay.tell(Kind.PASS, self._results)
         loop.draw_for(self.number, self.passes, BEHIND)
         loop.leave_batches()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
+        loop.replay.resume()
 
     def _any_batch(self) -> Any:
         """For a step that will be offered again: the script may use variables that it sets in the loop over batches."""
@@ -465,21 +572,21 @@ class Step(Shared):
             loop.member.keep_pace()
             loop.member.liveness.loads(self.number - 1)
             batch = loop.batches.get((self.epoch, self.batches[number]))
-            is_hidden = loop.changes.hides(number)
+            is_hidden = loop.script.hides(number)
             if loop.must_prove:
                 yield from self._hand_out(number, copy.deepcopy(batch), watched=loop.computes_alone and connected())
                 loop.gradients.remember()
                 loop.buffers.fold(-1)
-                loop.changes.note()
+                loop.script.note()
             elif is_hidden:
-                loop.changes.note()
+                loop.script.note()
             self._begin_batch()
             if not more and loop.computes_alone:
                 sums.watch(self._via(sums), lambda: self._weight)
             yield from self._hand_out(number, batch)
             loop.gradients.prove()
             loop.buffers.fold(number if loop.shares.counts else -1)
-            loop.changes.put_back()
+            loop.script.put_back()
             if loop.shares.counts:
                 sums.fold(self._weight, more=more)
                 loop.shares.done[number] = self._end_batch()
@@ -585,7 +692,7 @@ class Steps(Iterator[Step]):
     """The steps of a loop, and with `len()` their number, for schedulers and progress bars."""
 
     def __init__(self, steps: Iterator[Step], loader: Any, wanted: Wanted) -> None:
-        self._steps, self._loader, self._wanted = steps, loader, wanted
+        self._steps, self._loader, self.wanted = steps, loader, wanted
 
     def __next__(self) -> Step:
         return next(self._steps)
@@ -596,7 +703,7 @@ class Steps(Iterator[Step]):
         Raises:
             TypeError: the data does not tell its length.
         """
-        wanted, is_stream = self._wanted, isinstance(self._loader.dataset, IterableDataset)
+        wanted, is_stream = self.wanted, isinstance(self._loader.dataset, IterableDataset)
         if is_stream and wanted.steps is None:
             raise TypeError("iterable data does not tell its length; give job.steps(..., steps=)")
         return wanted.begun(0, None if is_stream else len(self._loader)).last

@@ -18,6 +18,7 @@ from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.event_fields import Ballot, Commit, CommitFields, SizeFields
 from elaswave.loop import checkpoints
 from elaswave.loop.epochs import Epochs
+from elaswave.loop.replay.replay import Kind
 from elaswave.monitor.runs import write_config
 from elaswave.numerics.digests import Digests
 
@@ -46,7 +47,7 @@ class Reports:
         model = member.config.model.model_copy(update={"name": LOOP})
         training = member.config.training.model_copy(update=sizes)
         member.config = member.config.model_copy(update={"model": model, "training": training})
-        if member.run_folder is not None and (self._crew.is_first or member.view is None):
+        if member.run_folder is not None and (self._crew.is_first or (member.view is None and member.starts_as_main)):
             with suppress(OSError):  # a full disk must not end the training
                 write_config(member.run_folder, member.config.model_dump(mode="json"))
 
@@ -174,6 +175,12 @@ class Files:
         loop, crew = self._loop, self._loop.crew
         if loop.member.done:
             return work() if loop.is_main else None
+        if loop.replay.follows:
+            value, why = loop.replay.take(Kind.RESULT) or (None, "")
+            loop.replay.resume()
+            if why:
+                raise RuntimeError(f"another worker has failed in job.on_main: {why}")
+            return value
         if loop.behind:
             return self._results.get(name)
         raised = list[Exception]()
@@ -192,9 +199,11 @@ class Files:
             return rows[crew.worker_ids.index(loop.main)]
 
         try:
-            value, why = crew.together(attempt)
+            with loop.replay.unrecorded():
+                value, why = crew.together(attempt)
         except PeerLost:  # the step will be offered again, and what it gets until then doesn't count
             return self._results.get(name)
+        loop.replay.tell(Kind.RESULT, lambda: [value, why])
         if why:
             raise raised[0] if raised else RuntimeError(f"another worker has failed in job.on_main: {why}")
         self._results[name] = value

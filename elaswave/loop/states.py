@@ -341,12 +341,22 @@ def as_text(value: Any, size: int) -> str | None:
     return text if len(text) <= size else None
 
 
-def from_text(text: str) -> Any:
+def as_text_or_shapes(value: Any, size: int) -> str | None:
+    """As `as_text`; of a longer value, `from_text` gives zeros in the place of its tensors and arrays."""
+    if (text := as_text(value, size)) is not None or not is_storable(value):
+        return text
+    text = json.dumps([pack(value, []), None])
+    return text if len(text) <= SKELETON_BYTES_MAX else None
+
+
+def from_text(text: str, device: torch.device = CPU) -> Any:
+    """Tensors that were on a device come to this one."""
     skeleton, data = json.loads(text)
-    tensors = [room for room, _ in _rooms(skeleton)]
-    for room, one in zip(tensors, data, strict=True):
-        _memory(room).view(torch.uint8).numpy()[:] = np.frombuffer(base64.b64decode(one), np.uint8)
-    return unpack(skeleton, tensors)
+    rooms = _rooms(skeleton)
+    for number, (room, _) in enumerate(rooms):
+        memory = _memory(room).view(torch.uint8).numpy()
+        memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
+    return unpack(skeleton, [bring(room, device) if there else room for room, there in rooms])
 
 
 def copied(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -18,8 +18,10 @@ from elaswave.loop.crew import Crew
 from elaswave.loop.epochs import SEEDS, Place, Shares, Wanted
 from elaswave.loop.holders import Holders, steps_alone
 from elaswave.loop.kept import Gradients, Kept
+from elaswave.loop.replay.replay import Replay
 from elaswave.loop.reports import Trackers
-from elaswave.loop.taking_over import Changes
+from elaswave.loop.script.changes import Changes
+from elaswave.loop.script.script import Script
 from elaswave.member.engine import Engine, replicated, settle_denormals
 from elaswave.member.identity import everything
 from elaswave.member.member import Member
@@ -37,6 +39,8 @@ class WholeState(Engine):
         together: number of kept objects that are the same on all workers.
         before: number of the last step before the loop.
         restored: the state of a checkpoint, until the loop has begun that it belongs to.
+        inherited: what that checkpoint has of the script's own values, for as long.
+        lasting: what outlasts the trainings of the script.
         is_new: no worker had a state when this one began.
         main: worker id of the one that prints for all; it keeps this role until it is lost.
         weighed: has the digest of all weights after the last step, if they were compared.
@@ -52,15 +56,18 @@ class WholeState(Engine):
         "give the loader a smaller batch_size, and job.steps as many more batches_per_step: the step stays as large"
     )
     batches: Batches
-    _wanted: Wanted
+    wanted: Wanted
 
     def __init__(self, member: Member, kept: Kept | None = None) -> None:
         self.member, self.crew = member, Crew(member, self)
         self.kept, self.shares, self.trackers = kept or Kept(), Shares(self.crew), Trackers()
         self.gradients = Gradients(self.kept, member.config.training.numerics)
         self.checkpoints = Checkpoints(member, self.kept, self.stored)
-        wanted, goes_on = member.config.elasticity.script_state, member.stay is not None
-        self.changes = Changes(wanted, self.crew, self.kept, member.recorder.clock, goes_on=goes_on)
+        wanted = member.config.elasticity.script_state
+        self.lasting = (Replay(wanted), Changes(wanted)) if member.stay is None else member.stay.lasting
+        self.replay: Replay = self.lasting[0]
+        self.script = Script(wanted, self.lasting[1], self.kept)
+        self.inherited: Mapping[str, Any] = {}
         self._holders: list[Holders] = []
         self.index, self.before, self.together = -1, 0, 0
         self.restored: Mapping[str, Any] | None = None
@@ -75,7 +82,7 @@ class WholeState(Engine):
     @property
     def data_seed(self) -> int:
         """Seed for the order of the data; loops that continue each other's epochs have the same."""
-        return key_of(self.seed, self.index) if self.index and self._wanted.epoch is None else self.seed
+        return key_of(self.seed, self.index) if self.index and self.wanted.epoch is None else self.seed
 
     @property
     def weights(self) -> str:
@@ -84,14 +91,18 @@ class WholeState(Engine):
 
     @property
     def behind(self) -> bool:
-        """Whether this worker joined later, and is running through code that the others have finished."""
-        return not self.crew.has_state or self.index < self.crew.loop
+        """Whether this worker runs through code that the others, or an earlier run, have finished."""
+        return not self.crew.has_state or self.replay.is_on or self.index < self.crew.loop
 
     @property
     def is_main(self) -> bool:
         if not self.main:  # the training has not begun
-            return self.member.starts_as_main
-        return self.crew.has_state and self.main == self.crew.me
+            return self.member.starts_as_main and not self.replay.has_run
+        return self.crew.has_state and self.main == self.crew.me and not self.replay.has_run
+
+    def answer(self, is_main: bool) -> bool:
+        is_between_steps = self.main and not (self.behind or self.member.done)
+        return self.script.answered(is_main) if is_between_steps else is_main
 
     def keep(self, thing: Any, copies: int | None) -> None:
         is_new = self.kept.add(thing)
@@ -182,6 +193,7 @@ class WholeState(Engine):
             if before and self.is_main:
                 seal.move_to_ends()
                 self.trackers.take_over()
+        self.replay.write()
 
     def replace_holders(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
         """Where only some members hold a state, replace those that are lost, or not among `staying`.
@@ -233,21 +245,32 @@ class WholeState(Engine):
         }
 
     def stored(self) -> dict[str, Any]:
-        return {**self.state(), "changes": self.changes.stored()}
+        return {**self.state(), **self.stored_script()}
+
+    def stored_script(self) -> dict[str, Any]:
+        return {"journal": self.replay.stored(), "values": self.script.stored()}
+
+    def inherit(self, checkpoint: Mapping[str, Any]) -> None:
+        """The training goes on from a checkpoint, of which this has at least what it says of the script."""
+        self.inherited = {name: checkpoint.get(name) for name in ("journal", "values", "changes")}
+        self.replay.inherit(self.inherited["journal"])
+
+    def restore_script(self) -> None:
+        """The script of a resumed run has come to the place of its checkpoint."""
+        inherited, self.inherited = self.inherited, {}
+        self.script.restore(inherited.get("values"), tells=self.is_main)
+        self.script.restore_older(inherited.get("changes"), tells=self.is_main)
 
     def give(self, source: int) -> None:
         """Send the state to all members that lack it, which call `take`. `source` is the sender."""
-        self.changes.share(self.member.world(), source, is_new=False, loop=self.crew.loop, begun=self.member.step > 0)
         with self.whole():
             states.broadcast(self.member.world(), self.state() if self.crew.is_first else None, source)
 
-    def take(self, source: int, *, loop: int) -> int:
-        """Receive the state, and load it if it belongs to this loop; returns the number of agreements before it."""
-        self.changes.is_recent = self.member.began  # otherwise all begin together
-        self.changes.share(self.member.world(), source, is_new=True, loop=loop, begun=False)
+    def take(self, source: int, *, joins: bool) -> int:
+        """Receive the state, and load it if this worker `joins`; returns the number of agreements before it."""
         state = states.broadcast(self.member.world(), None, source)
         settle_denormals(self.member, Denormals(state["denormals"]))
-        if state["loop"] == loop:
+        if joins:
             self._join(state)
         return state["agreed"]
 
@@ -264,7 +287,6 @@ class WholeState(Engine):
             one.load_state_dict(holders)
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self.changes.restore(state.get("changes"))
         settle_denormals(self.member, Denormals(state.get("denormals", Denormals.KEEP)))
         self.seed, self.script_seed = state.get("seed", (self.member.config.training.seed, self.script_seed))
         self.batches.reseed(self.data_seed)
@@ -286,7 +308,10 @@ class WholeState(Engine):
         if "seed" not in self.member.config.training.model_fields_set and self.script_seed < SEEDS:
             self.seed = key_of(self.member.config.training.seed, self.script_seed)
             self.batches.reseed(self.data_seed)
-        return self.index if self.restored is None else self.restored["loop"]
+        if self.restored is None:
+            return self.index
+        self.inherit(self.restored)
+        return self.restored["loop"]
 
     def save_last(self) -> None:
         """No further step follows: save the state on the first member, if checkpoints are on and it is not saved."""

@@ -33,6 +33,10 @@ class Engine:
         """Whether this worker prints for all; None: it does if it has the lowest rank."""
         return None
 
+    def answer(self, is_main: bool) -> bool:
+        """The script has asked whether this is the main worker, and gets this answer."""
+        return is_main
+
     def identity(self) -> dict[str, str]:
         """What must be equal on all members, by name; the data is known by now."""
         return {}

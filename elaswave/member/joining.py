@@ -1,12 +1,11 @@
 """How a worker joins its job, stays in it between two trainings of its script, and leaves."""
 
 import atexit
-import contextlib
 import os
 import secrets
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from signal import Signals
 from typing import Any
@@ -25,8 +24,7 @@ from elaswave.coordination.run_folder import began, name_of
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.event_fields import Joined, Run
 from elaswave.events import Recorder
-from elaswave.member.identity import lacking, settings, versions
-from elaswave.member.member import Member, Probe
+from elaswave.member.member import Member, Offer, Probe
 from elaswave.member.views import Course
 from elaswave.numerics.threads import pin_threads
 from elaswave.topology import View
@@ -95,8 +93,9 @@ class Stay:
     client: NodeClient
     mesh: Mesh
     course: Course
+    offer: Offer  # with which this process has joined, or will
     known: Any
-    leave: Callable[[], None] | None  # leaves the state of the ended training to new workers; None in most members
+    lasting: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     is_main: bool  # it is the main worker when the next training begins
     successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
@@ -162,12 +161,11 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     config = as_launched(config, os.environ)
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
-        return Member(config, *connect(config), recorder or Recorder(), probe)
+        connections = connect(config)
+        HERE.done = False
+        return Member(config, *connections, recorder or Recorder(), probe)
     HERE.done = False
-    if stay.leave is not None:
-        with contextlib.suppress(OSError, RuntimeError):  # without it new workers are left out, and say so
-            stay.leave()
-    return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, replace(stay, leave=None))
+    return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, stay)
 
 
 _placed: NodeClient | None = None  # of a spare that has a place, and has not joined yet
@@ -219,13 +217,10 @@ def take_rank(member: Member) -> None:
     A warm spare waits in here until it is needed, or raises Dismissed.
     """
     client, mesh, recorder, config = member.client, member.mesh, member.recorder, member.config
-    if member.stay is None:
-        client.join(
-            address=mesh.address,
-            config_digest=member.settings_digest,
-            versions=versions(member.device_kind) | lacking(config) | settings(member.identity),
-            deadline=Deadline(_patience_s(config)),
-        )
+    if member.view is None:
+        config_digest, facts = member.prepare_offer()
+        deadline = Deadline(_patience_s(config))
+        client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
     member.began = began(member.run_folder)  # perhaps while this worker waited as a spare

@@ -28,7 +28,7 @@ from elaswave.kernels import in_torch
 from elaswave.member.carrier import Carrier
 from elaswave.member.checkpoints import Checkpoints
 from elaswave.member.engine import Engine
-from elaswave.member.identity import digest_of
+from elaswave.member.identity import digest_of, lacking, settings, versions
 from elaswave.member.views import Course, Replacements
 from elaswave.numerics import threads
 from elaswave.planner.plan import NOBODY
@@ -144,6 +144,9 @@ Probe = Callable[[int, str, Any], None]
 """Called with (step, point, member) at every part of a step and phase of a recovery; may inject a fault there."""
 
 
+Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
+
+
 def run_folder() -> Path | None:
     return Path(folder) if (folder := os.environ.get(VARIABLE)) else None
 
@@ -186,7 +189,8 @@ class Member:
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
         self.training = 0 if stay is None else stay.training
         self.course, self.corpus = Course() if stay is None else stay.course, ""
-        self.plan = NOBODY
+        self._offer = None if stay is None else stay.offer
+        self.plan, self.replayed_size = NOBODY, 0
         self.began = self.departed = self.done = self.inside = False
         self.broken: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch, self.leavers = 0, list[int]()
@@ -273,7 +277,7 @@ class Member:
         self.explain(error)
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
         status = status_of(error)
-        alone = HERE.behind and status is None  # the others have passed this place of the script
+        alone = HERE.lacks_state and status is None  # the others have passed this place of the script
         if status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
             self.client.failing(words_of(error).error, lasting=status == EXIT_REFUSED)
 
@@ -292,6 +296,18 @@ class Member:
     @cached_property
     def settings_digest(self) -> str:
         return digest_of(self.identity)
+
+    def prepare_offer(self) -> Offer:
+        """What this process joins the job with: as it is before the first step of the script's first training."""
+        if self._offer is None:
+            facts = versions(self.device_kind) | lacking(self.config) | settings(self.identity)
+            self._offer = self.settings_digest, facts
+        return self._offer
+
+    @property
+    def is_in_job(self) -> bool:
+        """Whether this worker is a member, or lives through the steps of those that are."""
+        return self.view is not None or HERE.replays
 
     def mark_begun(self) -> None:
         if not self.began:
@@ -325,6 +341,11 @@ class Member:
     @property
     def rank(self) -> int:
         return self.client.rank
+
+    @property
+    def size(self) -> int:
+        """The number of members; in a replay, as it was then."""
+        return self.replayed_size if HERE.replays or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
         return self.course.newest_epoch

@@ -40,6 +40,7 @@ def has_idle_core(workers: int) -> bool:
 
 SETTING = "training.denormals"
 PER_THREAD = 1 << 16  # elements per thread that are enough for torch to use all its threads
+OMP_PAUSE_SOFT = 1
 _OPENMP = re.compile(r"/lib(gomp|iomp5|omp)\b[^/]*\.so[^/]*$")
 
 
@@ -98,6 +99,15 @@ def _set_threads(on: bool) -> None:
     if on and found.count_nonzero():
         why = "torch's threads are already running, and can't be changed; use training.threads = 1, or 'keep'"
         raise ConfigError(SETTING, "flush", why)
+
+
+def end_pools() -> bool:
+    """End the threads of OpenMP, for which a fork would wait; they begin again when needed. False if that can't be."""
+    libraries = [*_openmp()]
+    can_pause = all(hasattr(library, "omp_pause_resource_all") for library in libraries)
+    for library in libraries if can_pause else ():
+        library.omp_pause_resource_all(OMP_PAUSE_SOFT)
+    return can_pause or torch.get_num_threads() == 1
 
 
 def _openmp() -> Iterator[ctypes.CDLL]:

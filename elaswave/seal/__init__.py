@@ -6,7 +6,18 @@ A spare or a new worker repeats what the other workers have done before: their `
 Imports no torch, as a script may set variables before it does so.
 """
 
-from elaswave.seal.descriptors import move_to_ends
-from elaswave.seal.process import begin, end, is_sealed, show_output, tell, tighten
+from elaswave.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
+from elaswave.seal.process import begin, begin_copy, end, is_sealed, show_output, tell, tighten
 
-__all__ = ["begin", "end", "is_sealed", "move_to_ends", "show_output", "tell", "tighten"]
+__all__ = [
+    "begin",
+    "begin_copy",
+    "end",
+    "is_sealed",
+    "move_to_ends",
+    "open_descriptors",
+    "replace_descriptor",
+    "show_output",
+    "tell",
+    "tighten",
+]

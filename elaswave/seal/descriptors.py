@@ -22,7 +22,7 @@ def link_of(descriptor: int) -> str:
     return f"/proc/self/fd/{descriptor}"
 
 
-def every() -> Iterator[tuple[int, os.stat_result]]:
+def open_descriptors() -> Iterator[tuple[int, os.stat_result]]:
     """All open descriptors but the standard streams."""
     for descriptor in sorted(map(int, os.listdir("/proc/self/fd")))[3:]:
         try:
@@ -31,7 +31,7 @@ def every() -> Iterator[tuple[int, os.stat_result]]:
             continue
 
 
-def replace(descriptor: int, other: int) -> None:
+def replace_descriptor(descriptor: int, other: int) -> None:
     """Let a descriptor stand for the file of another one, which is closed."""
     os.dup2(other, descriptor, os.get_inheritable(descriptor))
     os.close(other)
@@ -63,7 +63,7 @@ def real_path(descriptor: int) -> str | None:
 def _written(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
     """Paths of the files that are open for writing only, as logs are, by descriptor."""
     paths = dict[int, str]()
-    for descriptor, status in every():
+    for descriptor, status in open_descriptors():
         if stat.S_ISREG(status.st_mode) and status.st_nlink:
             path = os.readlink(link_of(descriptor))
             is_written = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_WRONLY
@@ -88,19 +88,23 @@ def divert(is_left_alone: Callable[[int, str], bool]) -> None:
     for descriptor, path in paths.items():
         memory = stand_in(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_CREAT)
         os.lseek(memory, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
-        replace(descriptor, memory)
+        replace_descriptor(descriptor, memory)
 
 
 def restore() -> None:
     """Put the real files in the place of all stand-ins, at the position that the other workers have in them."""
-    paths = {descriptor: path for descriptor, _ in every() if (path := real_path(descriptor))} if _numbers else {}
+    paths = (
+        {descriptor: path for descriptor, _ in open_descriptors() if (path := real_path(descriptor))}
+        if _numbers
+        else {}
+    )
     _flush(paths)
     for descriptor, path in paths.items():
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
         with contextlib.suppress(OSError):  # its folder is gone, and with it the file of the others
             real = posix.open(path, flags | os.O_CREAT, 0o666)
             os.lseek(real, min(os.lseek(descriptor, 0, os.SEEK_CUR), os.fstat(real).st_size), os.SEEK_SET)
-            replace(descriptor, real)
+            replace_descriptor(descriptor, real)
 
 
 def move_to_ends() -> None:

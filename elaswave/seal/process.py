@@ -5,17 +5,15 @@ import os
 import posix
 import sys
 from collections.abc import Callable, Sequence
-from functools import update_wrapper
-from types import ModuleType
+from functools import partial, update_wrapper
 from typing import Any
 
-from elaswave.import_hooks import AfterImport
+from elaswave.import_hooks import AfterImport, replace_everywhere
 from elaswave.seal import descriptors
 from elaswave.seal.calls import REPLACED, Function
 from elaswave.seal.rules import Rules
 
 STREAMS = (1, 2)
-UNCHANGED = (posix, sys.modules["_io"])  # Python's own imports use these, and so does the seal
 
 _rules: Rules | None = None
 _is_installed = False
@@ -42,11 +40,7 @@ def _guard(module_name: str) -> None:
     """Replace the functions of a module, also where other modules have imported them by name."""
     module, wanted = sys.modules[module_name], REPLACED[module_name].items()
     guarded = {id(real): _Guarded(real, sealed) for name, sealed in wanted if (real := getattr(module, name, None))}
-    for other in [*sys.modules.values()]:
-        if issubclass(type(other), ModuleType) and other not in UNCHANGED:
-            names = object.__getattribute__(other, "__dict__")  # a lazy module would load itself
-            if not guarded.keys().isdisjoint(map(id, names.values())):
-                names.update({name: guarded[id(value)] for name, value in names.items() if id(value) in guarded})
+    replace_everywhere(guarded)
 
 
 def is_sealed() -> bool:
@@ -94,16 +88,31 @@ def _hide_output() -> None:
     """The other workers have printed the same."""
     if not _streams:
         _flush_streams()
+        sys.excepthook = partial(_show_error, sys.excepthook)
         for stream in STREAMS:
             _streams[stream] = os.dup(stream)
-            descriptors.replace(stream, posix.open(os.devnull, os.O_WRONLY))
+            descriptors.replace_descriptor(stream, posix.open(os.devnull, os.O_WRONLY))
+
+
+def _show_error(show: Callable[..., object], *error: object) -> None:
+    show_output()
+    show(*error)
 
 
 def show_output() -> None:
     """Print again, also in a sealed process, such as the error that ends it."""
     _flush_streams()
     while _streams:
-        descriptors.replace(*_streams.popitem())
+        descriptors.replace_descriptor(*_streams.popitem())
+
+
+def begin_copy(stdout: int, stderr: int) -> None:
+    """In the fork of a sealed process: own none of its files, and print to these descriptors once output is shown."""
+    if _rules is not None:
+        _rules.temporary.clear()
+        _rules.created.clear()
+    for stream, descriptor in zip(STREAMS, (stdout, stderr), strict=True):
+        descriptors.replace_descriptor(_streams.get(stream, stream), descriptor)
 
 
 def tell(text: str) -> None:

@@ -5,7 +5,7 @@ lost, the script must not see an error within its step: the rest of the step goe
 nothing. Then the others restore the state after the last step, cut for one worker less, and the step is offered again.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
 from typing import Any, TypeVar
@@ -22,7 +22,7 @@ from elaswave.event_fields import Left
 from elaswave.loop import states
 from elaswave.loop.holders import steps_by_row
 from elaswave.loop.kept import Gradients, is_cut
-from elaswave.loop.loop import Loop
+from elaswave.loop.loop import Loop, Step
 from elaswave.loop.states import Leaf, joined, leaves_of
 from elaswave.member.carrier import gather_json
 from elaswave.member.member import Member
@@ -85,9 +85,7 @@ class ShardedLoop(Loop):
         self.has_begun = self.is_lost = False
         self.whole_tensors = WholeTensors(self, self._cut)
         self._unkept = Unkept(self._cut, lambda: self.is_in_step and self.is_live)
-        self.checkpoints = CutCheckpoints(
-            member, self._cut, self._committed, lambda: {"changes": self.changes.stored()}, lambda: self.weights
-        )
+        self.checkpoints = CutCheckpoints(member, self._cut, self._committed, self.stored_script, lambda: self.weights)
         self._held: Held | None = None
         self._next: Held | None = None
         self._crew_of_cut: tuple[str, ...] = ()
@@ -497,7 +495,7 @@ class ShardedLoop(Loop):
         if begins:
             self.crew.together(self._hold)
 
-    def _arrive(self, after: int, mark: Mapping[str, Any] | None) -> bool:
+    def _prepare_loop(self) -> None:
         known = {id(unit) for _, unit in self._cut.units}
         self._cut.units = torch_fsdp.units_of(self.kept.modules)
         names = self.kept.names()
@@ -515,7 +513,13 @@ class ShardedLoop(Loop):
         for module, unit in self._cut.units:
             if id(unit) not in known:
                 self._take_over(module, unit)
-        return super()._arrive(after, mark)
+        super()._prepare_loop()
+
+    def offer(self, step: Step) -> Iterator[Step]:
+        self.has_begun = True  # also in a replay, where torch's process group answers alone
+        if not self.replay.is_on:
+            self.script.note_step()
+        return super().offer(step)
 
     def _is_open(self) -> bool:
         if self._held is not None and self._held.rest["place"] is None:  # unknown when the loop began
@@ -557,7 +561,6 @@ class ShardedLoop(Loop):
         self._cut.reshard()
         if is_lost and self._sums.cut is not None:
             self._sums.cut.give_zeros()
-        self.changes.note_step(is_lost=is_lost)
 
     def evaluated(self) -> None:
         self._cut.reshard()
@@ -584,10 +587,10 @@ class ShardedLoop(Loop):
             if self.member.step != step.number:
                 if is_left:  # the script has left its loop, and won't take the step again
                     raise self._stranded()
-                self.changes.end_step(again=True)
+                self.script.end_step(again=True)
                 return
             self._open = opened
-        self.changes.end_step(again=False)
+        self.script.end_step(again=False)
         super()._commit()
         if (count := step.number - self._first_step + 1).bit_count() == 1:  # ever more rarely, as it takes a while
             self._unkept.watch(self._sharded_state(), refuses=count == 1)

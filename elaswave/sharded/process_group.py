@@ -120,6 +120,8 @@ class JobGroup(ElasticProcessGroup):
             raise ConfigError("torch.distributed", operation, why)
         if operation != "barrier":
             self._loop.check_not_ended(f"torch.distributed.{operation}")
+        if self._loop.replay.is_on:  # nobody hears it, and the others have passed these checks with their own meshes
+            return
         if self._loop.computing and self._axes not in ("", "partners"):
             why = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "

@@ -126,10 +126,10 @@ class WholeTensors:
     def _surviving(self, work: Callable[[], Result]) -> Result:
         """Do something together with the others; outside of steps again and again, until no member is lost in it."""
         loop = self._loop
-        if self.repeats or not loop.is_live or loop.shares.open:
+        if self.repeats or loop.shares.open or not (loop.is_live or loop.replay.follows):
             return work()
         loop.settle()
-        if loop.is_in_step:
+        if loop.is_in_step or not loop.is_live:
             return work()
 
         def attempt() -> Result:

@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from elaswave.coordination.arrival import is_spare
 from elaswave.coordination.last_words import HERE, is_worker
 from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING
 from elaswave.coordination.launcher import started_script
@@ -153,6 +154,8 @@ def _await_ranks() -> None:
 
 
 def _creates_group() -> None:
+    if is_spare():  # it has the rank of another process, and such a script has no use for it
+        os._exit(0)
     _await_ranks()
     script, size = os.path.basename(sys.argv[0]), os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":

@@ -89,6 +89,11 @@ class Workers(LocalWorkers):
     def _no_worker_has_joined(self) -> bool:
         return self._service.view is None or bool(announcements_in(self._service.view))
 
+    @property
+    def _is_elastic(self) -> bool:
+        marks = (mark_of(rank.worker_id).with_suffix(ELASTIC) for rank in self._ranks.values())
+        return super()._is_elastic or all(mark.exists() for mark in marks)
+
     def _keeps(self, local_rank: int) -> bool:
         return mark_of(self._ranks[local_rank].worker_id).exists()
 

@@ -10,12 +10,12 @@ import os
 import sys
 
 import torch
+from support.replaced import await_crew
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset, TensorDataset, WeightedRandomSampler
 
 import elaswave as ew
-from elaswave.clock import Deadline
 
 
 class Data(Dataset):
@@ -43,9 +43,8 @@ class Average:
 
 def complete(job, step):
     """Wait until lost workers have been replaced, so that the new ones take part before the end."""
-    deadline = Deadline(90)
-    while str(step) in os.environ.get("COMPLETE_AT", "").split() and len(job.member.client.newest.members) < 3:
-        job.member.client.wait_view(job.member.client.newest.epoch, deadline)
+    if str(step) in os.environ.get("COMPLETE_AT", "").split():
+        await_crew(job, 3)
 
 
 def train(job, model, optimizer, average, loader):

@@ -15,7 +15,7 @@ import numpy as np
 import support.small_device  # noqa: F401
 import torch
 from support.paced import pause
-from support.replaced import stop_job
+from support.replaced import await_crew, stop_job
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from torch.nn.functional import cross_entropy, mse_loss
@@ -26,7 +26,6 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import elaswave as ew
-from elaswave.clock import Deadline
 from elaswave.numerics import sums
 
 if "IDLE_CORE" in os.environ:  # reduce gradients while others are computed
@@ -342,9 +341,7 @@ def faint(job):
 
 def say(job, step):
     if step.number == int(os.environ.get("COMPLETE_AT", "0")):  # by then a lost worker has been replaced
-        deadline = Deadline(90)
-        while len(job.member.client.newest.members) < int(os.environ["WORLD_SIZE"]):
-            job.member.client.wait_view(job.member.client.newest.epoch, deadline)
+        await_crew(job, int(os.environ["WORLD_SIZE"]))
     if str(job.rank) in os.environ.get("LEAVERS", ""):
         stop_job(job, step.number)
     if job.is_main:

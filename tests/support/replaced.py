@@ -24,6 +24,9 @@ def await_newcomer(job, step):
 def await_crew(job, size):
     """Wait until there are so many members, and all that lack the state are ready for it."""
     deadline, crew = Deadline(120), job.member.engine.crew
+    if job.member.engine.behind:
+        return
+    crew._patience_s = 120  # however busy the machine is, they take part in the next step
     while len(job.member.client.newest.members) < size:
         job.member.client.wait_view(job.member.client.newest.epoch, deadline)
     while len(crew.worker_ids) < job.member.world().size and not crew._all_wait():
@@ -33,7 +36,7 @@ def await_crew(job, size):
 
 def stop_job(job, step):
     """In step `STOP_AT` tell this worker to stop, as a cluster does it, and wait until that is known here."""
-    if step != int(os.environ.get("STOP_AT", "0")):
+    if step != int(os.environ.get("STOP_AT", "0")) or job.member.engine.behind:
         return
     os.kill(os.getpid(), signal.SIGTERM)
     deadline = Deadline(60)

@@ -25,7 +25,7 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
     place, done = torch.ones(16, 4), 0
     with ew.join(ew.load_config(None, ["--run.progress=false", *sys.argv[2:]])) as job:
         job.keep(net, optimizer, {"kind": np.int64(number)})
-        while done < loops or (plays and job.member.client.newest.epoch < int(os.environ.get("UNTIL", "0"))):
+        while done < loops or (plays and view_of(job) < int(os.environ.get("UNTIL", "0"))):
             with torch.no_grad():
                 place = (place + net(place)).clamp(-9, 9) if plays else torch.full((16, 4), done + 1.0)
             data = TensorDataset(place * torch.arange(16).view(16, 1))
@@ -42,6 +42,10 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
     if not plays:
         assert job.step == loops * steps  # also in a worker that came later
         say(number, job, net)
+
+
+def view_of(job: ew.Job) -> int:
+    return job.member.client.newest.epoch if job.view else 0
 
 
 def say(number: int, job: ew.Job, net: nn.Module) -> None:

@@ -8,8 +8,8 @@ from torch.utils.data import TensorDataset
 import elaswave as ew
 from elaswave.errors import ConfigError
 
-TOLD = {"device", "is_main", "loss", "member", "rank", "step"}
-OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "save", "share", "steps"}
+TOLD = {"device", "is_main", "loss", "member", "rank", "size", "step"}
+OF_LOOPS = {"keep", "mesh", "on_main", "on_stop", "position", "save", "share", "steps"}
 OF_LAYERS = {"attempts", "pipeline", "shard"}
 
 

@@ -15,7 +15,6 @@ import contextlib
 import ctypes
 import gc
 import importlib
-import json
 import os
 import select
 import signal
@@ -33,7 +32,7 @@ from elaswave.coordination import bootstrap, last_words
 from elaswave.coordination.last_words import NODE_SOCKET
 from elaswave.coordination.launcher import started_script
 from elaswave.coordination.launcher.started_script import PYTHON, UNKNOWN, ScriptImports
-from elaswave.coordination.processes import kill_session, open_process, parent
+from elaswave.coordination.processes import kill_session, open_process, parent, receive_message, send_message
 
 TRAINING = ("torch", "elaswave.session", "elaswave.loop.loop", "elaswave.layers.handles", "elaswave.models.based")
 READ_EARLY = (
@@ -45,8 +44,7 @@ READ_EARLY = (
 READ_LATE = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
 """Prefixes of variables that are read later, although `READ_EARLY` matches them."""
 AGENT_ENDS_S = 1.0  # within this time a killed agent is gone, after its workers
-LENGTH_BYTES = PID_BYTES = 4
-DESCRIPTORS = 3
+PID_BYTES = 4
 COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 
 
@@ -283,11 +281,11 @@ class Server:
 
     def _answer(self, **values: int) -> None:
         with _until_agent_ends():
-            _send(self._channel, values)
+            send_message(self._channel, values)
 
     def _receive(self) -> tuple[dict[str, Any], list[int]]:
         with _until_agent_ends():
-            return _receive(self._channel)
+            return receive_message(self._channel)
 
 
 @contextlib.contextmanager
@@ -297,21 +295,6 @@ def _until_agent_ends() -> Iterator[None]:
         yield
     except OSError:
         sys.exit()
-
-
-def _send(channel: socket.socket, message: Mapping[str, object], descriptors: Sequence[int] = ()) -> None:
-    data = json.dumps(message).encode()
-    socket.send_fds(channel, [len(data).to_bytes(LENGTH_BYTES)], descriptors)
-    channel.sendall(data)
-
-
-def _receive(channel: socket.socket) -> tuple[dict[str, Any], list[int]]:
-    """A message and its file descriptors."""
-    length, descriptors, _, _ = socket.recv_fds(channel, LENGTH_BYTES, DESCRIPTORS)
-    data = channel.recv(int.from_bytes(length), socket.MSG_WAITALL) if length else b""
-    if not data:
-        raise ConnectionError("the other process has ended")
-    return json.loads(data), descriptors
 
 
 def serve(channel: socket.socket, agent: int) -> NoReturn:
@@ -367,7 +350,7 @@ class ForkServer:
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(FORK_TIMEOUT_S)
         agent, environment = os.getpid(), {**self._environment, **bootstrap.variables(self._environment)}
-        with _adopting():
+        with adopting():
             if _can_serve(environment):
                 pid = os.fork()
                 if pid == 0:
@@ -385,7 +368,7 @@ class ForkServer:
                     start_new_session=True,
                 )
         theirs.close()
-        _send(self._socket, self._told)
+        send_message(self._socket, self._told)
 
     def fork(
         self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
@@ -398,11 +381,11 @@ class ForkServer:
             if not self._ready:
                 if not select.select([self._socket], [], [], patience_s)[0]:
                     return None
-                self._ready = bool(_receive(self._socket)[0]["ready"])
+                self._ready = bool(receive_message(self._socket)[0]["ready"])
             request = {"words": list(words), "environment": dict(environment), "folder": os.getcwd()}
-            with _adopting():
-                _send(self._socket, request, [0, stdout, stderr])
-                pid = _receive(self._socket)[0]["pid"]
+            with adopting():
+                send_message(self._socket, request, [0, stdout, stderr])
+                pid = receive_message(self._socket)[0]["pid"]
         except (OSError, ValueError, KeyError):
             self.stop()
             self._start()
@@ -423,7 +406,7 @@ def _can_serve(environment: Mapping[str, str]) -> bool:
 
 
 @contextlib.contextmanager
-def _adopting() -> Iterator[None]:
+def adopting() -> Iterator[None]:
     """In this context, descendants of this process become its children when their parent ends."""
     libc = ctypes.CDLL(None, use_errno=True)
     libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)

@@ -8,8 +8,11 @@ import logging
 import os
 import secrets
 import select
+import socket
 import subprocess
+import tempfile
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from torch.distributed.elastic.multiprocessing.api import ProcessFailure, RunProcsResult, SubprocessContext
@@ -17,15 +20,17 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 
 from elaswave.clock import SYSTEM, Deadline
 from elaswave.coordination import bootstrap, last_words
-from elaswave.coordination.arrival import SPARE
+from elaswave.coordination.arrival import EVERY_OPERATION, SPARE
 from elaswave.coordination.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_ORPHAN, EXIT_REFUSED
-from elaswave.coordination.last_words import LastWords
-from elaswave.coordination.launcher import fork_server, started_script
+from elaswave.coordination.last_words import ERROR_FILE, LastWords
+from elaswave.coordination.launch_settings import JOURNAL
+from elaswave.coordination.launcher import copies, fork_server, started_script
 from elaswave.coordination.launcher.output import Destination, ToldErrors, WaitNotice, WorkerLogs
 from elaswave.coordination.launcher.started_script import PYTHON, StartedScript
 from elaswave.coordination.processes import kill_session, open_process
 from elaswave.coordination.protocol.messages import Failed
-from elaswave.coordination.supervise import Action, Death, History, decide, describe_exit
+from elaswave.coordination.supervise import FAILURES_MAX, Action, Death, History, decide, describe_exit
+from elaswave.coordination.understudy import DOOR
 from elaswave.topology import View
 
 if TYPE_CHECKING:
@@ -33,14 +38,25 @@ if TYPE_CHECKING:
 
 
 class WorkerHandler(SubprocessHandler):
-    def __init__(self, env: dict[str, str], **options: Any) -> None:
-        """Start a worker; `env` gets its id, and also serves the processes that will take its place."""
-        env |= {**bootstrap.variables(os.environ), WORKER_ID: env.get(WORKER_ID) or new_worker_id()}
+    def __init__(self, env: dict[str, str], copy: socket.socket | None = None, **options: Any) -> None:
+        """Start a worker; `env` gets its id, and also serves the processes that will take its place.
+
+        `copy`: the connection of an understudy's copy, which is adopted in place of a new process.
+        """
+        self._copy = copy
+        env |= {
+            **bootstrap.variables(os.environ),
+            JOURNAL: _journal_path(),
+            WORKER_ID: env.get(WORKER_ID) or new_worker_id(),
+        }
         super().__init__(env=env, **options)
 
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
         stdout = 1 if self._stdout is None else self._stdout.fileno()
         stderr = 2 if self._stderr is None else self._stderr.fileno()
+        if self._copy is not None:
+            variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE) if name in env}
+            return copies.adopt(self._copy, args, variables, stdout, stderr)
         if (forked := fork_server.fork(args, env, stdout, stderr)) is not None:
             return forked
         count = len(PYTHON)
@@ -56,6 +72,13 @@ RETRY_START_S = 1.0
 log = logging.getLogger("elaswave.launch")
 
 
+@cache
+def _journal_path() -> str:
+    """Where the processes of this node find their journal: a file without a name, which ends with this agent."""
+    with tempfile.TemporaryFile() as file:
+        return f"/proc/{os.getpid()}/fd/{os.dup(file.fileno())}"
+
+
 def new_worker_id() -> str:
     return secrets.token_hex(6)
 
@@ -66,6 +89,7 @@ class _Rank:
     joined: bool = False
     processes: int = 0  # number of replacements so far
     history: History = field(default_factory=History)
+    is_replacement: bool = False
     start_s: float | None = None  # when to start its next process; None while it has one
 
 
@@ -74,6 +98,7 @@ class _Spare:
     worker_id: str
     handler: SubprocessHandler
     destination: Destination
+    is_copy: bool  # of an understudy: it is ready in a moment
 
 
 class LocalWorkers:
@@ -81,7 +106,8 @@ class LocalWorkers:
 
     `max_restarts` holds for each rank; `reason` is the first error after which one was not restarted. `spare_delay_s`:
     how long the members must have been unchanged before a spare is started, as its imports would slow down a recovery.
-    The first spares start as soon as the workers are members.
+    The first spares start with the workers if the script is known to be elastic, so that they find the same files as
+    these; otherwise as soon as the workers are members.
     """
 
     def __init__(
@@ -100,6 +126,7 @@ class LocalWorkers:
         self._spares_wanted = spares if len(set(context.args.values())) == 1 else 0
         self._spare_delay_s = spare_delay_s
         self._spares: list[_Spare] = []
+        self._copies, self._adopts_copies = copies.Copies(), True
         self._spares_started, self._spare_history = 0, History()
         self._job_failed = self._failed_at_the_end = False
         self._errors, self.reason = ToldErrors(), ""
@@ -144,6 +171,11 @@ class LocalWorkers:
         """Whether the job continues after this node has left it."""
         return bool(view.members)
 
+    @property
+    def _is_elastic(self) -> bool:
+        """Whether the script will join the job, as far as that is known before it has."""
+        return self._script.imports_elaswave
+
     def ask_to_end(self, number: int, deadline: Deadline) -> None:
         """Pass a signal on to processes that the script keeps, and wait for their end; members leave with the node."""
 
@@ -179,6 +211,7 @@ class LocalWorkers:
         """Kill the spares and end the tails; torch closes the ranks."""
         fork_server.stop()
         self._end_spares()
+        self._copies.close()
         self._logs.stop()
         self._script.close()
 
@@ -186,6 +219,7 @@ class LocalWorkers:
         for spare in self._spares:
             end(spare.handler)
         self._spares.clear()
+        self._copies.drop()
 
     def _check_rank(self, local_rank: int) -> None:
         rank, handler = self._ranks[local_rank], self._context.subprocess_handlers[local_rank]
@@ -197,11 +231,15 @@ class LocalWorkers:
         if rank.start_s is not None:
             if self._finished:
                 self._context._running_local_ranks.discard(local_rank)
-            elif self._now() >= rank.start_s:
+            elif self._now() >= rank.start_s and not self._adopt_spare(local_rank, rank) and not self._copy_is_near:
                 self._start(local_rank, rank)
             return
         if not rank.joined and (view := self._service.view) is not None:
             rank.joined = view.rank_of(rank.worker_id) is not None
+            if view.finished and rank.is_replacement and not rank.joined and rank.worker_id not in view.departed:
+                end(handler)  # it may be far from the line at which it would learn that it comes too late
+                self._context._running_local_ranks.discard(local_rank)
+                return
         if (exit_code := _ended(handler)) is not None:
             self._handle_exit(local_rank, rank, exit_code)
 
@@ -211,7 +249,7 @@ class LocalWorkers:
         words = last_words.read(self._context.error_files[local_rank]) if exit_code else None
         death = Death(
             exit_code=exit_code,
-            joined=rank.joined and (words is None or not words.behind),
+            joined=rank.joined and (words is None or not words.lacks_state),
             finished=self._finished or (exit_code > 0 and self._service.has_finished(rank.worker_id)),
             raised=last_words.failed_at_the_end(exit_code, words),
         )
@@ -226,15 +264,19 @@ class LocalWorkers:
             why = self._service.why_killed(rank.worker_id)
             how = f"was ended: {why}" if why else f"died: {describe_exit(exit_code)}"
             log.warning("elaswave: local rank %d (pid %d) %s", local_rank, pid, how)
+        elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.joined and self._service.error is None:
+            log.warning("elaswave: local rank %d (pid %d) is not replaced any more: %s", local_rank, pid, words.error)
         elif exit_code == EXIT_DIFFERS:
             text = "elaswave: local rank %d (pid %d) is not replaced any more, as the new worker %s"
             log.warning(text, local_rank, pid, words.error)
         self._report(rank.worker_id, exit_code, words)
         self._job_failed = self._job_failed or (exit_code == EXIT_REFUSED and rank.joined)
-        if exit_code not in (EXIT_REFUSED, EXIT_DIFFERS) and self._adopt_spare(local_rank, rank):
+        self._learn_from(words)
+        is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or verdict.history.failures >= FAILURES_MAX
+        if not is_hopeless and self._adopt_spare(local_rank, rank):
             return
         if verdict.action is Action.GIVE_UP:
-            if words is not None and words.behind and exit_code != EXIT_DIFFERS:
+            if words is not None and words.lacks_state and exit_code != EXIT_DIFFERS:
                 log.warning("elaswave: local rank %d is not replaced any more: %s", local_rank, verdict.why)
             self._failed_at_the_end = self._failed_at_the_end or death.finished
             self._record_failure(local_rank, pid, exit_code, verdict.why, words)
@@ -245,8 +287,15 @@ class LocalWorkers:
             log.warning("elaswave: local rank %d is crash-looping; restart in %.1f s", local_rank, verdict.delay_s)
         self._check_rank(local_rank)
 
+    def _learn_from(self, words: LastWords | None) -> None:
+        """If a process has failed in its replay, so would its copies: the next begins anew, without shortcuts."""
+        if words is not None and words.replays:
+            self._adopts_copies = False
+            for environment in self._context.envs.values():
+                environment[EVERY_OPERATION] = "1"
+
     def _report(self, worker_id: str, exit_code: int, words: LastWords | None) -> None:
-        is_behind = words is not None and words.behind and exit_code != EXIT_REFUSED
+        is_behind = words is not None and words.lacks_state and exit_code != EXIT_REFUSED
         if is_behind or exit_code in (EXIT_FENCED, EXIT_ORPHAN, EXIT_DIFFERS):
             return
         if words is None:
@@ -287,9 +336,11 @@ class LocalWorkers:
     def _set_process(self, local_rank: int, rank: _Rank, handler: SubprocessHandler, to: Destination) -> None:
         self._context.subprocess_handlers[local_rank] = handler
         self._logs.switch(local_rank, to)
-        rank.joined, rank.start_s = False, None
+        rank.joined, rank.is_replacement, rank.start_s = False, True, None
 
-    def _spawn(self, local_rank: int, env: dict[str, str], to: Destination) -> SubprocessHandler:
+    def _spawn(
+        self, local_rank: int, env: dict[str, str], to: Destination, copy: socket.socket | None = None
+    ) -> SubprocessHandler:
         if env.get("TORCHELASTIC_ERROR_FILE"):
             env["TORCHELASTIC_ERROR_FILE"] = to.error_file
         self._script.tell(env)
@@ -300,6 +351,7 @@ class LocalWorkers:
             entrypoint=str(self._context.entrypoint),
             args=self._context.args[local_rank],
             env=env,
+            copy=copy,
             stdout=to.stdout,
             stderr=to.stderr,
             local_rank_id=local_rank,
@@ -308,7 +360,7 @@ class LocalWorkers:
 
     def _adopt_spare(self, local_rank: int, rank: _Rank) -> bool:
         """Make the spare that the service has activated for this rank, or activates now, its process."""
-        activated = self._service.spare_pid_for(local_rank)
+        activated = self._service.spare_pid_for(local_rank) if self._spares else None
         if activated is None:
             return False
         spare = next((spare for spare in self._spares if spare.worker_id == activated[1]), None)
@@ -323,6 +375,20 @@ class LocalWorkers:
         return True
 
     @property
+    def _spare_pids(self) -> list[int]:
+        return [spare.handler.proc.pid for spare in self._spares]
+
+    @property
+    def _copy_is_near(self) -> bool:
+        """Whether a lost worker is replaced sooner by the copy of an understudy than by a new process."""
+        is_coming = self._adopts_copies and self._can_restart and self._copies.coming(self._spare_pids)
+        return bool(is_coming) or any(spare.is_copy for spare in self._spares)
+
+    @property
+    def _can_restart(self) -> bool:
+        return any(rank.history.restarts < self._max_restarts for rank in self._ranks.values())
+
+    @property
     def _finished(self) -> bool:
         """Whether a worker has committed the last step: lost workers are not replaced any more."""
         view = self._service.view
@@ -330,45 +396,59 @@ class LocalWorkers:
 
     def _check_spares(self) -> None:
         for spare in list(self._spares):
-            exit_code = _ended(spare.handler)
-            if exit_code is None:
-                continue
-            self._spares.remove(spare)
-            self._service.forget(spare.worker_id)
-            words = last_words.read(spare.destination.error_file)
-            if words is not None and words.trace:
-                self._errors.show(f"a spare (pid {spare.handler.proc.pid})", words)
-            verdict = decide(Death(exit_code=exit_code, joined=False), self._spare_history, self._max_restarts)
-            self._spare_history, self._settled_s = verdict.history, self._now()
-            if verdict.action is not Action.RESTART:
-                self._spares_wanted = 0
-                if exit_code or not self._service.has_finished(spare.worker_id):  # the others were dismissed
-                    log.warning("elaswave: spares end before they are activated; starting no more")
-        if len(self._spares) >= self._spares_wanted:
-            return
-        view, ranks = self._service.view, self._ranks.values()
-        can_restart = any(rank.history.restarts < self._max_restarts for rank in ranks)
-        if view is None or view.paused or view.finished or not (can_restart and any(rank.joined for rank in ranks)):
-            return
-        if view.epoch != self._epoch:
-            self._epoch, self._settled_s = view.epoch, self._now()
-        is_first = self._spares_started < self._spares_wanted
-        is_due = is_first or self._now() - self._settled_s >= self._spare_delay_s
-        if is_due and not self._service.at_rest():
+            if (exit_code := _ended(spare.handler)) is not None:
+                self._handle_end_of_spare(spare, exit_code)
+        while (copy := self._copies.take_ready(self._spare_pids)) is not None:
+            with copy:
+                if self._adopts_copies and self._can_restart and not self._finished:
+                    self._start_spare(copy)
+        if len(self._spares) < self._spares_wanted and self._is_spare_due():
             self._start_spare()
 
-    def _start_spare(self) -> None:
+    def _handle_end_of_spare(self, spare: _Spare, exit_code: int) -> None:
+        self._spares.remove(spare)
+        self._service.forget(spare.worker_id)
+        words = last_words.read(spare.destination.error_file)
+        if words is not None and words.trace and self._spare_history.failures:  # the next one may do better
+            self._errors.show(f"a spare (pid {spare.handler.proc.pid})", words)
+        self._learn_from(words)
+        verdict = decide(Death(exit_code=exit_code, joined=False), self._spare_history, self._max_restarts)
+        self._spare_history, self._settled_s = verdict.history, self._now()
+        if verdict.action is Action.RESTART:
+            return
+        self._spares_wanted = 0
+        is_unneeded = self._service.view is None or (not exit_code and self._service.has_finished(spare.worker_id))
+        if words is not None and words.replays:
+            log.warning("elaswave: lost workers probably can't be replaced; a spare has ended: %s", words.error)
+        elif not is_unneeded:
+            log.warning("elaswave: spares end before they are activated; starting no more")
+
+    def _is_spare_due(self) -> bool:
+        view, is_first = self._service.view, self._spares_started < self._spares_wanted
+        if not self._can_restart or (self._adopts_copies and self._copies.coming(self._spare_pids)):
+            return False
+        if view is None:
+            return is_first and self._is_elastic and not self.own_processes
+        if view.paused or view.finished or not any(rank.joined for rank in self._ranks.values()):
+            return False
+        if view.epoch != self._epoch:
+            self._epoch, self._settled_s = view.epoch, self._now()
+        is_due = is_first or self._now() - self._settled_s >= self._spare_delay_s
+        return is_due and not self._service.at_rest()
+
+    def _start_spare(self, copy: socket.socket | None = None) -> None:
         self._spares_started += 1
         destination = self._logs.for_spare(self._spares_started)
         worker_id = new_worker_id()
-        env = {**self._context.envs[0], SPARE: "1", WORKER_ID: worker_id}
+        last = max(self._context.envs)  # scripts do more on rank 0
+        env = {**self._context.envs[last], SPARE: "1", WORKER_ID: worker_id, DOOR: self._copies.door}
         try:
-            handler = self._spawn(0, env, destination)
+            handler = self._spawn(last, env, destination, copy)
         except OSError as error:
             log.warning("elaswave: cannot start a spare: %s", error)
             self._settled_s = self._now()
             return
-        self._spares.append(_Spare(worker_id, handler, destination))
+        self._spares.append(_Spare(worker_id, handler, destination, is_copy=copy is not None))
         self._service.expect(worker_id, handler.proc.pid)
 
 

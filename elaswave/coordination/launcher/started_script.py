@@ -16,6 +16,7 @@ import runpy
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from importlib.machinery import PathFinder, SourceFileLoader
 from pathlib import Path
 from types import ModuleType
@@ -201,6 +202,14 @@ class StartedScript:
         is_script = len(words) > 1 and words[0] == "-u" and not words[1].startswith("-")
         self._path = Path(words[1]) if is_script else None
         self._text = _read(self._path)
+
+    @cached_property
+    def imports_elaswave(self) -> bool:
+        """Whether the script or a module of the user's does, and it creates no process group."""
+        if self._path is None:
+            return False
+        imports = read([str(self._path)], [os.path.dirname(os.path.realpath(self._path)), *sys.path[1:]])
+        return imports.elastic and not imports.has_group
 
     def tell(self, environment: dict[str, str]) -> None:
         """Add the path of the original text to a replacement's environment, if the script has changed."""

@@ -29,6 +29,7 @@ from elaswave.communicator import torch_group
 from elaswave.communicator.group import Group
 from elaswave.communicator.spans import Spans
 from elaswave.config import Collectives, Config, Numerics, from_mapping
+from elaswave.coordination.last_words import HERE
 from elaswave.data.dataset import build_dataset
 from elaswave.job import Job
 from elaswave.kernels import in_torch, loops
@@ -346,6 +347,8 @@ def job(kind: str, workers: int, collectives: str) -> None:
     def after(job: Job) -> None:
         """Let lost workers be replaced, and process groups form, before such a short job is over."""
         client, deadline = job.member.client, Deadline(REPLACED_S)
+        if HERE.replays:
+            return
         while len(client.newest.members) < workers:
             client.wait_view(client.newest.epoch, deadline)
         if workers > 1 and job.member.carrier.used is Collectives.LINKS:

@@ -63,6 +63,6 @@ def test_a_release_without_a_method_that_is_replaced_is_refused(base, told, monk
 
 
 def test_a_training_past_the_job_is_an_error():
-    job = SimpleNamespace(member=SimpleNamespace(view=None))
+    job = SimpleNamespace(member=SimpleNamespace(is_in_job=False))
     with pytest.raises(ConfigError, match=r"transformers = 'Trainer': has trained in each worker alone"):
         launched.check_joined(job, "transformers", "Trainer")

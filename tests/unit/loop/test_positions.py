@@ -100,6 +100,7 @@ def test_a_run_goes_on_at_the_next_batch_with_steps_of_another_size_and_its_own_
         torch.manual_seed(seed)
         loader = DataLoader(TensorDataset(torch.arange(16.0).view(16, 1)), shuffle=True)
         settings = "--checkpoint.every_steps=2", f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto"
+        settings += ("--elasticity.script_state=off",)  # so that a part has its own steps only
         steps = run(loader, *settings, batches_per_step=per_step, epochs=2, **more)
         return [value for _, seen in steps for value in seen]
 

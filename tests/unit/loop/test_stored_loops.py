@@ -18,7 +18,6 @@ from torch.utils.data import DataLoader, TensorDataset
 import elaswave as ew
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
-from elaswave.loop import taking_over
 
 
 @pytest.fixture(autouse=True)
@@ -170,14 +169,8 @@ def test_weights_of_a_loop_are_exported_for_load_state_dict(tmp_path: Path, caps
     assert "--universal = " in capsys.readouterr().err
 
 
-def test_a_resumed_run_knows_what_the_script_has_changed(
-    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-):
-    roots = taking_over.roots_of_script  # to it, all tests of this process are one script, with too many places
-    monkeypatch.setattr(taking_over, "roots_of_script", lambda: {"train()": roots()["train()"]})
+def test_a_resumed_run_knows_what_the_script_has_changed(tmp_path: Path):
     words = f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto", "--elasticity.script_state=share"
     with pytest.raises(SystemExit):
         train(*words, stop_at=3)
-    capfd.readouterr()
     assert train(*words) == [1, 2, 3, 4, 5, 6]
-    assert "takes over what the script has changed: train().done\n" in capfd.readouterr().err

@@ -28,6 +28,7 @@ PRIVATE = {
 
 def join(rank: int, size: int, partners: int = 1) -> None:
     loop = SimpleNamespace(member=SimpleNamespace(mesh=None), is_live=False, has_begun=True)
+    loop.replay = SimpleNamespace(is_on=False)
     loop.computing, loop.check_not_ended = False, lambda what: None
     loop.grid = Grid(shards=size // partners, partners=partners)
     torch_fsdp.make_group(JobGroup(loop, rank, size))

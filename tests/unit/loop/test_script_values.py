@@ -1,0 +1,211 @@
+"""What a script holds is compared with one rule for all types, and is put back after code that ran twice."""
+
+import collections
+import copy
+import dataclasses
+import datetime
+import enum
+import itertools
+import json
+import pathlib
+import random
+import sys
+import threading
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+
+from elaswave.config import ScriptState
+from elaswave.errors import ConfigError
+from elaswave.loop import states
+from elaswave.loop.kept import Kept
+from elaswave.loop.script.changes import Changes, differing, listed
+from elaswave.loop.script.undo import Undo
+from elaswave.loop.script.values import UNKNOWN, Values, digest_of
+
+
+def sent(value):
+    """What another process receives."""
+    tensors = []
+    text = json.dumps(states.pack(value, tensors))
+    return states.unpack(json.loads(text), [one.clone() for one in tensors])
+
+
+def digests(script):
+    return {path: value.digest for path, value in Values({"": script}).by_path.items()}
+
+
+def after_replay(make, compute, wanted=ScriptState.SHARE):
+    """Two scripts that `make` has made; only the first has computed, and the second gets what differs."""
+    survivor, newcomer, of_survivor, of_newcomer = make(), make(), Changes(wanted), Changes(wanted)
+    of_survivor.begin({"": survivor}, ())
+    of_newcomer.begin({"": newcomer}, ())
+    compute(survivor)
+    of_newcomer.restore(sent(of_survivor.stored({"": survivor}, ())), {"": newcomer}, (), tells=True)
+    return survivor, newcomer
+
+
+class Phase(enum.Enum):
+    WARM, MAIN = 1, 2
+
+
+@dataclasses.dataclass
+class Record:
+    value: object
+
+
+class Slots:
+    __slots__ = ("value",)
+
+
+def closure(value):
+    return lambda: value
+
+
+def with_slots(value):
+    holder = Slots()
+    holder.value = value
+    return holder
+
+
+HOLDERS = {  # how to make one, and how to set its value
+    "list": (lambda value: [0, value], lambda holder, value: holder.__setitem__(1, value)),
+    "dict": (lambda value: {"token": value}, lambda holder, value: holder.update(token=value)),
+    "deque": (lambda value: collections.deque([value], maxlen=1), lambda holder, value: holder.append(value)),
+    "dataclass": (Record, lambda holder, value: setattr(holder, "value", value)),
+    "slots": (with_slots, lambda holder, value: setattr(holder, "value", value)),
+    "closure": (closure, lambda holder, value: setattr(holder.__closure__[0], "cell_contents", value)),
+    "in a tuple": (lambda value: (1, Record(value)), lambda holder, value: setattr(holder[1], "value", value)),
+}
+VALUES = [  # before and after
+    (0, 2**70),
+    (float("inf"), 0.25),
+    (1.7e9, 1.8e9),
+    (None, "hf_secret"),
+    (True, None),
+    (b"", 1 + 2j),
+    (np.float32(0), np.float32(0.1)),
+    (None, pathlib.Path("epoch-3.pt")),
+    (Phase.WARM, Phase.MAIN),
+    (None, datetime.datetime(2026, 1, 2)),
+    ((1, 2), (1, (2, "x"))),
+    ({1}, {1, (3, "x")}),
+    ([], [one / 3 for one in range(100_000)]),
+    ({"a": 1, "b": 2}, {"b": 2, "c": [torch.ones(2)]}),
+    (torch.zeros(2), torch.ones(2)),
+    (torch.zeros(2), torch.ones(3, 1)),
+    (None, torch.ones(2, dtype=torch.bfloat16)),
+    (np.zeros(2), np.arange(3)),
+]
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_any_value_reaches_a_new_worker_in_any_holder(holder):
+    make, put = HOLDERS[holder]
+    for before, after in VALUES:
+        survivor, newcomer = after_replay(
+            lambda before=before: SimpleNamespace(held=make(copy.deepcopy(before))),
+            lambda script, after=after: put(script.held, copy.deepcopy(after)),
+        )
+        assert digests(newcomer) == digests(survivor) != digests(SimpleNamespace(held=make(before))), after
+
+
+def test_objects_stay_the_same_ones():
+    """Hooks and libraries hold them, too."""
+
+    def make():
+        torch.manual_seed(0)
+        average, draws = nn.Sequential(nn.Linear(2, 2)), [random.Random(3), np.random.default_rng(3), torch.Generator()]
+        return SimpleNamespace(
+            average=average, losses=[], draws=draws, weight=collections.UserList([average[0].weight])
+        )
+
+    def compute(script):
+        script.average[0].weight.data.fill_(2)
+        script.losses.append(0.5)
+        script.draws[0].random(), script.draws[1].random(), torch.rand(1, generator=script.draws[2])
+
+    survivor, newcomer = after_replay(make, compute)
+    assert digests(newcomer) == digests(survivor)
+    assert newcomer.weight[0] is newcomer.average[0].weight
+    assert newcomer.draws[0].random() == survivor.draws[0].random()
+
+
+def test_what_is_not_sent_is_named(capsys):
+    def compute(script):
+        script.best, script.count = Record(nn.ReLU()), 3
+
+    _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute)
+    assert (newcomer.best, newcomer.count) == (None, 3)
+    got, kept = capsys.readouterr().err.splitlines()
+    assert got.endswith("has computed: count")
+    assert "keeps its own best," in kept
+
+    _, newcomer = after_replay(lambda: SimpleNamespace(best=None, count=0), compute, ScriptState.NAME)
+    assert newcomer.count == 0
+    assert "keeps its own best, count," in capsys.readouterr().err
+
+
+def test_only_what_all_survivors_have_alike_is_sent():
+    survivors, newcomers = [[5, 7, 9, UNKNOWN], [5, 8, 9, UNKNOWN]], [[5, 1, 9, 3], [5, 1, 1, 3]]
+    assert differing(survivors, newcomers) == [2]
+
+
+def test_paths_are_named_once_in_one_line():
+    assert listed(["a", "b", "a", "net._modules['head']._parameters['bias']"]) == "a, b, net.head.bias"
+    assert listed([*map(str, range(14))]).endswith("10, 11 and 2 more")
+
+
+def test_code_that_ran_twice_leaves_the_trace_of_once():
+    counts, total, seen, record = {"a": 0}, torch.zeros(2), [], Record(0.0)
+    matrix, shared, draws = np.zeros(3), {1}, random.Random(0)
+    number = 0
+    for again in (False, True):
+        if again:
+            undo = Undo({"test()": sys._getframe()})
+        number += 1
+        counts["a"] += 1
+        counts[f"{again}"] = draws.random()
+        total += 1
+        seen.append(number)
+        record.value += 0.5
+        matrix[1] += 1
+        shared.add(number + 1)
+    assert {"test().number", "test().total", "test().draws"} <= {*undo.put_back()}
+    first, second = itertools.islice(iter(random.Random(0).random, None), 2)
+    assert (number, counts, total.tolist(), seen) == (1, {"a": 1, "False": first}, [1, 1], [1])
+    assert (record.value, matrix.tolist(), shared, draws.random()) == (0.5, [0, 1, 0], {1, 2}, second)
+
+
+def test_a_digest_tells_whether_data_has_changed():
+    data = TensorDataset(torch.zeros(1_000_000), torch.zeros(1_000_000, 1))
+    data.names, data.draws = [str(one) for one in range(20_000)], torch.Generator()
+    first = digest_of({"data": data})
+    data.draws.manual_seed(4)
+    assert digest_of({"data": data}) == first
+    for change in (
+        lambda: setattr(data, "augment", False),
+        lambda: data.tensors[0][77:78].add_(1),
+        lambda: data.tensors[1].data.add_(1),
+        lambda: data.names.append("new"),
+    ):
+        change()
+        first, old = digest_of({"data": data}), first
+        assert first != old
+
+
+def test_an_object_without_a_state_is_kept_by_its_attributes():
+    kept, game = Kept(), SimpleNamespace(score=3, board=torch.ones(2), lock=threading.Lock())
+    assert kept.add(game)
+    (state,) = sent(kept.states())
+    assert state.keys() == {"score", "board"}
+    game.score = 4
+    kept.load([state])
+    assert game.score == 3
+    for stateless in (5, threading.Lock(), Record):
+        with pytest.raises(ConfigError, match="has no state"):
+            kept.add(stateless)
