@@ -8,17 +8,12 @@ from typing import TYPE_CHECKING
 
 from elaswave import seal
 from elaswave.loop.kept import is_cut
+from elaswave.loop.script.changes import listed
 
 if TYPE_CHECKING:
     from elaswave.loop.loop import Loop, Step
 
-NAMES_MAX = 4
 CALLS = "calls "  # begins the place of a worker that is in a call of the script, such as job.save
-
-
-def listed(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return ", ".join(names[:NAMES_MAX]) + more
 
 
 def remedy_for(places: Iterable[str]) -> str:
@@ -53,6 +48,16 @@ class Hints:
         if self.is_due(topic):
             self._told.add(topic)
             seal.tell(text)
+
+    def counted_in_batches(self, paths: Sequence[str]) -> None:
+        """These values of the script change with every batch that it computes, as a sum of losses does."""
+        if paths:
+            text = (
+                f"the loop over a step's batches changes {listed(paths)}, and each worker sees only its own batches "
+                "there. For sums and means over all, use step.log(name=value) in that loop, and step.total(name) or "
+                "step[name] after it"
+            )
+            self.tell("counted", text)
 
     def after(self, step: "Step") -> None:
         """Look at a step that is being committed."""

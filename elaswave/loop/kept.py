@@ -16,6 +16,7 @@ from elaswave.config import Numerics
 from elaswave.device import Owed, Read, fetch_all
 from elaswave.errors import ConfigError
 from elaswave.loop import states
+from elaswave.loop.script.changes import listed
 from elaswave.loop.script.objects import attributes_of, set_attribute
 from elaswave.member.identity import option_texts, shapes_identity, text_of
 from elaswave.numerics.digests import Digests, digest_of_all, flat, weighed
@@ -335,12 +336,15 @@ def _check(module: nn.Module, *, takes_cut: bool) -> None:
 class Gradients:
     """Gradient sums over the steps of a job, for the parameters of kept objects.
 
-    `proven`: a batch that was computed twice has given the same gradients.
+    Attributes:
+        proven: a batch that was computed twice has given the same gradients.
+        carried: paths of the script's values that this batch has changed again the second time.
     """
 
     def __init__(self, kept: Kept, numerics: Numerics) -> None:
         self._kept, self._numerics = kept, numerics
         self.proven = False
+        self.carried: Sequence[str] = ()
         self._sums: Sums | None = None
         self._scales: dict[int, int] = {}
         self._first: Digests | None = None
@@ -403,11 +407,13 @@ class Gradients:
                 raise self._refuse(parameter)
 
     def _refuse(self, parameter: nn.Parameter) -> ConfigError:
+        changes = f"The batch changes {listed(self.carried)}, which the next one may read. " if self.carried else ""
         text = (
             "has different gradients when the same batch is computed twice, so results would depend on which worker "
-            "computes what. Perhaps something is carried from one batch to the next: a counter or generator "
-            "of your own (make it a buffer, or an attribute of the model), or a second loader (join the data sets "
-            "by torch.utils.data.StackDataset). Or a kernel is not deterministic"
+            f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
+            "after the loop from step.collected, make generators before job.steps, use step.batch_number, join two "
+            "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
+            "FLASH_ATTENTION_DETERMINISTIC=1"
         )
         return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
 

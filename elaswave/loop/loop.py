@@ -525,7 +525,7 @@ class Step(Shared):
             loop.gradients.proven = False
         sums, buffers = loop.gradients.open(), loop.buffers
         self.passes, self.whole, self._handed_out = self.passes + 1, False, False
-        loop.script.shown.clear()
+        loop.script.begin_pass()
         loop.shares.begin(len(self.batches))
         buffers.begin()
         loop.alike.begin()
@@ -573,7 +573,7 @@ class Step(Shared):
             loop.member.liveness.loads(self.number - 1)
             batch = loop.batches.get((self.epoch, self.batches[number]))
             is_hidden = loop.script.hides(number)
-            if loop.must_prove:
+            if is_proof := loop.must_prove:
                 yield from self._hand_out(number, copy.deepcopy(batch), watched=loop.computes_alone and connected())
                 loop.gradients.remember()
                 loop.buffers.fold(-1)
@@ -584,8 +584,11 @@ class Step(Shared):
             if not more and loop.computes_alone:
                 sums.watch(self._via(sums), lambda: self._weight)
             yield from self._hand_out(number, batch)
-            loop.gradients.prove()
             loop.buffers.fold(number if loop.shares.counts else -1)
+            if is_proof:
+                loop.gradients.carried = loop.script.carried()
+                loop.gradients.prove()
+                loop.hints.counted_in_batches(loop.gradients.carried)
             loop.script.put_back()
             if loop.shares.counts:
                 sums.fold(self._weight, more=more)
@@ -686,6 +689,7 @@ class Step(Shared):
         sums.begin(len(self.batches))
         self._loop.buffers.forget()
         self._loop.shares.done = {}
+        self._loop.script.repeat_pass()
 
 
 class Steps(Iterator[Step]):

@@ -21,12 +21,13 @@ def test_ordinary_features_have_the_bits_of_one_process_through_losses(job: Trai
     assert job.ended(agent) == 0, job.story()
     assert len(job.history().faults) == 2, job.story()
     assert set(RESULT.findall(job.output(agent))) == set(RESULT.findall(alone.stdout)), job.story()
+    assert "the loop over a step's batches changes running_loss, and each" in job.output(agent), job.story()
 
 
 @pytest.mark.parametrize(
     ("mistake", "told"),
     [
-        ("pool", "has different gradients when the same batch is computed twice"),
+        ("pool", "pool, which the next one may read"),
         pytest.param("saves", "so call job.save on all of them", marks=pytest.mark.slow),
     ],
 )

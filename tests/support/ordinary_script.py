@@ -20,6 +20,7 @@ import elaswave as ew
 torch.manual_seed(0)
 mixing = np.random.default_rng()
 pool = []
+running_loss = 0.0
 
 
 class Jitter:
@@ -77,7 +78,9 @@ with ew.join(ew.load_config(None, ["--run.progress=false"])) as job, TemporaryDi
         for indices, targets in step:
             share = mixing.beta(2, 2) if step.number > 2 else 1.0
             wanted = earlier(targets) if "pool" in sys.argv else targets
-            (model(indices) - share * wanted).square().mean().backward()
+            loss = (model(indices) - share * wanted).square().mean()
+            loss.backward()
+            running_loss += loss.item()
         for optimizer in optimizers:
             optimizer.step()
         if "saves" in sys.argv and step.number == 3 and job.is_main:

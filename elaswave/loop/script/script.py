@@ -32,6 +32,7 @@ class Script:
         self.of_main = MainValues()
         self.one_of = 0
         self.shown = set[int]()
+        self._repeated = set[int]()  # batches of this pass that the script has seen, and that are computed again
         self._before_batch: Undo | None = None
         self._before_step: Undo | None = None
 
@@ -66,7 +67,15 @@ class Script:
         row = number // (self.one_of or 1)
         was_shown = row in self.shown
         self.shown.add(row)
-        return self.one_of > 0 and was_shown
+        return was_shown if self.one_of else number in self._repeated
+
+    def begin_pass(self) -> None:
+        self.shown.clear()
+        self._repeated.clear()
+
+    def repeat_pass(self) -> None:
+        """The batches that the script has seen in this pass are computed again, such as with other scales."""
+        self._repeated |= self.shown
 
     def note(self) -> None:
         """The batch that follows is to leave no trace."""
@@ -76,6 +85,10 @@ class Script:
     def will_put_back(self) -> bool:
         """Whether the script computes a batch that it is not to see."""
         return self._before_batch is not None
+
+    def carried(self) -> list[str]:
+        """A batch has been computed twice: paths of the values that the second time has left otherwise."""
+        return [] if self._before_batch is None else self._before_batch.other_values()
 
     def put_back(self) -> list[str]:
         """The script has computed a batch; returns the paths of what it had changed, if that is put back."""

@@ -69,6 +69,12 @@ class Undo:
                 changed.append(path)
         return [*map(objects.readable, changed)]
 
+    def other_values(self) -> list[str]:
+        """Paths of numbers, tensors and containers that hold something else now; an equal new tensor doesn't count."""
+        paths = [path for reached in self._objects for path in _parts_with_other_values(reached)]
+        paths += [reached.path for reached, before in self._copies if _is_other_value(before, reached.thing)]
+        return [*dict.fromkeys(map(objects.readable, paths))]
+
     def too_large(self) -> list[str]:
         """Paths of tensors that have changed, and that `put_back` leaves as they are."""
         return [
@@ -92,6 +98,27 @@ def _is_entered(reached: Reached) -> bool:
 
 def _are_equal(now: Any, before: Any) -> bool:
     return torch.equal(now, before) if isinstance(now, torch.Tensor) else now.tobytes() == before.tobytes()
+
+
+def _is_other_value(before: Any, now: Any) -> bool:
+    if type(before) in (int, float):
+        return type(now) is not type(before) or (now != before and now == now)
+    if issubclass(type(before), np.number):
+        return _is_other_value(before.item(), now.item() if issubclass(type(now), np.number) else now)
+    if type(before) is not type(now) or type(now) not in ARRAYS or before is now:
+        return False
+    if isinstance(now, torch.Tensor):
+        before, now = before.detach(), now.detach()
+    return is_plain(before) and is_plain(now) and not _are_equal(now, before)
+
+
+def _parts_with_other_values(reached: Reached) -> list[str]:
+    now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
+    is_list = isinstance(reached.entries, list) and not isinstance(reached.thing, tuple | frozenset)
+    if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):
+        return [reached.path]
+    values = {path: value for path, _, value in now.parts()}
+    return [path for path, _, value in reached.parts() if _is_other_value(value, values.get(path, value))]
 
 
 def _put_back_parts(reached: Reached) -> list[str]:

@@ -1,6 +1,7 @@
 """Where a loop can't do what plain torch would, it is refused, or told so once; and the remedy works."""
 
 from contextlib import contextmanager, nullcontext
+from itertools import count
 
 import pytest
 import torch
@@ -158,3 +159,16 @@ def test_a_checkpoint_of_the_script_goes_on_with_the_same_bits_from_its_position
     assert not capsys.readouterr().err
     assert part("step")[1] == numbers[12:]
     assert "save job.position" in capsys.readouterr().err
+
+
+def test_a_step_that_is_computed_again_counts_once_for_the_script():
+    model, seen, losses, computed = nn.Linear(1, 1, bias=False), 0, [], count()
+    with joined(model) as job:
+        for step in job.steps(DataLoader(torch.tensor([1.0, 1, 1e-9, 1e-9, 1e9, 1e9])[:, None]), batches_per_step=2):
+            for x in step:
+                model(x).sum().backward()
+                seen += len(x)
+                losses.append(x.item())
+                next(computed)
+    assert next(computed) == 10
+    assert seen == len(losses) == 6
