@@ -81,8 +81,10 @@ def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(job: TrainJ
     expected = TOLD.findall(job.output(healthy))
     (tmp_path / "faults.toml").write_text(fault([3], "restore", 1) + fault([1], "forward", 5) + fault([2], "reduce", 6))
     command.append(f"--checkpoint.resume={tmp_path}/step-00000004")
-    agent = job.torchrun(4, command=command, environment={**short, "ELASWAVE_FAULTS": str(tmp_path / "faults.toml")})
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "5"}
+    agent = job.torchrun(4, command=command, environment=short | wounding)
     assert job.ended(agent) == 0, job.story()
+    assert "keeps its own" not in job.output(agent)
     assert TOLD.findall(job.output(agent)) == expected[4:]
     assert main(["export", f"{tmp_path}/step-00000004", str(tmp_path / "model.safetensors")]) == 0
     assert load_file(tmp_path / "model.safetensors")["layers.0.feed_forward.w2.weight"].shape == (32, 88)

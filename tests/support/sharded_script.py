@@ -10,6 +10,7 @@ import sys
 import torch
 import torch.distributed as dist
 from support.paced import pause
+from support.replaced import await_crew
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
@@ -117,6 +118,8 @@ def partners(job, loader):
         clip_grad_norm_(model.parameters(), 0.5)
         optimizer.step()
         say(job, step)
+        if str(step.number) == os.environ.get("COMPLETE_AT"):
+            await_crew(job, 4)
     return model, optimizer
 
 

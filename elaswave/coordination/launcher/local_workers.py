@@ -68,6 +68,7 @@ class WorkerHandler(SubprocessHandler):
 WORKER_ID = "ELASWAVE_WORKER_ID"
 
 RETRY_START_S = 1.0
+SPARE_WAIT_S = 3.0  # for one that has started with the workers, and is a little behind them
 
 log = logging.getLogger("elaswave.launch")
 
@@ -229,9 +230,10 @@ class LocalWorkers:
             self._context._running_local_ranks.discard(local_rank)
             return
         if rank.start_s is not None:
+            waited_s = self._now() - rank.start_s
             if self._finished:
                 self._context._running_local_ranks.discard(local_rank)
-            elif self._now() >= rank.start_s and not self._adopt_spare(local_rank, rank) and not self._copy_is_near:
+            elif waited_s >= 0 and not self._adopt_spare(local_rank, rank) and not self._spare_is_near(waited_s):
                 self._start(local_rank, rank)
             return
         if not rank.joined and (view := self._service.view) is not None:
@@ -378,11 +380,13 @@ class LocalWorkers:
     def _spare_pids(self) -> list[int]:
         return [spare.handler.proc.pid for spare in self._spares]
 
-    @property
-    def _copy_is_near(self) -> bool:
-        """Whether a lost worker is replaced sooner by the copy of an understudy than by a new process."""
+    def _spare_is_near(self, waited_s: float) -> bool:
+        """Whether a lost worker is replaced sooner by a spare that isn't ready yet than by a new process."""
         is_coming = self._adopts_copies and self._can_restart and self._copies.coming(self._spare_pids)
-        return bool(is_coming) or any(spare.is_copy for spare in self._spares)
+        is_training = self._service.view is not None and not self._service.view.paused
+        return bool(is_coming) or any(
+            spare.is_copy or (is_training and waited_s < SPARE_WAIT_S) for spare in self._spares
+        )
 
     @property
     def _can_restart(self) -> bool:

@@ -129,7 +129,9 @@ def _has_state(generator: Any) -> bool:
 
 
 def _shape_of(reached: Reached) -> str:
-    keys = [key if is_immutable(key) else None for key in reached.entries] if isinstance(reached.entries, dict) else ()
+    """The keys of functions don't count: those of hooks are numbers that each process counts for itself."""
+    entries = reached.entries.items() if isinstance(reached.entries, dict) else ()
+    keys = [key if is_immutable(key) and not callable(value) else None for key, value in entries]
     return f"{type(reached.thing).__qualname__} {len(reached.entries or ())} {keys}"
 
 
