@@ -28,7 +28,8 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.layers.engine import LayersEngine
     from elaswave.layers.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.loop.batches import Evaluation
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
     from elaswave.pipeline.counting import LossSum
     from elaswave.sharded.loop import ShardedLoop
     from elaswave.zero.schema import Choose, Make

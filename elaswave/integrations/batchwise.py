@@ -26,7 +26,7 @@ from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
 from elaswave.loop import epochs
 from elaswave.loop.batches import batches_of, share_list
-from elaswave.loop.loop import Step
+from elaswave.loop.step import Step
 from elaswave.loop.streams import NONE
 
 BYTES_PER_S, FIXED_S = 3e8, 2e-3  # estimated speed and fixed cost of exchanging outputs

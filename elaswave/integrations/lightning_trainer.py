@@ -36,8 +36,8 @@ from elaswave.integrations.launched import once, role
 from elaswave.job import Job, loop_of
 from elaswave.loop import reports
 from elaswave.loop.batches import batches_of
-from elaswave.loop.loop import Step
 from elaswave.loop.states import storable
+from elaswave.loop.step import Step
 from elaswave.loop.streams import NONE
 from elaswave.numerics.digests import digest_of_all, flat
 

@@ -30,9 +30,9 @@ from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.job import Job, loop_of
-from elaswave.loop.loop import Step
 from elaswave.loop.replay.replay import Kind
 from elaswave.loop.script import openings
+from elaswave.loop.step import Step
 from elaswave.member.member import run_folder
 from elaswave.numerics.digests import digest_of_all, flat
 

@@ -1,6 +1,6 @@
 """The engine for loops that a script writes itself: every worker has the whole state.
 
-`loop` goes from a step's first batch to its commit; `crew` shares the batches out, also when members are lost.
+`loop` goes from step to step, `step` through the batches of one; `crew` shares these out, also when members are lost.
 """
 
 __all__ = [
@@ -15,5 +15,6 @@ __all__ = [
     "order",
     "reports",
     "states",
+    "step",
     "streams",
 ]

@@ -8,7 +8,8 @@ from elaswave.errors import ConfigError
 from elaswave.loop.kept import is_cut
 
 if TYPE_CHECKING:
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
 
 EARLY = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
 

@@ -31,7 +31,8 @@ from elaswave.loop.streams import Ahead, Coming, Lanes, Whole, without_batches
 from elaswave.rng import key_of
 
 if TYPE_CHECKING:
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
 
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
 

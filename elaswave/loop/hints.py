@@ -11,7 +11,8 @@ from elaswave.loop.kept import is_cut
 from elaswave.loop.script.changes import listed
 
 if TYPE_CHECKING:
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
 
 CALLS = "calls "  # begins the place of a worker that is in a call of the script, such as job.save
 

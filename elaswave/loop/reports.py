@@ -24,7 +24,8 @@ from elaswave.numerics.digests import Digests
 
 if TYPE_CHECKING:
     from elaswave.loop.crew import Crew
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
     from elaswave.member.member import Member
 
 

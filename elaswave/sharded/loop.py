@@ -22,8 +22,9 @@ from elaswave.event_fields import Left
 from elaswave.loop import states
 from elaswave.loop.holders import steps_by_row
 from elaswave.loop.kept import Gradients, is_cut
-from elaswave.loop.loop import Loop, Step
+from elaswave.loop.loop import Loop
 from elaswave.loop.states import Leaf, joined, leaves_of
+from elaswave.loop.step import Step
 from elaswave.member.carrier import gather_json
 from elaswave.member.member import Member
 from elaswave.member.views import wait

@@ -27,7 +27,7 @@ from elaswave.device import bring, settle
 from elaswave.job import Job
 from elaswave.kernels import in_torch
 from elaswave.loop.kept import Kept
-from elaswave.loop.loop import Step
+from elaswave.loop.step import Step
 from elaswave.numerics.sums import Sums
 
 DEVICE = torch.device("pretend", 0)

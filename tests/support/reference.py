@@ -25,7 +25,7 @@ from elaswave.event_fields import FIELDS
 from elaswave.events import Kind
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.loop.batches import Evaluation
-from elaswave.loop.loop import Step
+from elaswave.loop.step import Step
 
 DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {int: "number", float: "number", str: "text", bool: "`true`, `false`"}

@@ -15,7 +15,8 @@ from elaswave.loop.replay import shortcuts
 from elaswave.loop.replay.replay import Kind
 
 if TYPE_CHECKING:
-    from elaswave.loop.loop import Loop, Step
+    from elaswave.loop.loop import Loop
+    from elaswave.loop.step import Step
 
 NO_BATCH = object()
 
