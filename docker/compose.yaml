@@ -4,7 +4,11 @@
 #   docker compose -f docker/compose.yaml up --build
 #   docker/kill.sh                 # ends one worker, or with an argument such as host2 a whole host, with SIGKILL
 #
-# The live page is at http://localhost:9400.
+# That trains a config. A script of yours, in the folder SCRIPTS, with its arguments:
+#
+#   SCRIPTS=$PWD TRAIN="/scripts/train.py --epochs 3" docker compose -f docker/compose.yaml up
+#
+# NODES=2:64 lets an unedited script with DDP or FSDP go on with two hosts. The live page is at http://localhost:9400.
 name: elaswave
 
 x-host: &host
@@ -14,22 +18,17 @@ x-host: &host
     dockerfile: docker/Dockerfile
   environment:
     ELASWAVE_SECRET: ${ELASWAVE_SECRET:?set it to a random text of 16 characters or more}
-  command:
-    - --rdzv-backend=elaswave
-    - --rdzv-endpoint=host1:29400,host2:29400,host3:29400
-    - --rdzv-id=compose
-    - --nnodes=1:64
-    - --nproc-per-node=2
-    - --max-restarts=1000
-    - -m
-    - elaswave.train
-    - --config=configs/train/gpt_tiny.toml
-    - --training.steps=1000
-    - --elasticity.min_workers=2
-    - --checkpoint.every_steps=100
-    - --checkpoint.resume=auto # after `docker compose stop` and `up` the job goes on
+    # after `docker compose stop` and `up` the job goes on; these hold where the script has not chosen itself
+    ELASWAVE_CHECKPOINT_EVERY_STEPS: "100"
+    ELASWAVE_CHECKPOINT_RESUME: auto
+  command: >-
+    --rdzv-backend=elaswave --rdzv-endpoint=host1:29400,host2:29400,host3:29400 --rdzv-id=compose
+    --nnodes=${NODES:-4:64} --nproc-per-node=2 --max-restarts=1000
+    ${TRAIN:--m elaswave.train --config=configs/train/gpt_tiny.toml --training.steps=1000 --elasticity.min_workers=2}
+  working_dir: /runs # what the script saves is seen by all hosts
   volumes:
     - runs:/runs
+    - ${SCRIPTS:-.}:/scripts:ro
   shm_size: 1gb
   stop_signal: SIGTERM
   stop_grace_period: 30s

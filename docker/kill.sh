@@ -12,13 +12,12 @@ if (($# > 0)); then
 fi
 
 host=host$((RANDOM % 4 + 1))
-# process 1 is the host's agent; the image has no ps
+# process 1 is the host's agent, which starts workers with `python -u`; the image has no ps
 # shellcheck disable=SC2016
 "${compose[@]}" exec --no-TTY "$host" bash -c '
     for process in /proc/[0-9]*; do
-        name=${process##*/}
-        if ((name > 1)) && tr "\0" " " < "$process/cmdline" | grep --quiet -- "-m elaswave.train"; then
-            workers+=("$name")
+        if grep --quiet "^PPid:.1$" "$process/status" && grep --quiet --null-data --line-regexp -- -u "$process/cmdline"; then
+            workers+=("${process##*/}")
         fi
     done 2> /dev/null
     victim=${workers[RANDOM % ${#workers[@]}]}

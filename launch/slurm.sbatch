@@ -1,12 +1,16 @@
 #!/usr/bin/env bash
 # One torchrun agent per node; a node that dies does not end the job, and more nodes may join it while it runs.
 #
-#   sbatch --nodes=4 launch/slurm.sbatch configs/train/gpt_tiny.toml
-#   JOIN=<job id> sbatch --nodes=1 launch/slurm.sbatch configs/train/gpt_tiny.toml     # two more hands for that job
+#   sbatch --nodes=4 launch/slurm.sbatch train.py --epochs 3                    # or: -m MODULE ARGUMENTS
+#   sbatch --nodes=4 launch/slurm.sbatch configs/train/gpt_tiny.toml --checkpoint.every_steps=100
+#   JOIN=<job id> sbatch --nodes=1 launch/slurm.sbatch train.py --epochs 3      # one more node for that job
 #
-# Submit it from storage that all nodes see: run folder and secret are made there. Set WORKERS_PER_NODE when it is not
-# the number of GPUs per node. Set checkpoint.every_steps, in the config or behind it on the line: then a job whose time
-# is up, or whose nodes others need, saves its last step, is queued again, and goes on. docs/clusters.md has the details.
+# Submit it from storage that all nodes see: run folder and secret are made there. A job whose time is up, or whose
+# nodes others need, saves its last step, is queued again, and goes on. docs/clusters.md has the details.
+#
+#   WORKERS_PER_NODE  when it is not the number of GPUs per node
+#   MIN_NODES         for an unedited script with DDP or FSDP that can go on with fewer nodes than it began with
+#   MAX_REQUEUES      for an unedited script, of which nobody knows whether it saves anything (20)
 
 #SBATCH --job-name=elaswave
 #SBATCH --ntasks-per-node=1
@@ -18,8 +22,6 @@
 
 set -euo pipefail
 
-config=${1:?usage: sbatch launch/slurm.sbatch CONFIG [--section.key=value ...]}
-shift
 job=${JOIN:-$SLURM_JOB_ID}
 port=$((29400 + job % 1000))
 workers=${WORKERS_PER_NODE:-${SLURM_GPUS_ON_NODE:-1}}
@@ -28,15 +30,32 @@ ended=$state.$SLURM_JOB_ID
 export ELASWAVE_SECRET_FILE=$state/secret
 export ELASWAVE_RUNS=${ELASWAVE_RUNS:-${SLURM_SUBMIT_DIR:-$PWD}/runs}
 
+case ${1:?usage: sbatch launch/slurm.sbatch SCRIPT.py [ARGUMENTS], or CONFIG [--section.key=value ...]} in
+    *.py | -m)
+        program=("$@")
+        # they hold where the script has not chosen itself
+        export ELASWAVE_CHECKPOINT_EVERY_STEPS=${ELASWAVE_CHECKPOINT_EVERY_STEPS:-1000}
+        export ELASWAVE_CHECKPOINT_RESUME=${ELASWAVE_CHECKPOINT_RESUME:-auto}
+        ;;
+    *)
+        program=(-m elaswave.train --config "$1" --checkpoint.resume=auto "${@:2}")
+        MIN_NODES=${MIN_NODES:-1} # a config says how large a step is
+        ;;
+esac
+
 if [[ -z ${JOIN:-} ]]; then
     # any of the first three nodes can lead the job, and newcomers find it at any that is left
     mapfile -t nodes < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
     (umask 077 && mkdir -p "$state" && head -c 32 /dev/urandom | base64 > "$state/secret")
     printf '%s\n' "${nodes[@]:0:3}" | sed "s/\$/:$port/" | paste -sd, > "$state/seeds"
+    echo "${MIN_NODES:-${#nodes[@]}} ${ELASWAVE_WORKERS:-$((${#nodes[@]} * workers))}" > "$state/size"
 elif [[ ! -e $state/seeds ]]; then
     echo "there is no job $job to join: $state is gone" >&2
     exit 1
 fi
+# a Trainer, Accelerate and Lightning compute the steps of as many workers as the job began with, also in nodes that join
+read -r min_nodes ELASWAVE_WORKERS < "$state/size"
+export ELASWAVE_WORKERS
 trap 'rm -rf "$ended"' EXIT
 rm -rf "$ended" && mkdir "$ended"
 
@@ -49,23 +68,29 @@ if [[ $(srun --help) == *--ignore-signals* ]]; then options+=(--ignore-signals=T
 
 # without its own --no-kill the death of a node would end all agents, and without --kill-on-bad-exit=0 that of one agent
 # shellcheck disable=SC2016
-srun "${options[@]}" bash -c 'trap : TERM; "${@:2}"; echo $? > "$1/$SLURM_PROCID"' agent "$ended" \
+srun "${options[@]}" bash -c 'trap : TERM USR1; "${@:2}"; echo $? > "$1/$SLURM_PROCID"' agent "$ended" \
     torchrun --rdzv-backend=elaswave --rdzv-endpoint="$(< "$state/seeds")" --rdzv-id="slurm-$job" \
-    --rdzv-conf=leave_status=75 --nnodes=1:4096 --nproc-per-node="$workers" --max-restarts=100000 \
-    --monitor-interval=0.05 -m elaswave.train --config "$config" --checkpoint.resume=auto "$@" || true
+    --rdzv-conf=leave_status=75 --nnodes="$min_nodes:4096" --nproc-per-node="$workers" --max-restarts=100000 \
+    --monitor-interval=0.05 "${program[@]}" || true
 
 # what srun ends with is the worst that became of any agent, also of a job that went on without it
-has_ended_with() { grep -qsx "$1" "$ended"/*; }
+has_ended_with() { grep -qsxE "$1" "$ended"/*; }
 
-if has_ended_with 75; then
+# a job that has saved nothing would only begin anew, again and again
+can_go_on() {
+    grep -qs '"kind":"checkpoint"' "$ELASWAVE_RUNS"/*-"slurm-$job"/events/*.jsonl && return
+    grep -qs 'process group' "$ELASWAVE_RUNS"/*-"slurm-$job"/processes/* && ((${SLURM_RESTART_COUNT:-0} < ${MAX_REQUEUES:-20}))
+}
+
+if has_ended_with 75 && ! has_ended_with 69; then
     exit 0 # these nodes have left, and the job goes on with those that joined it
 fi
 [[ -n ${JOIN:-} ]] || rm -rf "$state"
 if has_ended_with 0; then
     exit 0
-elif ! has_ended_with 143; then
+elif ! has_ended_with '143|138|69'; then # SIGTERM, SIGUSR1, or too few nodes are left for an unedited script
     exit 1
-elif [[ -z $told && -z ${JOIN:-} ]] && grep -qs '"kind":"checkpoint"' "$ELASWAVE_RUNS"/*-"slurm-$job"/events/*.jsonl; then
+elif [[ -z $told && -z ${JOIN:-} ]] && can_go_on; then
     # only the agents got notice: the time is nearly up, or others need the nodes
     scontrol requeue "$SLURM_JOB_ID"
 fi

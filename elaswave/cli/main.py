@@ -57,7 +57,7 @@ On several machines, or with a scheduler, start torchrun on each machine:
 
   torchrun --rdzv-backend=elaswave --rdzv-endpoint=HOST:PORT[,HOST:PORT] \\
       --nnodes=MIN:MAX --nproc-per-node=N --max-restarts=1000 \\
-      -m elaswave.train --config CONFIG"""
+      SCRIPT [ARGUMENTS]      # or: -m elaswave.train --config CONFIG"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:

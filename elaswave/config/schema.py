@@ -5,7 +5,7 @@ A key that the TOML file leaves out has its default. docs/settings.md is generat
 
 from enum import StrEnum
 from itertools import pairwise
-from typing import Annotated, Self
+from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
@@ -404,6 +404,14 @@ class Elasticity(Section):
     leave_status: Annotated[int, Field(ge=0, le=255, repr=False)] = 0
     """Exit status of an agent whose node leaves a job that continues. A Kubernetes Job treats 0 as success and starts
     no replacement pod."""
+    stop_together: Annotated[bool, Field(repr=False)] = False
+    """A signal or notice to one node stops the whole job, which saves its step: for schedulers that start all nodes
+    again when one is lost. Otherwise only that node leaves."""
+    spot_cloud: Annotated[Literal["", "aws", "gcp", "azure"], Field(repr=False)] = ""
+    """`aws`, `gcp` or `azure`: every second, ask this cloud whether it is about to take the machine back, and treat
+    that like SIGTERM. Empty: ask nobody."""
+    metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$", repr=False)] = "http://169.254.169.254"
+    """Where that cloud's metadata service answers."""
     young_s: Annotated[float, Field(ge=0)] = 30.0
     """Crash-loop protection: after four workers in a row are lost within this time of joining, the next replacement is
     delayed by 2 s, then twice as long each time, up to a minute. 0 disables. No delay applies while the job is paused

@@ -13,6 +13,7 @@ __all__ = [
     "notices",
     "processes",
     "run_folder",
+    "spot",
     "supervise",
     "understudy",
 ]

@@ -64,7 +64,7 @@ def ensure(folder: Path, index: int) -> Path:
         raise LaunchError(f"cannot create the run folder {folder}: {error.strerror}; {remedy}") from error
     if is_new:
         check_space(folder, SPACE_BYTES, f"set {PARENT_VARIABLE} to a folder on another disk")
-    if index == 0:
+    if index == 0 or is_new:  # the nodes may share no disk
         point_latest(folder)
     return folder
 

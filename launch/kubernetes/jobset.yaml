@@ -1,8 +1,11 @@
 # A training job on Kubernetes: one pod per worker, of which each is restarted alone. Needs JobSet (jobset.sigs.k8s.io).
 #
 #   kubectl create secret generic elaswave --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
-#   kubectl create configmap elaswave --from-file=train.toml=configs/train/gpt_tiny.toml
+#   kubectl create configmap elaswave --from-file=train.py
 #   kubectl apply -f launch/kubernetes/
+#
+# Put your script's arguments behind /job/train.py below. For a config, make the map with
+# --from-file=train.toml=configs/train/gpt_tiny.toml, and write -m, elaswave.train, --config=/job/train.toml there.
 #
 # More workers while it runs: raise `replicas` below where JobSet allows it, or apply a second JobSet that names the
 # same seeds and --rdzv-id.
@@ -55,15 +58,13 @@ spec:
                     - --rdzv-endpoint=elaswave-worker-0-0.elaswave:29400,elaswave-worker-1-0.elaswave:29400,elaswave-worker-2-0.elaswave:29400
                     - --rdzv-id=elaswave
                     # a pod that is evicted from its machine must not end with 0: its Job would be complete, and start no other
-                    - --rdzv-conf=leave_status=143
-                    - --nnodes=1:4096
+                    - --rdzv-conf=leave_status=143,min_workers=2
+                    # the job begins with this many pods; an unedited script with DDP or FSDP never runs with fewer
+                    - --nnodes=8:4096
                     - --nproc-per-node=1
                     - --max-restarts=1000
-                    - -m
-                    - elaswave.train
-                    - --config=/config/train.toml
-                    - --elasticity.min_workers=2
-                    - --checkpoint.resume=auto # a job whose pods were all lost goes on, if checkpoint.every_steps is set
+                    - /job/train.py
+                  workingDir: /runs # what the script saves is seen by all pods
                   env:
                     - name: ELASWAVE_SECRET
                       valueFrom:
@@ -72,6 +73,9 @@ spec:
                           key: secret
                     - name: ELASWAVE_RUNS
                       value: /runs
+                    # a job whose pods were all lost goes on; these hold where the script has not chosen itself
+                    - {name: ELASWAVE_CHECKPOINT_EVERY_STEPS, value: "1000"}
+                    - {name: ELASWAVE_CHECKPOINT_RESUME, value: auto}
                   ports:
                     - name: control
                       containerPort: 29400
@@ -82,15 +86,15 @@ spec:
                     limits:
                       memory: 4Gi
                   volumeMounts:
-                    - name: config
-                      mountPath: /config
+                    - name: job
+                      mountPath: /job
                       readOnly: true
                     - name: runs
                       mountPath: /runs
                     - name: shared-memory
                       mountPath: /dev/shm
               volumes:
-                - name: config
+                - name: job
                   configMap:
                     name: elaswave
                 - name: runs

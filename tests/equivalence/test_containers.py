@@ -2,12 +2,12 @@
 
 import os
 import signal
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import pytest
-import yaml
+from support import recipes
 from support.pods import Names
-from support.torchrun_job import ROOT, STEPS, TrainJob
+from support.torchrun_job import TrainJob
 from support.training import digests
 
 from elaswave.faults.hosts import Hosts, problem
@@ -19,18 +19,6 @@ def hosts() -> Iterator[Hosts]:
         pytest.skip(reason)
     with Hosts(4) as made:
         yield made
-
-
-def recipe(words: Sequence[str], job: TrainJob, **instead: str) -> list[str]:
-    """torchrun's arguments in a container's recipe, with a config of this test.
-
-    `instead` replaces values of its options.
-    """
-    instead["config"] = str(job.config)
-    found = [
-        next((f"--{key}={value}" for key, value in instead.items() if w.startswith(f"--{key}=")), w) for w in words
-    ]
-    return [*found, "--elasticity.spares=0"]
 
 
 def becomes_of(status: int, *, deleted: bool) -> str:
@@ -46,15 +34,17 @@ def becomes_of(status: int, *, deleted: bool) -> str:
 
 def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
     """One is evicted and started on another machine, one is killed for its memory."""
-    jobset = yaml.safe_load((ROOT / "launch/kubernetes/jobset.yaml").read_text())
+    jobset = recipes.read("launch/kubernetes/jobset.yaml")
     (workers,) = jobset["spec"]["replicatedJobs"]
     (container,) = workers["template"]["spec"]["template"]["spec"]["containers"]
     names = Names(job.folder / "dns", hosts, jobset["spec"]["network"]["subdomain"])
-    command = recipe(container["args"], job)
+    *options, _script = container["args"]
+    command = [*options, "--nnodes=3:4096", *job.command()]  # three pods of eight, and a config as its comment says
+    variables = recipes.pod_variables(container, {})
 
     def start(pod: int, host: int):
         name = f"{jobset['metadata']['name']}-{workers['name']}-{pod}-0"
-        return job.start(names.torchrun(name, host, command), {"ELASWAVE_RUNS": str(job.folder / "runs")})
+        return job.start(names.torchrun(name, host, command), variables)
 
     pods = [start(pod, host) for pod, host in enumerate(range(3))]
     job.wait_size(3)
@@ -80,19 +70,18 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
 
 def test_a_compose_job_goes_on_after_stop_and_up(job: TrainJob, hosts: Hosts, unharmed: dict[int, str]):
     """One of its hosts is enough; the names of the others have no address."""
-    services = yaml.safe_load((ROOT / "docker/compose.yaml").read_text())["services"]
+    host = recipes.compose("host1", NODES="1:64", TRAIN=" ".join(job.command()))
     names = Names(job.folder / "dns", hosts)
-    command = names.torchrun("host1", 0, recipe(services["host1"]["command"], job, **{"training.steps": str(STEPS)}))
-    variables = {"ELASWAVE_RUNS": str(job.folder / "runs")}
+    command = names.torchrun("host1", 0, host.arguments)
 
-    container = job.start(command, variables)
+    container = job.start(command, host.variables)
     job.wait_size(2)
     job.wait_running(1, 2)
     container.send_signal(signal.SIGTERM)
     assert job.ended(container) == 128 + signal.SIGTERM, job.story()
 
     job.hurry()
-    assert job.ended(job.start(command, variables)) == 0, job.story()
+    assert job.ended(job.start(command, host.variables)) == 0, job.story()
     found = digests(job.history())
     assert min(found) > 1
     assert found.items() <= unharmed.items()

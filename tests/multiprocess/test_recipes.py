@@ -8,12 +8,15 @@ from pathlib import Path
 import kubernetes_validate
 import pytest
 import yaml
+from kubeflow_trainer_api import models as kubeflow
+from support import recipes
 from support.slurm import Slurm
 
 from elaswave.cli.serve import address_of
 from elaswave.config import load
 from elaswave.coordination.launch_settings import seeds_of, settings_of
 from elaswave.event_files import EVENTS_FOLDER
+from elaswave.unedited import frameworks
 
 ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent
@@ -28,6 +31,8 @@ def run(*command: object, **more) -> str:
 
 def test_scripts_have_no_known_mistakes():
     run(BIN / "shellcheck", *ROOT.glob("launch/*.sbatch"), *ROOT.glob("docker/*.sh"), ROOT / ".ci/run", timeout=60)
+    task = recipes.read("launch/skypilot.yaml")
+    run(BIN / "shellcheck", "--shell=bash", "-", input=task["setup"] + task["run"], timeout=60)
     run(BIN / "hadolint", ROOT / "docker/Dockerfile", timeout=60)
 
 
@@ -42,9 +47,25 @@ def test_kubernetes_knows_every_field(path):
         job = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": part["name"]}, **part["template"]}
         kubernetes_validate.validate(job, KUBERNETES, strict=True)
         names = [f"{document['metadata']['name']}-{part['name']}-{i}-0" for i in range(part["replicas"])]
-        check_command(
-            job["spec"]["template"]["spec"]["containers"][0]["args"], names, ROOT / "configs/train/gpt_tiny.toml"
-        )
+        options = check_command(job["spec"]["template"]["spec"]["containers"][0]["args"], names)
+        assert options["nnodes"].startswith(f"{part['replicas']}:")
+
+
+def test_kubeflow_knows_every_field():
+    """Its own models drop what they don't know."""
+    runtime, trainjob = (recipes.read(f"launch/kubeflow/{name}.yaml") for name in ("runtime", "trainjob"))
+    assert kubeflow.TrainerV1alpha1ClusterTrainingRuntime.from_dict(runtime).to_dict() == runtime
+    assert (
+        kubeflow.TrainerV1alpha1Trainer.from_dict(trainjob["spec"]["trainer"]).to_dict() == trainjob["spec"]["trainer"]
+    )
+    assert trainjob["spec"]["runtimeRef"]["name"] == runtime["metadata"]["name"]
+    pods = [recipes.trainjob(index) for index in range(3)]
+    options = [
+        f"--{name[4:].lower().replace('_', '-')}={value}"
+        for name, value in pods[0][1].variables.items()
+        if name.startswith("PET_")
+    ]
+    check_command(options, [name for name, _ in pods])
 
 
 def test_compose_starts_eight_workers_on_four_hosts():
@@ -52,9 +73,11 @@ def test_compose_starts_eight_workers_on_four_hosts():
     monitor = hosts.pop("monitor")
     check_monitor(monitor["entrypoint"] + monitor["command"])
     assert [host["hostname"] for host in hosts.values()] == list(hosts) == ["host1", "host2", "host3", "host4"]
-    for host in hosts.values():
-        assert "--nproc-per-node=2" in host["command"]
-        check_command(host["command"], list(hosts), None)
+    for host in hosts:
+        words = recipes.compose(host).arguments
+        options = check_command(words, list(hosts))
+        assert options["nproc-per-node"] == "2"
+        load(ROOT / options["config"], [word for word in words if re.match(r"--\w+\.", word)])
 
 
 def check_monitor(words: list[str]) -> None:
@@ -78,13 +101,12 @@ def test_one_pod_alone_tells_the_metrics():
     assert ["prometheus.io/scrape" in one for one in marks] == [True, False]
 
 
-def check_command(words: list[str], hosts: list[str], config: Path | None) -> None:
-    """What torchrun and the trainer are told makes sense to them."""
+def check_command(words: list[str], hosts: list[str]) -> dict[str, str]:
+    """What torchrun is told makes sense to it; returns the options."""
     options = dict(re.fullmatch(r"--([^=]+)=(.*)", word).groups() for word in words if word.startswith("--"))
     assert {host.partition(".")[0] for host, _ in seeds_of(options["rdzv-endpoint"], 4)} <= set(hosts)
     settings_of(dict(item.split("=") for item in options.get("rdzv-conf", "").split(",") if item), {})
-    overrides = [word for word in words if re.match(r"--\w+\.", word)]
-    load(config or ROOT / options["config"], overrides)
+    return options
 
 
 TORCHRUN = """#!/bin/sh
@@ -105,6 +127,9 @@ case $* in *leave_status=75*) exit "$(cat "$SLURM_FAKE/ends-$SLURMD_NODENAME")" 
         ({"a": 75, "b": 75}, {"saved": True}, 0, 0),  # others have joined, and go on
         ({"a": 143, "b": 143}, {"saved": True, "JOIN": "6"}, 143, 0),
         ({"a": 0, "b": 0}, {"old": True}, 0, 0),
+        ({"a": 138, "b": 138}, {"saved": True}, 143, 1),  # sbatch --signal=USR1@60
+        ({"a": 137, "b": 69}, {"unedited": True}, 143, 1),  # it needs the node that has died
+        ({"a": 143, "b": 143}, {"unedited": True, "restarts": 20}, 143, 0),
     ],
 )
 def test_the_slurm_script_tells_how_the_job_has_ended(agents, more, status, requeued, tmp_path):
@@ -117,11 +142,16 @@ def test_the_slurm_script_tells_how_the_job_has_ended(agents, more, status, requ
         events = tmp_path / "runs/20260101-000000-slurm-7" / EVENTS_FOLDER
         events.mkdir(parents=True)
         (events / "rank-0-a.jsonl").write_text('{"t":1,"kind":"checkpoint","step":3}\n')
-    environment = slurm.environment(list(agents), old=more.get("old", False))
+    if more.get("unedited"):
+        marks = tmp_path / "runs/20260101-000000-slurm-7" / frameworks.FOLDER
+        marks.mkdir(parents=True)
+        (marks / "a").write_text(frameworks.GROUP)
+    environment = slurm.environment(list(agents), more.get("restarts", 0), old=more.get("old", False))
     if "JOIN" in more:
         environment["JOIN"] = more["JOIN"]
         (tmp_path / ".elaswave-6").mkdir()
         (tmp_path / ".elaswave-6/seeds").write_text("a:29406\n")
+        (tmp_path / ".elaswave-6/size").write_text("1 1\n")
     done = subprocess.run(
         ["bash", ROOT / "launch/slurm.sbatch", "x.toml"], env=environment, capture_output=True, text=True, timeout=60
     )

@@ -21,7 +21,7 @@ from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElas
 from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
 
 from elaswave.clock import SYSTEM, Deadline
-from elaswave.coordination import notices
+from elaswave.coordination import notices, spot
 from elaswave.coordination.launcher.local_workers import LocalWorkers, WorkerHandler, wait_end
 from elaswave.coordination.launcher.output import WaitNotice
 from elaswave.errors import Fenced, LaunchError
@@ -61,6 +61,8 @@ class ElasticAgent(LocalElasticAgent):
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
         self._notices = notices.of_launchers()
+        self._spot_notice = threading.Event()
+        self._why_leaving = ""  # if not for a signal
         notices.outlast_terminal()
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
@@ -80,6 +82,8 @@ class ElasticAgent(LocalElasticAgent):
                 spare_delay_s=float(os.environ.get(SPARE_DELAY, DEFAULT_SPARE_DELAY_S)),
                 notice=WaitNotice(SYSTEM.monotonic(), settings.min_workers, wait_s, max_nodes, start_s),
             )
+            if settings.spot_cloud:
+                self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
             if threading.current_thread() is threading.main_thread():
                 for number in self._notices:
                     signal.signal(number, self._on_notice)
@@ -98,6 +102,7 @@ class ElasticAgent(LocalElasticAgent):
         context = self._pcontext
         if not isinstance(context, PerRankContext):
             return super()._monitor_workers(worker_group)
+        self._check_other_notices()
         if self._handler.leaving:
             self._leave(context)
             if status := self._status_after_leave(context):
@@ -116,6 +121,16 @@ class ElasticAgent(LocalElasticAgent):
             context.workers.end_all()
             raise LaunchError(context.workers.reason)  # every rank has used up its own restarts
         return result
+
+    def _check_other_notices(self) -> None:
+        """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
+        if self._handler.leaving:
+            return
+        if self._spot_notice.is_set():
+            self._why_leaving = "the cloud takes this machine back"
+        elif self._handler.node().is_told_to_stop:
+            self._why_leaving = "another node has got notice"
+        self._handler.leaving |= bool(self._why_leaving)
 
     def _exit_barrier(self) -> None:
         """After the end of this node's workers, wait until the view has no members."""
@@ -150,7 +165,10 @@ class ElasticAgent(LocalElasticAgent):
         timeout_s, name = self._handler.settings.leave_timeout_s, (self._notice.signal or signal.SIGTERM).name
         if not self._handler.is_below:
             when = "" if context.workers.own_processes else " after the current step"
-            log.warning("elaswave: %s: leaving%s (at most %.0f s); repeat it to end at once", name, when, timeout_s)
+            hint = "" if self._why_leaving else "; repeat it to end at once"
+            log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", self._why_leaving or name, when, timeout_s, hint)
+        if self._handler.settings.stop_together:
+            self._handler.node().stop_job()
         context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
         context.workers.end_newcomers()
         is_interrupt, is_at_rest = self._notice.signal == signal.SIGINT, self._handler.node().at_rest()
@@ -166,11 +184,13 @@ class ElasticAgent(LocalElasticAgent):
 
     def _status_after_leave(self, context: PerRankContext) -> int:
         service = self._handler.node()
-        view = service.wait_empty(Deadline(OTHERS_S))
+        settings = self._handler.settings
+        # a scheduler that stops all together may kill the others as soon as this node has ended
+        view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else OTHERS_S))
         if view is not None and view.finished:
             return 0
-        if view is not None and context.workers.others_go_on(view):
-            return self._handler.settings.leave_status
+        if view is not None and context.workers.others_go_on(view) and not settings.stop_together:
+            return settings.leave_status
         return 128 + (self._notice.signal or signal.SIGTERM)
 
 

@@ -65,6 +65,7 @@ class NodeCore:
     started: str = ""  # UTC start time of the job, once this node is in one
     index: int | None = None
     error: ElasWaveError | None = None
+    is_told_to_stop: bool = False  # by a node that stops the whole job
     _linked: msg.Address | None = None
     _heard_at: float = 0.0
     _beat_at: float = 0.0
@@ -172,6 +173,9 @@ class NodeCore:
         self._coordinate(now, Coordinator.connected, self.hello(), self.failover.own[0])
         self.settle(now)
 
+    def stop_job(self, now: float) -> None:
+        self._to_primary(now, msg.StopJob())
+
     def hello(self) -> msg.NodeHello:
         return msg.NodeHello(
             version=msg.VERSION,
@@ -247,6 +251,8 @@ class NodeCore:
             case msg.NewView():
                 if known < message.view.epoch:
                     self._to_primary(now, msg.Resend())
+            case msg.StopJob():
+                self.is_told_to_stop = True
             case msg.Suspect(worker_id=worker_id):
                 self.workers.suspected(worker_id)
             case msg.Await(worker_id=worker_id):

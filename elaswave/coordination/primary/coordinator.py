@@ -179,6 +179,8 @@ class Coordinator:
                     return out
             case msg.Report():
                 node.report = message
+            case msg.StopJob():
+                out += [Send(other_id, message) for other_id, _ in self._roll.connected()]
             case msg.Resend():
                 node.sent_epoch = -1
             case msg.Suspect(worker_id=worker_id) if view is not None:

@@ -2,8 +2,8 @@
 
 worker --> node      WorkerHello, Standby, Join, Pulse, Suspect, Await, Depart, Failed, Bye
 node   --> worker    WorkerWelcome, Activate, Spares, NewView, LeaveSoon, Turned
-node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, Bye
-primary --> node     NodeWelcome, Redirect, Roster, NewView, Turned, Pulse
+node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
+primary --> node     NodeWelcome, Redirect, Roster, NewView, Turned, Pulse, StopJob
 primary --> seed     Claim
 """
 
@@ -239,6 +239,11 @@ class Redirect(Message):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Resend(Message):
     """Asks for the full view."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopJob(Message):
+    """A node has got notice, and all nodes shall leave with it; the primary passes this on to them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

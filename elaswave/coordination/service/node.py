@@ -346,6 +346,14 @@ class NodeService:
     def withdraw(self, fate: Fate) -> None:
         self._command(lambda core, now: core.workers.withdraw(fate))
 
+    def stop_job(self) -> None:
+        """Tell all nodes to leave."""
+        self._command(lambda core, now: core.stop_job(now))
+
+    @property
+    def is_told_to_stop(self) -> bool:
+        return self._core is not None and self._core.is_told_to_stop
+
     def failed(self, failed: Failed) -> None:
         self._command(lambda core, now: core.workers.failed(failed))
 

@@ -180,7 +180,8 @@ def listen_on_seed(seed: Address) -> socket.socket | None:
             return None
         if error.errno is None or error.errno >= 0:
             raise
-        return _listen_anywhere(port) if host == socket.gethostname() else None  # the name can't be resolved
+        is_own_name = socket.gethostname() in (host, host.partition(".")[0])  # a pod starts before its name resolves
+        return _listen_anywhere(port) if is_own_name else None
     if _is_exact(host) or not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
         return listener
     listener.close()  # /etc/hosts may map the host's own name to loopback, where no other host can reach it

@@ -1,0 +1,73 @@
+# ElasWave as a runtime of Kubeflow Trainer v2: a TrainJob that runs `torchrun train.py` survives the loss of pods.
+#
+#   kubectl apply -f launch/kubeflow/runtime.yaml
+#
+# Each namespace that uses it needs a secret and storage that all pods see:
+#
+#   kubectl create secret generic elaswave --from-literal=secret="$(head -c 32 /dev/urandom | base64)"
+#   kubectl apply -f launch/kubernetes/runs.yaml
+#
+# torchrun reads its options from the variables PET_*. The Trainer adds PET_NNODES and PET_NPROC_PER_NODE.
+apiVersion: trainer.kubeflow.org/v1alpha1
+kind: ClusterTrainingRuntime
+metadata:
+  name: elaswave
+  labels:
+    trainer.kubeflow.org/framework: torch
+spec:
+  mlPolicy:
+    numNodes: 1
+    torch: {}
+  template:
+    spec:
+      network:
+        enableDNSHostnames: true
+        publishNotReadyAddresses: true # nodes find each other before any of them is ready
+      replicatedJobs:
+        - name: node
+          template:
+            metadata:
+              labels:
+                trainer.kubeflow.org/trainjob-ancestor-step: trainer
+            spec:
+              backoffLimit: 1000 # a pod that dies is started again, the others stay
+              template:
+                spec:
+                  restartPolicy: OnFailure
+                  terminationGracePeriodSeconds: 60 # SIGTERM is a planned leave: the step is finished first
+                  tolerations: # of a dead machine, whose pods are started elsewhere after this time
+                    - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+                    - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 30}
+                  securityContext:
+                    fsGroup: 1000 # the image's user, who has to write to the volume of the runs
+                  containers:
+                    - name: node
+                      image: elaswave:latest # made by docker/Dockerfile; any image with elaswave will do
+                      workingDir: /runs # what the script saves is seen by all pods
+                      env:
+                        - name: JOB # the name of the TrainJob
+                          valueFrom:
+                            fieldRef:
+                              fieldPath: metadata.labels['jobset.sigs.k8s.io/jobset-name']
+                        - {name: PET_RDZV_BACKEND, value: elaswave}
+                        - name: PET_RDZV_ENDPOINT # any of these can lead the job; those that don't exist do no harm
+                          value: $(JOB)-node-0-0.$(JOB):29400,$(JOB)-node-0-1.$(JOB):29400,$(JOB)-node-0-2.$(JOB):29400
+                        - {name: PET_RDZV_ID, value: $(JOB)}
+                        # a pod that is evicted must not end with 0: it would count as complete, and not be replaced
+                        - {name: PET_RDZV_CONF, value: leave_status=143}
+                        - {name: PET_MAX_RESTARTS, value: "1000"}
+                        - {name: ELASWAVE_RUNS, value: /runs}
+                        # a job that was suspended goes on; these hold where the script has not chosen itself
+                        - {name: ELASWAVE_CHECKPOINT_EVERY_STEPS, value: "1000"}
+                        - {name: ELASWAVE_CHECKPOINT_RESUME, value: auto}
+                        - name: ELASWAVE_SECRET
+                          valueFrom:
+                            secretKeyRef: {name: elaswave, key: secret}
+                      volumeMounts:
+                        - {name: runs, mountPath: /runs}
+                        - {name: shared-memory, mountPath: /dev/shm}
+                  volumes:
+                    - name: runs
+                      persistentVolumeClaim: {claimName: elaswave-runs}
+                    - name: shared-memory
+                      emptyDir: {medium: Memory}

@@ -1,0 +1,28 @@
+"""A cloud's notice that it takes the machine back, from a stand-in."""
+
+import pytest
+from support.cloud import Metadata
+
+from elaswave.coordination import spot
+
+
+@pytest.mark.parametrize("cloud", spot.HAS_NOTICE)
+def test_only_the_notice_for_this_machine_counts(cloud):
+    with Metadata() as metadata:
+        assert not spot.HAS_NOTICE[cloud](metadata.url)
+        metadata.has_notice = True
+        assert spot.watch(cloud, metadata.url).wait(30)
+
+
+def test_a_service_that_fails_is_named_once_and_asked_again(monkeypatch, caplog):
+    answers = iter([*[OSError("no route")] * (2 * spot.FAILURES_TOLD), True])
+
+    def has_notice(_url: str) -> bool:
+        if isinstance(answer := next(answers), OSError):
+            raise answer
+        return answer
+
+    monkeypatch.setitem(spot.HAS_NOTICE, "aws", has_notice)
+    monkeypatch.setattr(spot, "ASK_EVERY_S", 0.0)
+    assert spot.watch("aws", "http://127.0.0.1:1").wait(30)
+    assert caplog.text.count("a notice would be missed") == 1
