@@ -146,6 +146,12 @@ def choose(wanted: str, local_rank: int) -> torch.device:
     raise ConfigError("training.device", wanted, problem)
 
 
+def own_name(visible: str, count: int, local_rank: int) -> str:
+    """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
+    names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]
+    return names[local_rank % len(names)]
+
+
 def why_unseen() -> str:
     """Torch's reason for not finding this host's GPU; empty if there is none, or `CUDA_VISIBLE_DEVICES` hides it."""
     if not DRIVER.exists() or os.environ.get(VISIBLE, "0").strip() in ("", "-1"):

@@ -8,9 +8,11 @@ from elaswave import seal
 from elaswave.coordination.last_words import ERROR_FILE, HERE, is_worker
 from elaswave.coordination.launch_settings import OWN_PROCESSES
 from elaswave.coordination.run_folder import LATER, VARIABLE, began
+from elaswave.import_hooks import AfterImport
 
 SPARE = "ELASWAVE_SPARE"
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
+ON_HOST = "ELASWAVE_UNDERSTUDY_ON_HOST"
 LOOK_S = 0.05
 
 
@@ -41,10 +43,29 @@ def seal_if_late() -> None:
     """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
     if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
         seal.begin(job_paths(), before_creating=wait_for_first_step)
+        if is_spare() and os.environ.get(ON_HOST) == "1" and EVERY_OPERATION not in os.environ:
+            AfterImport(["torch"], _stay_on_host).begin()
 
 
-def unseal_if_first() -> None:
+def _stay_on_host(_: str) -> None:
+    from elaswave import on_host
+
+    on_host.begin()
+    HERE.is_on_host = on_host.is_active()
+
+
+def is_on_host() -> bool:
+    """Whether this is an understudy whose tensors only say that they are on an accelerator."""
+    return HERE.is_on_host
+
+
+def take_over(local_rank: int) -> None:
     """A spare has got a rank; before the first step, that makes it one of the first workers."""
+    if HERE.is_on_host:
+        from elaswave import on_host
+
+        on_host.end(local_rank)
+        HERE.is_on_host = False
     if not began(_first_folder()) and not HERE.replays:
         seal.end()
 

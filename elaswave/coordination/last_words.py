@@ -46,6 +46,7 @@ class Place:
     done: bool = False  # it has seen the end of the job: only the script's own work is left
     behind: bool = False  # it is a member without the state
     replays: bool = False  # it lives through steps that the others have done
+    is_on_host: bool = False  # it only pretends to use its accelerator
 
     @property
     def lacks_state(self) -> bool:

@@ -13,7 +13,7 @@ from signal import SIGINT
 from typing import Self
 
 from elaswave.clock import Deadline
-from elaswave.coordination.arrival import is_spare, unseal_if_first
+from elaswave.coordination.arrival import is_on_host, is_spare, take_over
 from elaswave.coordination.last_words import HERE
 from elaswave.coordination.processes import Life
 from elaswave.coordination.protocol import messages as msg
@@ -206,11 +206,11 @@ class NodeClient(NodeClientCore):
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         if self.local_rank is None:
             self.stand_by()
-            self._wait_activated(until)
+            self._wait_activated(lambda: until() and not is_on_host())
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))
-        unseal_if_first()
+        take_over(self.local_rank)
         return self.local_rank, True
 
     def stand_by(self) -> None:

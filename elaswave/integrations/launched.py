@@ -29,6 +29,7 @@ from elaswave.clock import Deadline
 from elaswave.config import Config
 from elaswave.coordination import arrival, last_words
 from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
+from elaswave.device import own_name
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
@@ -69,26 +70,21 @@ def hide() -> None:
         with suppress(OSError):
             Path(mark).rename(mark + ELASTIC)
     count = torch.cuda.device_count()
-    if count > 1 and arrival.is_spare() and LOCAL_RANK not in os.environ:
+    if count > 1 and arrival.is_spare() and not arrival.is_on_host() and LOCAL_RANK not in os.environ:
         take_place()
     _hidden.update({name: os.environ.pop(name) for name in NAMES if name in os.environ})
     local_rank = _hidden.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
     if count > 1:  # without a launcher a framework takes the first one, or all
-        os.environ[DEVICES] = own_device(os.environ.get(DEVICES, ""), count, int(local_rank))
-        if torch._C._cuda_getDeviceCount() != 1:  # the driver has read the variable before, for another package
+        os.environ[DEVICES] = own_name(os.environ.get(DEVICES, ""), count, int(local_rank))
+        # The driver may have read the variable before, for another package.
+        if not arrival.is_on_host() and torch._C._cuda_getDeviceCount() != 1:
             device_index = int(local_rank) % count
             torch.cuda.set_device(device_index)
 
 
 def is_hidden() -> bool:
     return bool(_hidden)
-
-
-def own_device(visible: str, count: int, local_rank: int) -> str:
-    """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
-    names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]
-    return names[local_rank % len(names)]
 
 
 @contextmanager

@@ -4,6 +4,7 @@
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import FunctionType
 from typing import Any
 
@@ -57,6 +58,18 @@ class Attributes:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for name, value in state.items():
             set_attribute(self.thing, name, value)
+
+
+@contextmanager
+def _same_groups(thing: Any) -> Iterator[None]:
+    """An optimizer that loads a state makes new parameter groups, but the script may hold the old ones."""
+    groups = thing.param_groups if isinstance(thing, Optimizer) else None
+    yield
+    if groups is not None and len(groups) == len(thing.param_groups):
+        for group, loaded in zip(groups, [*map(dict, thing.param_groups)], strict=True):
+            group.clear()
+            group.update(loaded)
+        thing.param_groups = groups
 
 
 def is_cut(tensor: torch.Tensor) -> bool:
@@ -124,7 +137,8 @@ class Kept:
             why = f"the state is of {len(states)} objects; keep the same, in the same order"
             raise ConfigError("job.keep", len(things), why)
         for thing, state in zip(things, states, strict=True):
-            self._load_one(thing, state)
+            with _same_groups(thing):
+                self._load_one(thing, state)
 
     def _load_one(self, thing: Any, state: Any) -> None:
         thing.load_state_dict(state)

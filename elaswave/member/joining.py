@@ -24,6 +24,7 @@ from elaswave.coordination.run_folder import began, name_of
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.event_fields import Joined, Run
 from elaswave.events import Recorder
+from elaswave.member.identity import versions
 from elaswave.member.member import Member, Offer, Probe
 from elaswave.member.views import Course
 from elaswave.numerics.threads import pin_threads
@@ -219,6 +220,7 @@ def take_rank(member: Member) -> None:
     client, mesh, recorder, config = member.client, member.mesh, member.recorder, member.config
     if member.view is None:
         config_digest, facts = member.prepare_offer()
+        facts = {**versions(member.device_kind), **facts}
         deadline = Deadline(_patience_s(config))
         client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import torch
 
-from elaswave import device
+from elaswave import device, on_host
 from elaswave.communicator.group import Group
 from elaswave.communicator.mesh import Mesh
 from elaswave.communicator.torch_group import check
@@ -28,7 +28,7 @@ from elaswave.kernels import in_torch
 from elaswave.member.carrier import Carrier
 from elaswave.member.checkpoints import Checkpoints
 from elaswave.member.engine import Engine
-from elaswave.member.identity import digest_of, lacking, settings, versions
+from elaswave.member.identity import digest_of, lacking, settings
 from elaswave.member.views import Course, Replacements
 from elaswave.numerics import threads
 from elaswave.planner.plan import NOBODY
@@ -229,9 +229,12 @@ class Member:
 
     @cached_property
     def device(self) -> torch.device:
-        """The device of this worker, for `model.to(job.device)`. A warm spare waits in here until it has a rank."""
+        """The device of this worker, for `model.to(job.device)`. A spare may wait in here until it has a rank."""
         found = device.choose(self.config.training.device, 0)
         if found == device.CPU:
+            return found
+        if on_host.is_active():
+            on_host.before_move(lambda: self._enter(found, replaces=True))
             return found
         try:
             place, replaces = self.client.place()
@@ -240,10 +243,13 @@ class Member:
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
             sys.exit(0)
         found = device.choose(self.config.training.device, place)
+        self._enter(found, replaces=replaces)
+        return found
+
+    def _enter(self, found: torch.device, *, replaces: bool) -> None:
         device.enter(found, exactly=self.is_exact, replaces=replaces)
         if found.type in in_torch.KINDS and (why := in_torch.why_not(found)):
             self.recorder.emit(Error, message=f"sums and digests take longer on {found} than necessary: {why}")
-        return found
 
     def await_device(self) -> None:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
@@ -298,9 +304,9 @@ class Member:
         return digest_of(self.identity)
 
     def prepare_offer(self) -> Offer:
-        """What this process joins the job with: as it is before the first step of the script's first training."""
+        """The settings that this process joins with: as they are before the first step of its first training."""
         if self._offer is None:
-            facts = versions(self.device_kind) | lacking(self.config) | settings(self.identity)
+            facts = lacking(self.config) | settings(self.identity)
             self._offer = self.settings_digest, facts
         return self._offer
 

@@ -291,7 +291,7 @@ class LocalWorkers:
 
     def _learn_from(self, words: LastWords | None) -> None:
         """If a process has failed in its replay, so would its copies: the next begins anew, without shortcuts."""
-        if words is not None and words.replays:
+        if words is not None and (words.replays or words.is_on_host):
             self._adopts_copies = False
             for environment in self._context.envs.values():
                 environment[EVERY_OPERATION] = "1"

@@ -14,10 +14,11 @@ from typing import Any
 
 from elaswave.clock import Deadline
 from elaswave.config import Collectives
+from elaswave.coordination.arrival import ON_HOST
 from elaswave.coordination.launch_settings import free_port
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, PLAIN, UNALIGNED
+from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, UNALIGNED
 from elaswave.lab.bench.result import HERE, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.monitor.history import History
 from elaswave.monitor.runs import read_history
@@ -30,6 +31,7 @@ HALF = 0.5
 LAST = 5  # steps whose losses are compared
 JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "loop": ("a loop whose workers are killed, also while a process group forms", (2, 4, 16)),
+    "understudy": ("a loop whose workers are replaced by forks of an understudy", (4, 12)),
     "script": ("convolutions with cudnn.benchmark, padded batches, a product before the join", (4,)),
     "trainer": ("a Trainer of transformers that evaluates before and while it trains", (4,)),
     "layers": ("layers", (12,)),
@@ -155,6 +157,8 @@ class Checks:
         if kind != "trainer" or self._by is Collectives.NCCL:  # which is the default
             carried = any(commit.collectives == self._by and commit.step > kills[-1] for commit in hurt.commits)
             self._tell(f"{kind}: {self._by} carries sums again after the last loss", carried, errors)
+        if kind == "understudy":
+            self._tell(f"{kind}: has lived through the steps without a device", ON_HOST_TOLD in shown)
         self._gpus(kind, workers, re.findall(r"gpu (\S+) (\d+)", shown))
 
     def _gpus(self, kind: str, workers: int, used: Sequence[tuple[str, str]]) -> None:
@@ -172,6 +176,7 @@ class Checks:
         launcher = ["-m", "torch.distributed.run", "--rdzv-backend=elaswave", "--max-restarts=10"]
         words = [f"--rdzv-endpoint=127.0.0.1:{free_port()}", f"--nproc-per-node={workers}", "-m", MODULE, "job"]
         variables = {FAULTS: str(folder / "faults.toml")} if kills else {"ELASWAVE_SPARES": "0"}
+        variables[ON_HOST] = str(int(kind == "understudy"))
         shown = self._run([*launcher, *words, kind, str(workers), by], folder, **variables)
         return read_history(folder / "runs" / "latest"), shown
 

@@ -45,6 +45,7 @@ CONTENDERS = (PLAIN, LOOP, LAYERS)
 HIDDEN = "overlap of copying and reducing, 1 = the shorter is hidden"
 UNALIGNED = "4 bytes further on"
 SHIFTS = {UNALIGNED: 1, "256 bytes further on": 64}  # elements of float32
+ON_HOST_TOLD = "this worker began on the host"
 
 
 def seconds(work: Callable[[], object]) -> float:
@@ -354,7 +355,7 @@ def job(kind: str, workers: int, collectives: str) -> None:
         if workers > 1 and job.member.carrier.used is Collectives.LINKS:
             time.sleep(FORMS_S)
 
-    config = config_for(small=True, steps=STEPS, collectives=collectives)
+    config, began_on_host = config_for(small=True, steps=STEPS, collectives=collectives), HERE.is_on_host
     if kind == "trainer":
         _trainer(workers, after)
     elif kind == "script":
@@ -362,7 +363,7 @@ def job(kind: str, workers: int, collectives: str) -> None:
             after(one)
     else:
         with ew.join(config) as one:
-            for _ in {"loop": _loop, "layers": _layers}[kind](config, one):
+            for _ in (_layers if kind == "layers" else _loop)(config, one):
                 after(one)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
     serial, used = devices.serial(device), ""
@@ -370,6 +371,7 @@ def job(kind: str, workers: int, collectives: str) -> None:
         command = ["nvidia-smi", "--query-compute-apps=gpu_uuid", "--format=csv,noheader"]
         used = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     sys.stdout.write(f"gpu {serial or '-'} {used.count(serial) if serial else 0}\n")
+    sys.stdout.write(f"{ON_HOST_TOLD}\n" * began_on_host)
 
 
 def main() -> None:

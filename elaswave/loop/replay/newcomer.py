@@ -116,6 +116,6 @@ class Newcomer:
 
 def _prepare_fork() -> str:
     """Returns why this process can't be forked; nothing if it can."""
-    if torch.accelerator.current_accelerator(check_available=True) is not None:
+    if torch.accelerator.current_accelerator(check_available=True) is not None and not arrival.is_on_host():
         return "torch has an accelerator here, whose threads a copy would lack"
     return "" if threads.end_pools() else "it computes with several threads, which a copy would lack"

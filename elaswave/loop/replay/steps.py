@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.utils._pytree import tree_map
 
+from elaswave.coordination import arrival
 from elaswave.errors import ConfigError
 from elaswave.loop import generators
 from elaswave.loop.epochs import BEFORE, BEHIND
@@ -119,9 +120,9 @@ class ReplayedSteps:
         replay.numbers.listens = False
         for parameter in loop.kept.parameters():
             parameter.grad = None
-        if self.needs_batches or self._batch is NO_BATCH:
+        if computes := self.needs_batches or self._batch is NO_BATCH:
             yield from self._stand_ins(step)
-        else:
+        if not computes or arrival.is_on_host():
             for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
                 parameter.grad = shortcuts.worthless_like(parameter)
         step._learn(replay.take(Kind.PASS))

@@ -209,3 +209,12 @@ def test_an_object_without_a_state_is_kept_by_its_attributes():
     for stateless in (5, threading.Lock(), Record):
         with pytest.raises(ConfigError, match="has no state"):
             kept.add(stateless)
+
+
+def test_a_parameter_group_that_the_script_holds_stays_that_of_its_optimizer():
+    kept, optimizer = Kept(), torch.optim.SGD(nn.Linear(1, 1).parameters(), lr=0.1)
+    kept.add(optimizer)
+    state, group = sent(kept.states()), optimizer.param_groups[0]
+    group["lr"] = 0.5
+    kept.load(state)
+    assert (group is optimizer.param_groups[0], group["lr"]) == (True, 0.1)
