@@ -10,11 +10,13 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.launch_job import ToyJob
 
 from elaswave.coordination import bootstrap
+from elaswave.coordination.launcher import fork_server
 from elaswave.coordination.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, Server
 from elaswave.coordination.launcher.started_script import PYTHON
 
@@ -155,6 +157,16 @@ def test_workers_draw_different_numbers(server: ForkServer, folder: Path):
 @pytest.mark.parametrize("changed", [{"OMP_NUM_THREADS": "7"}, {"TORCH_LOGS": "+all"}, {"PYTHONWARNINGS": "error"}])
 def test_no_fork_with_variables_that_the_imports_have_read(server: ForkServer, changed: dict[str, str]):
     assert server.fork(["show.py"], environment(**changed), 1, 2) is None
+
+
+def test_an_import_that_copies_the_environment_has_read_no_variable(monkeypatch: pytest.MonkeyPatch):
+    def imported(name: str) -> None:
+        _ = os.environ.copy(), dict(os.environ), {**os.environ}, [*os.environ.items()], os.environ.get("ASKED")
+
+    monkeypatch.setattr(fork_server, "TRAINING", ())
+    monkeypatch.setattr(fork_server, "_import_name", imported)
+    monkeypatch.setenv(fork_server.COUNTS_WITH_NVML, "1")
+    assert fork_server.import_early(SimpleNamespace(modules=["library"])) == {"ASKED"}
 
 
 def test_no_fork_for_a_script_that_sets_such_a_variable(tmp_path: Path):

@@ -24,8 +24,9 @@ import sys
 import threading
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, KeysView, Mapping, Sequence
 from pathlib import Path
+from types import CodeType
 from typing import Any, ClassVar, NoReturn
 
 from elaswave.coordination import bootstrap, last_words
@@ -49,10 +50,19 @@ COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch 
 
 
 class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
+    """Notes the variables that are read by name; a loop over all of them, or a copy, says nothing about one."""
+
     names: ClassVar[set[str]] = set()
+    _copier: ClassVar[tuple[CodeType, int] | None] = None  # the instruction that has last asked for all names
+
+    def keys(self) -> KeysView[str]:
+        caller = sys._getframe(1)
+        _WatchedEnvironment._copier = caller.f_code, caller.f_lasti
+        return super().keys()
 
     def __getitem__(self, key: str) -> str:
-        if sys._getframe(1).f_code.co_name != "__iter__":  # a loop over all variables says nothing about one
+        caller = sys._getframe(1)
+        if caller.f_code.co_name != "__iter__" and (caller.f_code, caller.f_lasti) != self._copier:
             self.names.add(key)
         return super().__getitem__(key)
 
