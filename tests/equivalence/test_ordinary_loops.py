@@ -37,6 +37,7 @@ def test_what_depends_on_the_workers_is_refused(mistake, told, job: TrainJob):
     assert told in job.output(agent), job.story()
 
 
+@pytest.mark.slow
 def test_the_forms_of_the_manual_have_the_bits_of_one_process(job: TrainJob, tmp_path: Path, monkeypatch):
     script = tmp_path / "forms.py"
     script.write_text("\n".join(re.findall(r"```python\n(.*?)```", FORMS.read_text(), re.DOTALL)))
