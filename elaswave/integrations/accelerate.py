@@ -175,7 +175,7 @@ class Accelerator(accelerate.Accelerator):
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """See accelerate. The main process writes. A new folder appears complete or not at all."""
         if not self.is_main_process:
-            self.project_configuration.iteration += 1
+            self.project_configuration.iteration += 0 if role.is_hidden else 1
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
         with role.alone(), launched.aside(Path(output_dir)) if is_new else nullcontext(output_dir) as place:

@@ -35,8 +35,8 @@ PLAIN = bool | int | float | str | None
 PLACE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 FORMAT = 1  # of that file
 LEFT_TOO_SOON = (
-    "ends the function of the training loop, and this worker has a further batch in the step; leave the loop by "
-    "`break`, and write a `return` behind it"
+    "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
+    "`return` on one line of its own, outside of `with` and `finally`"
 )
 
 
@@ -230,6 +230,7 @@ class Batchwise:
         self._step: Step | None = None
         self._batches: Iterator[Any] = iter(())
         self._next: Any = NONE
+        self._script_loop: ScriptLoop | None = None  # while that has a batch
         self._unfinished: Iterator[Any] | None = None  # the epoch of a loop that the script is about to enter again
 
     def keep(self, *things: Any) -> None:
@@ -238,20 +239,21 @@ class Batchwise:
 
     def batches(self, loader: DataLoader, skipped: int, move: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
+        role.meet()
         script_loop = ScriptLoop(sys._getframe())
         epoch, self._unfinished = self._unfinished or self._epoch(loader, skipped), None
         for batch in epoch:
             if self._step is not None:
                 script_loop.count(self._turn(self._step) - skipped)
+            self._script_loop = script_loop
             try:
                 yield move(batch)
             except GeneratorExit:
-                # The script has counted the step as done, but this worker has a further batch in it, for which all
-                # that is put back. The script will leave its loop again after that batch.
-                if script_loop.was_left and not self._waits and loop_of(self.job).script.will_put_back:
-                    self._unfinished = epoch
-                    script_loop.enter_again(ConfigError("return", f"step {self.job.step + 1}", LEFT_TOO_SOON))
+                self._script_loop = None
+                self._unfinished = epoch if script_loop.close() else None
                 raise
+            self._script_loop = None
+            script_loop.release()
 
     def _turn(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
@@ -346,6 +348,10 @@ class Batchwise:
         self._waits = False
         self._next = next(self._batches, NONE)
         self.whole = self._next is NONE
+        if self._script_loop is not None and loop_of(self.job).script.will_put_back:
+            # The script counts the step as done and may leave its loop, but this worker has a further batch in the
+            # step. There the count is put back, and the script will leave its loop again.
+            self._script_loop.hold(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
 
     def mark_shared(self) -> None:
         """The script gathers something, which it must do on every worker: so all take part in this evaluation."""
@@ -412,7 +418,6 @@ class Loader:
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
-        role.meet()
         if any(module.training for module in training.modules):
             yield from training.batches(self.loader, self._skipped, self._move)
             return
@@ -420,6 +425,7 @@ class Loader:
         training.outputs = outputs
         try:
             for raw in outputs.through(self.loader):
+                role.meet()
                 batch = self._move(raw)
                 with outputs.of(batch):
                     yield batch

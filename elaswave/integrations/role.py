@@ -65,11 +65,16 @@ class Role:
         self._pid = os.getpid()
         job.member.mesh.on_wait = partial(self._answer_waiting, job.member.mesh)
 
+    @property
+    def is_hidden(self) -> bool:
+        """Whether the script runs its lines once more, for an additional batch, and its changes will be put back."""
+        return (loop := self._loop()) is not None and loop.script.will_put_back
+
     def is_main(self) -> bool:
         """Whether this worker is the main one, as far as it knows."""
+        if self.is_hidden:
+            return False  # so that these lines print and write nothing
         if (loop := self._loop()) is not None and loop.main:
-            if loop.script.will_put_back:
-                return False  # the script is not to see that these lines run once more, so they write nothing
             self._become(loop.is_main)
         elif self._is_main is None:
             self._is_main = self._at_start()

@@ -2,7 +2,7 @@
 
 A worker that has the batches of a lost one must run the loop's body for each of them. What the body changes in these
 additional runs is put back, but two things lie in the interpreter, and not in variables: the count of an `enumerate`
-around the loader, and a `break` that has ended the loop.
+around the loader, and a `break` or `return` that has ended the loop.
 """
 
 import ctypes
@@ -11,8 +11,8 @@ import gc
 import inspect
 import sys
 from collections.abc import Container
-from functools import cached_property
-from types import FrameType, GeneratorType
+from functools import cache, cached_property
+from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
 from elaswave.member.life import by_choice
@@ -30,6 +30,8 @@ class ScriptLoop:
         self._frame = frame if is_for else None
         self._line = frame.f_lineno if frame is not None else 0
         self._counted = 0
+        self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the loop is held
+        self._is_left = False
 
     @cached_property
     def _counts(self) -> list[ctypes.c_ssize_t]:
@@ -45,28 +47,66 @@ class ScriptLoop:
                 count.value += number - self._counted
         self._counted = number + 1
 
-    @property
-    def was_left(self) -> bool:
-        """Whether the generator is being closed by a `break` or `return` of the loop."""
-        return by_choice(self._frame)
+    def hold(self, refusal: Exception) -> None:
+        """Until `release`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
 
-    def enter_again(self, refusal: Exception) -> None:
-        """Let the script go on at its `for`, as a debugger's `jump` does; it gets `refusal` where that can't be."""
+        It gets `refusal` where that can't be: if its function returns in the very line that decides to.
+        """
         frame = self._frame
-        assert frame is not None
-        tracer, frame_tracer = sys.gettrace(), frame.f_trace
+        if frame is None:
+            return
 
-        def jump(_frame: FrameType, _event: str, _argument: object) -> None:
-            try:
-                frame.f_lineno = self._line  # type: ignore[misc]
-            except ValueError:  # the function returns without a further line
-                raise refusal from None
-            finally:
-                frame.f_trace = frame_tracer
-                sys.settrace(tracer)
+        def trace(_frame: FrameType, event: str, _argument: object) -> None:
+            is_about_to_return = event == "line" and frame.f_lasti in _returning(frame.f_code)
+            if self._is_left or is_about_to_return:
+                self._is_left = True
+                try:
+                    frame.f_lineno = self._line  # type: ignore[misc]
+                except ValueError:
+                    raise refusal from None
+                finally:
+                    self.release()
+            elif event == "return":
+                self.release()
 
-        frame.f_trace = jump
+        self._tracers = sys.gettrace(), frame.f_trace
+        frame.f_trace = trace
         sys.settrace(lambda *_: None)
+
+    def release(self) -> None:
+        """Give a debugger or a measurement of coverage its place back."""
+        if self._frame is not None and self._tracers is not None:
+            tracer, self._frame.f_trace = self._tracers
+            self._tracers = None
+            self._is_left = False
+            sys.settrace(tracer)
+
+    def close(self) -> bool:
+        """The generator is being closed; returns whether the script will enter the loop again."""
+        self._is_left = self._tracers is not None and (self._is_left or _breaks(self._frame))
+        if not self._is_left:
+            self.release()
+        return self._is_left
+
+
+def _breaks(frame: FrameType | None) -> bool:
+    """Whether a loop is being left by the script, and has not come to the end of something like a `zip`."""
+    return frame is not None and by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
+
+
+@cache
+def _returning(code: CodeType) -> frozenset[int]:
+    """Offsets of the instructions from which a function returns within the same line, whatever happens."""
+    offsets, returning_line = set[int](), None
+    for instruction in reversed(list(dis.get_instructions(code))):
+        line = instruction.positions and instruction.positions.lineno
+        if instruction.opname in ("RETURN_VALUE", "RETURN_CONST"):
+            returning_line = line
+        elif line != returning_line or instruction.opcode in dis.hasjrel:
+            returning_line = None
+        if returning_line is not None:
+            offsets.add(instruction.offset)
+    return frozenset(offsets)
 
 
 def _owns(counter: Any, frames: Container[int]) -> bool:

@@ -73,8 +73,19 @@ def classes() -> nn.Module:
     )
 
 
-@pytest.mark.parametrize(("make", "accumulate"), [(causal, 3), (lora, 2), (classes, 1)])
-def test_transformers(make, accumulate, tmp_path):
+@pytest.fixture
+def default_dtype(request):
+    torch.set_default_dtype(request.param)
+    yield request.param
+    torch.set_default_dtype(torch.float32)
+
+
+@pytest.mark.parametrize(
+    ("make", "accumulate", "default_dtype"),
+    [(causal, 3, torch.float32), (lora, 2, torch.float32), (classes, 1, torch.float32), (classes, 1, torch.float64)],
+    indirect=["default_dtype"],
+)
+def test_transformers(make, accumulate, default_dtype, tmp_path):
     data = [text(index) for index in range(31)]
     if make is classes:
         data = [{"input_ids": one["input_ids"], "labels": number % 2} for number, one in enumerate(data)]
@@ -99,6 +110,7 @@ def test_transformers(make, accumulate, tmp_path):
         found.append(weights(model))
         losses.append([one["loss"] for one in trainer.state.log_history if "loss" in one])
     torch.testing.assert_close(found[1], found[0], rtol=1e-3, atol=1e-4)
+    assert found[1].dtype == default_dtype
     assert losses[1] == pytest.approx(losses[0], abs=1e-3)
 
 
@@ -139,7 +151,8 @@ def net() -> nn.Module:
         lambda optimizer: torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.2, total_steps=14),  # ends before the loop
     ],
 )
-def test_accelerate(schedule):
+@pytest.mark.parametrize("default_dtype", [torch.float32, torch.float64], indirect=True)
+def test_accelerate(schedule, default_dtype):
     found = []
     for kind in (accelerate.Accelerator, elastic_accelerate.Accelerator):
         accelerator, model = kind(gradient_accumulation_steps=2, cpu=True), net()

@@ -1,6 +1,7 @@
 """A script's loop over batches neither counts the additional ones, nor ends before them."""
 
 import sys
+from contextlib import suppress
 
 import pytest
 from tqdm import tqdm
@@ -19,12 +20,14 @@ class Twice:
         while self.left:
             number = self.left.pop(0)
             loop.count(number)
+            if number in self.left:
+                loop.hold(LookupError("no line is left"))
             try:
                 yield number
             except GeneratorExit:
-                if loop.was_left and number in self.left:
-                    loop.enter_again(LookupError("no line is left"))
+                loop.close()
                 raise
+            loop.release()
 
 
 @pytest.mark.parametrize("wrap", [lambda batches: batches, lambda batches: tqdm(batches, disable=True)])
@@ -38,18 +41,30 @@ def test_enumerate_counts_a_batch_once_and_break_waits_for_the_last(wrap):
     assert sys.gettrace() is tracer
 
 
-def test_an_error_leaves_the_loop_at_once_and_a_return_is_refused():
-    def train(loader, step):
-        for _ in loader:
-            return step()
-        return None
+@pytest.mark.parametrize(
+    ("body", "left"),
+    [
+        ("if n == 1:\n   break", [2, 2]),
+        ("if n == 1:\n   return n + 1", [2, 2]),
+        ("with suppress():\n   if n == 1: break\n n = None", [2, 2]),
+        ("if n == 1: return", LookupError),
+        ("1 / n", ZeroDivisionError),
+    ],
+)
+def test_a_function_ends_after_the_last_batch_of_a_step_or_with_an_error(body, left):
+    loader, names, tracer = Twice(), {"suppress": suppress}, sys.gettrace()
+    exec(f"def train(loader):\n for n in loader:\n  {body}", names)
+    if isinstance(left, list):
+        names["train"](loader)
+        assert loader.left == left
+    else:
+        with pytest.raises(left):
+            names["train"](loader)
+    assert sys.gettrace() is tracer
 
-    loader = Twice()
-    with pytest.raises(ZeroDivisionError):
-        train(loader, lambda: 1 / 0)
-    assert len(loader.left) == 5
-    with pytest.raises(LookupError, match="no line is left"):
-        train(Twice(), lambda: 1)
+
+def test_a_loop_that_comes_to_its_end_is_not_entered_again():
+    assert [number for _, number in zip(range(3), Twice(), strict=False)] == [0, 0, 1]
 
 
 def test_an_iterator_that_outlives_its_enumerate_is_left_alone():
