@@ -85,7 +85,7 @@ class Unkept:
         self._has_warned = False
 
     def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        """All that don't share their memory with the sharded tensors of the `state`; takes tens of milliseconds."""
+        """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
         inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.things])
         known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_cut(tensor)]

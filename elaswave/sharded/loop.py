@@ -5,6 +5,7 @@ lost, the script must not see an error within its step: the rest of the step goe
 nothing. Then the others restore the state after the last step, cut for one worker less, and the step is offered again.
 """
 
+import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import compress
@@ -13,6 +14,7 @@ from typing import Any, TypeVar
 import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+from torch.distributed.tensor import DTensor
 
 from elaswave.communicator.group import Group, GroupSpec
 from elaswave.config import Numerics
@@ -26,6 +28,7 @@ from elaswave.loop.loop import Loop
 from elaswave.loop.states import Leaf, joined, leaves_of
 from elaswave.loop.step import Step
 from elaswave.member.carrier import gather_json
+from elaswave.member.joining import SoloClient
 from elaswave.member.member import Member
 from elaswave.member.views import wait
 from elaswave.numerics.digests import Digests
@@ -38,33 +41,13 @@ from elaswave.sharded.kept import CutGradients, CutKept, Rounds
 from elaswave.sharded.process_group import JobGroup
 from elaswave.sharded.shards import Held, apart, copy_to_neighbours, holders, layout, newest, packed, unpacked
 from elaswave.sharded.sums import Reduce
-from elaswave.sharded.torch_fsdp import AllGather, Unit
-from elaswave.sharded.whole_tensors import WholeTensors
+from elaswave.sharded.torch_fsdp import Unit
+from elaswave.sharded.whole_tensors import Gather, WholeTensors
 from elaswave.zero import ring
 from elaswave.zero.layout import supply
 from elaswave.zero.remap import Part, Remap
 
 Result = TypeVar("Result")
-
-
-class Gather(AllGather):
-    """Takes the place of FSDP2's collective that gathers the weights of a unit."""
-
-    def __init__(self, loop: "ShardedLoop", name: str) -> None:
-        self._loop = loop
-        self._name = name
-
-    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
-
-    def __call__(
-        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
-    ) -> None:
-        device = output_tensor.device
-        self._loop.meet(f"uses the sharded module {self._name} outside of job.share")
-        done = self._loop.carry(device, lambda crew: crew.all_gather(input_tensor, output_tensor), "shards")
-        if not done:
-            output_tensor.zero_()  # finite, so that the script's code can go on with it
 
 
 class ShardedLoop(Loop):
@@ -103,6 +86,8 @@ class ShardedLoop(Loop):
         )  # until then, the rows of a spare must be the right ones
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
         torch_fsdp.make_group(JobGroup(self, rank, size))
+        if member.training == 0 and not isinstance(member.client, SoloClient):
+            gc.freeze()  # a recovery looks for sharded tensors among all objects, most of which are of imports
         torch_patches.distribute_alone()
         torch_patches.draw_as_one()
         torch_patches.copy_by_row()
@@ -222,7 +207,8 @@ class ShardedLoop(Loop):
         The step is given up if the script has changed the rows since the last step, as in a second pass; if it holds
         further rows, which it may have made for this step; or if others have passed its batches.
         """
-        if self._has_changed() or self._unkept.find(self._sharded_state()):
+        _, tensors, leaves = self._apart()
+        if self._has_changed(tensors, leaves) or self._unkept.find(tensors):
             return not self.give_up()
         assert self._open is not None
         self.buffers.fold(-1)  # undoes what the interrupted batch has changed
@@ -248,23 +234,22 @@ class ShardedLoop(Loop):
         digests.note("", sum(self._digests))
         return digests
 
-    def _sharded_state(self) -> list[torch.Tensor]:
-        return [*apart(super().state(), self.grid.partners)[1]]
+    def _apart(self) -> tuple[Any, list[DTensor], tuple[Leaf, ...]]:
+        return apart(super().state(), self.grid.partners)
 
-    def _has_changed(self) -> bool:
+    def _has_changed(self, tensors: Sequence[DTensor], leaves: tuple[Leaf, ...]) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
 
         Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
         """
         held = self._committed()
-        _, tensors, leaves = apart(super().state(), self.grid.partners)
         if leaves != leaves_of(held.rest) or any(tensor._version != version for tensor, version in self._versions):
             return True
         return not torch.equal(packed(tensors), held.shards[held.own])
 
     def state(self) -> dict[str, Any]:
         """What all workers have, with marks in place of sharded tensors."""
-        return apart(super().state(), self.grid.partners)[0]
+        return self._apart()[0]
 
     def _join(self, state: Mapping[str, Any]) -> None:
         """This new worker gets its rows when it begins the next step together with the others."""
@@ -275,7 +260,7 @@ class ShardedLoop(Loop):
 
     def _hold(self) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this."""
-        rest, tensors, leaves = apart(super().state(), self.grid.partners)
+        rest, tensors, leaves = self._apart()
         cut = self._held.cut if self._held else 0
         self._agree(self.crew.group, rest, packed(tensors), layout(leaves, self.grid), cut)
         self._versions = [(tensor, tensor._version) for tensor in tensors]
@@ -410,9 +395,11 @@ class ShardedLoop(Loop):
         mine = {one.key: one for one in (self._next, self._held) if one is not None}
         is_outside = bool(self._crew_of_cut) and self.lasts and not (self.is_in_step or self.gives_up or self._ends)
         has_receivers = self.whole_tensors.receivers <= {*crew.worker_ids}
+        own_rest, own_tensors, own_leaves = self._apart()
+        is_stranded = self._is_stranded or not has_receivers
         row = {
             "within": self._within,
-            "stranded": is_outside and (self._is_stranded or not has_receivers or self._has_changed()),
+            "stranded": is_outside and (is_stranded or self._has_changed(own_tensors, own_leaves)),
             "agreed": self._held and self._held.key,
             "has": [one.row for one in mine.values()],
         }
@@ -454,7 +441,7 @@ class ShardedLoop(Loop):
             raise self._stranded()
         goes_on = all(one["within"] for one in rows)
         keeps_rest = goes_on or (is_outside and before == key[0])
-        self._install(leaves, apart(super().state(), partners)[0] if keeps_rest else rest)
+        self._install(leaves, own_rest if keeps_rest else rest, own_tensors if own_leaves == leaves else [])
         self.gives_up = self._is_restored = self._within and not goes_on
 
     def _stranded(self) -> LaunchError:
@@ -468,12 +455,11 @@ class ShardedLoop(Loop):
             f"{self.member.checkpoints.advice()}"
         )
 
-    def _install(self, leaves: tuple[Leaf, ...], rest: Any) -> None:
-        """Put the rows that are held into the objects of the script, with the rest of the state."""
+    def _install(self, leaves: tuple[Leaf, ...], rest: Any, old: Sequence[DTensor]) -> None:
+        """Put the rows that are held into the objects of the script, in place of `old`, with the rest of the state."""
         assert self._held is not None
         group, held = self.crew.group, self._held
-        _, old, old_leaves = apart(super().state(), self.grid.partners)
-        aliases = self._unkept.aliases(old if old_leaves == leaves else [])
+        aliases = self._unkept.aliases(old)
         rows_move = bool(self._crew_of_cut) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(self, group.rank, group.size))
         self._meshes.renew(self.grid, group.rank)
@@ -482,7 +468,7 @@ class ShardedLoop(Loop):
         self._crew_of_cut, self.gives_up, self.is_lost = self.crew.worker_ids, False, False
         self._sums.restart(proven=held.step > 0)
         self._fill(rest, leaves, held.shards[held.own])
-        new = self._sharded_state()
+        new = self._apart()[1]
         self._unkept.renew(aliases, new, rows_move=rows_move)
         self._versions = [(tensor, tensor._version) for tensor in new]
 
@@ -594,4 +580,4 @@ class ShardedLoop(Loop):
         self.script.end_step(again=False)
         super()._commit()
         if (count := step.number - self._first_step + 1).bit_count() == 1:  # ever more rarely, as it takes a while
-            self._unkept.watch(self._sharded_state(), refuses=count == 1)
+            self._unkept.watch([tensor for tensor, _ in self._versions], refuses=count == 1)

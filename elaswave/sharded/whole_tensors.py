@@ -1,4 +1,4 @@
-"""What a script computes from the rows of all workers: norms and sums, whole tensors, distributed checkpoints.
+"""What a script gets from the rows of all workers: weights, norms and sums, whole tensors, distributed checkpoints.
 
 Within a step, a loss makes the result worthless, and the step is offered again. Outside of steps nothing is offered
 again, so the others cut the rows anew, and repeat the call.
@@ -12,18 +12,39 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from elaswave.kernels import in_torch, loops
 from elaswave.loop.kept import is_cut
 from elaswave.numerics.digests import flat
 from elaswave.sharded.kept import CutKept
-from elaswave.sharded.torch_fsdp import own_rows
+from elaswave.sharded.torch_fsdp import AllGather, own_rows
 
 if TYPE_CHECKING:
     from elaswave.sharded.loop import ShardedLoop
 
 Result = TypeVar("Result")
 HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
+
+
+class Gather(AllGather):
+    """Takes the place of FSDP2's collective that gathers the weights of a unit."""
+
+    def __init__(self, loop: "ShardedLoop", name: str) -> None:
+        self._loop = loop
+        self._name = name
+
+    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
+    ) -> None:
+        device = output_tensor.device
+        self._loop.meet(f"uses the sharded module {self._name} outside of job.share")
+        done = self._loop.carry(device, lambda crew: crew.all_gather(input_tensor, output_tensor), "shards")
+        if not done:
+            output_tensor.zero_()  # finite, so that the script's code can go on with it
 
 
 class WholeTensors:
