@@ -107,10 +107,11 @@ class Progress:
     def __init__(self, trainer: Any) -> None:
         self._trainer, self.inside = trainer, False
         self._loops, self._left_out = dict[str, Any](), set[str]()
+        self._loaded: dict[str, Any] = {"inside": False}
 
     def state_dict(self) -> dict[str, Any]:
         if not self.inside:
-            return {"inside": False}
+            return self._loaded  # a worker that has resumed passes it on, before its Trainer runs
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
         return {"inside": True, "loops": loops, "checkpoint": self._checkpoint()}
@@ -119,6 +120,7 @@ class Progress:
         """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
         if not state["inside"]:
             return
+        self._loaded = dict(state)
         self._loops = dict(state["loops"])
         _begin_anew(self._trainer.fit_loop)  # it may have loaded an older checkpoint
         epochs = self._trainer.fit_loop.epoch_progress
@@ -187,6 +189,7 @@ class Progress:
     def resume(self) -> None:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
         fit, loops, self._loops = self._trainer.fit_loop, self._loops, {}
+        self._loaded = {"inside": False}
         if loops:
             fit.load_state_dict(loops)
             _begin_anew(fit)
