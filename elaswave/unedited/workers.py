@@ -124,6 +124,7 @@ class Workers(LocalWorkers):
             self._news = ""
         self._ended = {}
         if (result := super().poll()) is not None:
+            self._peers.finish()  # the others wait for that, also if the job has ended in the midst of this call
             return result
         if self._waits_for_ranks:
             self._meet_peers()

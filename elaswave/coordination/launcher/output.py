@@ -1,6 +1,7 @@
 """What an agent shows: its workers' logs and errors, that the job waits, the node's events, and the monitoring page."""
 
 import contextlib
+import math
 import os
 import re
 import subprocess
@@ -166,6 +167,7 @@ class WaitNotice:
                 f"the job has not begun yet: {waits_for() or 'some nodes or workers are not ready'}. It waits "
                 f"{self.wait_s:g} s for missing ones, and {self.start_s:g} s for those that download or load something"
             )
+        self._next_forming_s = math.inf  # a node that joins again has no view for a moment, but the job has begun
         if not view.paused:
             resumed, self._reported_paused = self._reported_paused is not None and not view.finished, None
             self._paused_since = None
