@@ -296,7 +296,7 @@ class Shared:
     def _learn(self, results: Sequence[Any] | None) -> None:
         """In a replay: take what the batches of the others have led to."""
         if results is not None:
-            self.means, self.totals, collected = results
+            self.means, self.totals, collected = results[:3]
             self.collected = self._loop.replay.decode(collected) or []
 
     def _begin_batch(self) -> None:

@@ -2,6 +2,7 @@
 
 import copy
 import math
+import sys
 from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,7 @@ from elaswave.loop import states
 from elaswave.loop.batches import Alone, Shared, connected, owed, together
 from elaswave.loop.epochs import BEHIND
 from elaswave.loop.replay.replay import Kind
+from elaswave.loop.replay.stand_ins import forms_in
 from elaswave.loop.script import openings
 from elaswave.loop.sparse import SparseGradients
 from elaswave.numerics.sums import Crew, Sums, as_json, largest_of
@@ -57,10 +59,10 @@ class Step(Shared):
         return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
 
     def __iter__(self) -> Iterator[Any]:
-        loop = self._loop
+        loop, caller = self._loop, sys._getframe(1)
         openings.note_until_batches(is_on=False)
         if loop.replay.is_on:
-            yield from loop.replayed.batches(self)
+            yield from loop.replayed.batches(self, caller)
             return
         loop.replay.pause()
         if loop.gives_up:
@@ -79,6 +81,7 @@ class Step(Shared):
         loop.alike.begin()
         sums.begin(len(self.batches))
         self._sparse = SparseGradients(sums.parameters)
+        forms = forms_in(caller)
         loop.computing = True
         try:
             while True:
@@ -99,7 +102,7 @@ class Step(Shared):
             return
         loop.shares.end()
         self.whole = True
-        loop.replay.tell(Kind.PASS, self._results)
+        loop.replay.tell(Kind.PASS, lambda: [*self._results(), forms_in(caller) != forms])
         loop.draw_for(self.number, self.passes, BEHIND)
         loop.leave_batches()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import torch
 
-from elaswave import device, on_host
+from elaswave import device, on_host, seal
 from elaswave.communicator.group import Group
 from elaswave.communicator.mesh import Mesh
 from elaswave.communicator.torch_group import check
@@ -275,6 +275,11 @@ class Member:
     def explain(self, error: BaseException) -> None:
         if "device" in vars(self):
             device.explain(error, self.device, self.engine.saves_memory)
+        if seal.is_sealed() and self.view is not None and not HERE.lacks_state:
+            error.add_note(
+                "elaswave: this has happened while a resumed run lived through its past steps, without their batches. "
+                f"{arrival.EVERY_OPERATION}=1 leaves out less; --elasticity.script_state=off leaves out the steps"
+            )
 
     def fail(self, error: BaseException) -> None:
         """Tell the other members that the script ended with an error, unless this worker has left the job."""

@@ -5,4 +5,4 @@ tensor has given it. So it has the hooks, schedulers, iterators and counters tha
 them has run. `replay` is the face for the loop.
 """
 
-__all__ = ["journal", "newcomer", "numbers", "replay", "shortcuts", "steps"]
+__all__ = ["journal", "newcomer", "numbers", "replay", "shortcuts", "stand_ins", "steps"]

@@ -2,7 +2,9 @@
 
 import copy
 import math
+import os
 from collections.abc import Generator, Iterator, Mapping
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -14,6 +16,8 @@ from elaswave.loop import generators
 from elaswave.loop.epochs import BEFORE, BEHIND
 from elaswave.loop.replay import shortcuts
 from elaswave.loop.replay.replay import Kind
+from elaswave.loop.replay.stand_ins import Probes
+from elaswave.loop.script.objects import is_of_product
 
 if TYPE_CHECKING:
     from elaswave.loop.loop import Loop
@@ -24,13 +28,14 @@ NO_BATCH = object()
 
 class ReplayedSteps:
     """Attributes:
-    needs_batches: the script's own code is in the loop over batches, and may need to have run in every step.
+    needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every step.
     """
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self.needs_batches = True
         self._batch: Any = NO_BATCH
+        self._probes = Probes(loop.script.reached)
         self._stepped: set[int] = set()  # ids of the optimizers that have their state
         self._gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_entered = False  # the journal has the beginning of the present loop
@@ -113,15 +118,18 @@ class ReplayedSteps:
 
     # -- within a step -------------------------------------------------------------------------------------------
 
-    def batches(self, step: "Step") -> Iterator[Any]:
-        """A pass over the batches of a step: the script computes a stand-in, and gets the results of the others."""
+    def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
+        """A pass over the batches of a step: the script may compute a stand-in, and gets the results of the others."""
         loop, replay = self._loop, self._loop.replay
         step.passes, step.whole = step.passes + 1, False
         replay.numbers.listens = False
         for parameter in loop.kept.parameters():
             parameter.grad = None
-        if computes := self.needs_batches or self._batch is NO_BATCH:
-            yield from self._stand_ins(step)
+        is_of_framework = is_of_product(caller.f_globals.get("__name__"))
+        is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
+        if computes := is_needed or self._batch is NO_BATCH:
+            stand_ins = self._stand_ins(step)
+            yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
         if not computes or arrival.is_on_host():
             for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
                 parameter.grad = shortcuts.worthless_like(parameter)
@@ -130,6 +138,11 @@ class ReplayedSteps:
         loop.draw_for(step.number, step.passes, BEHIND)
         loop.leave_batches()
         replay.resume()
+
+    def _script_needs_batch(self, caller: FrameType) -> bool:
+        event = self._loop.replay.peek()
+        has_counted = event is None or event.kind != Kind.PASS or event.values[3:] != [False]
+        return has_counted or self._probes.may_count(caller) or arrival.EVERY_OPERATION in os.environ
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:
         """The loop's first batch, as often as a script sees one: its variables exist then, and no list is empty."""

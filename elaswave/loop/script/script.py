@@ -1,6 +1,6 @@
 """What one training knows of the script's own variables and objects."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
@@ -13,8 +13,8 @@ from elaswave.loop.kept import Kept, Values
 from elaswave.loop.script import older_checkpoints
 from elaswave.loop.script.changes import Changes, listed
 from elaswave.loop.script.main_values import MainValues
-from elaswave.loop.script.objects import CONTAINERS, is_of_script, roots_of_script
-from elaswave.loop.script.undo import FILLED_BY_SCRIPTS, Undo
+from elaswave.loop.script.objects import CONTAINERS, Reached, is_of_script, roots_of_script, walk
+from elaswave.loop.script.undo import FILLED_BY_SCRIPTS, PARTS_MAX, Undo
 
 
 class Script:
@@ -50,6 +50,9 @@ class Script:
         tensors = [tensor for module in kept.modules for tensor in (*module.parameters(), *module.buffers())]
         whole = [thing.values if isinstance(thing, Values) else thing for thing in kept.things if not _has_more(thing)]
         return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
+
+    def reached(self) -> Iterator[Reached]:
+        return walk(self._roots(), PARTS_MAX, self._kept_ids())
 
     def answered(self, is_main: bool) -> bool:
         """The script has asked whether this is the main worker, and gets this answer."""

@@ -4,11 +4,14 @@ import json
 import os
 import random
 import time
+from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import DataLoader
 
+import elaswave as ew
 from elaswave.coordination.launch_settings import JOURNAL
 from elaswave.loop.replay import journal, numbers
 from elaswave.loop.replay.journal import Journal
@@ -103,3 +106,37 @@ def test_a_replay_leaves_out_large_operations_on_weights_but_none_on_data(monkey
     assert all(parameter.grad.shape == parameter.shape for parameter in model.parameters())
     assert torch.equal(product, data @ data)
     assert model(tokens).any()
+
+
+@pytest.mark.parametrize(("habit", "batches"), [("none", 2), ("deep counter", 10), ("late variable", 3), ("list", 10)])
+def test_a_resumed_run_computes_batches_only_where_the_script_relies_on_them(habit, batches, tmp_path, monkeypatch):
+    def train(steps, *settings):
+        torch.manual_seed(0)
+        model, late, total = nn.Linear(2, 1), None, 0.0
+        meters = SimpleNamespace(of_training=SimpleNamespace(count=0))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with ew.join(ew.load_config(None, ["--run.progress=false", *settings])) as job:
+            job.keep(model, optimizer)
+            for step in job.steps(DataLoader(torch.randn(40, 2), 2), batches_per_step=1, steps=steps):
+                losses, meters.of_training.count = [], 0
+                for x in step:
+                    os.write(writer, b"x")
+                    loss = model(x).square().mean()
+                    loss.backward()
+                    total += loss.item()
+                    meters.of_training.count += habit == "deep counter"
+                    losses += [loss] * (habit == "list")
+                    late = loss if habit == "late variable" and step.number > 6 else None
+                optimizer.step()
+                assert meters.of_training.count or losses or habit in ("none", "late variable")
+                assert (late is not None) == (habit == "late variable" and step.number > 6)
+        return total, model.weight.tolist()
+
+    monkeypatch.chdir(tmp_path)
+    reader, writer = os.pipe()
+    expected = train(12, "--checkpoint.every_steps=10", "--checkpoint.folder=saved")
+    assert len(os.read(reader, 99)) == 12
+    assert train(12, "--checkpoint.resume=saved/step-00000010") == expected
+    assert len(os.read(reader, 99)) == batches + 2
+    os.close(reader)
+    os.close(writer)
