@@ -95,17 +95,22 @@ def _make_up() -> None:
     try:
         with generators.restoring(generators.GLOBAL):
             for frame, statement in passed:
+                place = f"{frame.f_code.co_filename}:{statement.lineno}"
                 try:
-                    _run(frame, statement)
+                    if names := _run(frame, statement):
+                        seal.tell(
+                            f"the new main worker makes {names} anew ({place}): what the lost one held there is "
+                            "gone. Make it on all workers if the training needs it, as with an average of the weights"
+                        )
                 except Exception as error:  # of the script's code
-                    place = f"{frame.f_code.co_filename}:{statement.lineno}"
                     seal.tell(f"the new main worker lacks what {place} opens: {type(error).__name__}: {error}")
     finally:
         seal.end()
     seal.move_to_ends()
 
 
-def _run(frame: FrameType, statement: ast.stmt) -> None:
+def _run(frame: FrameType, statement: ast.stmt) -> str:
+    """Returns the targets of the assignments that were due."""
     is_function = frame.f_code.co_flags & CO_OPTIMIZED
     variables: dict[str, Any] = frame.f_globals | (objects.attributes_of(frame) if is_function else {})
     before = dict(variables)
@@ -129,3 +134,5 @@ def _run(frame: FrameType, statement: ast.stmt) -> None:
                 objects.set_attribute(frame, name, value)
             else:
                 frame.f_globals[name] = value
+    stored = [node for node in ast.walk(module) if isinstance(getattr(node, "ctx", None), ast.Store)]
+    return ", ".join(dict.fromkeys(ast.unparse(node) for node in stored if not isinstance(node, ast.Tuple | ast.List)))
