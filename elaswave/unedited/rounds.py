@@ -96,7 +96,7 @@ def all_done(nodes: Nodes) -> bool:
 
 def cause_of(before: Nodes, nodes: Nodes) -> Loss | None:
     """The loss that has ended the round of the nodes `before`; None if a node has come or gone."""
-    if before.keys() - nodes.keys():
+    if before.keys() != nodes.keys():
         return None
     losses = [node.loss for node in nodes.values() if node.loss is not None]
     return min(losses, key=lambda loss: loss.order, default=None)

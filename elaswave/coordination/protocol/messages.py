@@ -17,7 +17,7 @@ from elaswave.coordination.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 from elaswave.topology import Member, View
 
-VERSION = 5  # both ends of a connection must have the same version
+VERSION = 6  # both ends of a connection must have the same version
 
 _ID = re.compile(r"[0-9a-f]{12}")
 

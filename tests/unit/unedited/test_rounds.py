@@ -55,6 +55,7 @@ def test_a_lost_node_a_killed_process_or_the_oldest_error_is_the_cause():
     assert rounds.cause_of(before, nodes(a={"loss": late}, b={"loss": early}, c={"loss": loss(3)})) == early
     assert rounds.cause_of(before, nodes(a={"loss": late}, b={"loss": early}, c={"loss": KILLED})) == KILLED
     assert rounds.cause_of(before, nodes(a={"loss": late}, b={})) is None
+    assert rounds.cause_of(before, nodes(a={"loss": late}, b={}, c={}, d={})) is None, "another has stopped for d"
 
 
 def test_a_round_begins_when_all_have_stopped_and_seen_the_same_nodes():
