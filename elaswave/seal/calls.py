@@ -29,7 +29,14 @@ def _open_descriptor(rules: Rules, real: Function, path: Any, flags: int, *more:
         place = absolute(path, options.get("dir_fd"))
         if not is_special(place) and not rules.allows(place):
             return descriptors.stand_in(place, flags)
-    return real(path, flags, *more, **options)
+    return real(path if flags & CHANGING else descriptors.to_read(path, options.get("dir_fd")), flags, *more, **options)
+
+
+def _read(_: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+    if not options.get("follow_symlinks", True):  # as `lstat` does, this tells what is on the disk
+        return real(*arguments, **options)
+    paths = [descriptors.to_read(path, options.get("dir_fd")) for path in arguments[:1]]
+    return real(*paths, *arguments[1:], **options)
 
 
 def _open_file(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
@@ -55,6 +62,7 @@ def _change(rules: Rules, real: Function, path: Any, *more: Any, **options: Any)
 
 def _remove(rules: Rules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
     place = absolute(path, dir_fd)
+    descriptors.forget([place])
     if rules.owns(place):
         real(path, dir_fd=dir_fd)
         rules.forget(place)
@@ -87,7 +95,7 @@ def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
     """Lock the real file: new workers of a machine take turns in filling a cache."""
     descriptor = file if isinstance(file, int) else file.fileno()
     path = descriptors.real_path(descriptor)
-    if path is None or not os.path.exists(path):
+    if path is None or not os.path.lexists(path):
         real(descriptor, operation)
         return
     with contextlib.suppress(KeyError):
@@ -124,6 +132,7 @@ REPLACED: dict[str, dict[str, Function]] = {
     "io": {"open": _open_file},
     "os": {
         "open": _open_descriptor,
+        "stat": _read,
         "fstat": _status,
         "mkdir": _make_folder,
         **dict.fromkeys(("system", "posix_spawn", "posix_spawnp"), _start_program),
@@ -137,5 +146,6 @@ REPLACED: dict[str, dict[str, Function]] = {
     "subprocess": {"_fork_exec": _start_program},
     "torch.serialization": {"_open_zipfile_writer": _open_torch_archive},  # these two write from native code
     "safetensors": {"serialize_file": _write_safetensors},
+    "pyarrow": dict.fromkeys(("memory_map", "input_stream"), _read),
 }
 """By module and name."""

@@ -7,15 +7,20 @@ import io
 import os
 import posix
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from elaswave.seal.rules import absolute
 
 STAND_IN = "elaswave-sealed-"
 COPIED_MAX = 256 << 20
 """A larger file that is opened to be read and written, such as a memory-mapped data set, has no stand-in."""
+RECENT_MAX = 8
 BUFFERED = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 NEW_OR_EMPTIED = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 
 _numbers: dict[str, int] = {}  # of the paths that have had a stand-in; the name of a stand-in ends with it
+_recent: dict[str, int] = {}  # descriptors of the newest stand-ins that were written anew, by path
 
 
 def link_of(descriptor: int) -> str:
@@ -49,9 +54,33 @@ def stand_in(path: str, flags: int) -> int:
         if is_read:
             with open(path, "rb") as real, open(memory, "wb", closefd=False) as copy:
                 copy.write(real.read())
+        if flags & os.O_TRUNC:
+            _remember(path, os.dup(memory))
         return posix.open(link_of(memory), flags & (os.O_ACCMODE | os.O_APPEND))
     finally:
         os.close(memory)
+
+
+def _remember(path: str, descriptor: int) -> None:
+    forget([path])
+    forget([old for old, held in _recent.items() if posix.fstat(held).st_size > COPIED_MAX // RECENT_MAX])
+    _recent[path] = descriptor
+    forget([*_recent][:-RECENT_MAX])
+
+
+def forget(paths: Iterable[str] | None = None) -> None:
+    """The real files are read from now on; by default, all."""
+    for path in [*_recent] if paths is None else paths:
+        if path in _recent:
+            os.close(_recent.pop(path))
+
+
+def to_read(path: Any, dir_fd: int | None = None) -> Any:
+    """Where this process finds what it has written to a path: libraries pass data on through scratch files."""
+    if not _recent or not isinstance(path, str | bytes | os.PathLike):
+        return path
+    descriptor = _recent.get(absolute(path, dir_fd))
+    return path if descriptor is None else link_of(descriptor)
 
 
 def real_path(descriptor: int) -> str | None:

@@ -41,6 +41,8 @@ def _guard(module_name: str) -> None:
     module, wanted = sys.modules[module_name], REPLACED[module_name].items()
     guarded = {id(real): _Guarded(real, sealed) for name, sealed in wanted if (real := getattr(module, name, None))}
     replace_everywhere(guarded)
+    for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil looks there
+        functions.update([guarded[id(real)] for real in functions if id(real) in guarded])
 
 
 def is_sealed() -> bool:
@@ -74,6 +76,7 @@ def end() -> None:
     global _rules
     if _rules is not None:
         _rules = None
+        descriptors.forget()
         descriptors.restore()
         show_output()
 

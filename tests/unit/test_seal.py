@@ -6,7 +6,9 @@ import gzip
 import logging
 import os
 import pickle
+import posix
 import shutil
+import stat
 import subprocess
 import tarfile
 import tempfile
@@ -16,6 +18,7 @@ from pathlib import Path
 
 import filelock
 import numpy as np
+import pyarrow as pa
 import pytest
 import safetensors.numpy
 import torch
@@ -98,8 +101,17 @@ def results(tmp_path, monkeypatch):
     Path("link").symlink_to("out")
 
 
+def on_disk(path):
+    """What other processes read there."""
+    with open(posix.open(path, os.O_RDONLY), "rb") as file:
+        return file.read()
+
+
 def files():
-    return {str(path): (path.lstat().st_mode, path.is_file() and path.read_bytes()) for path in Path().rglob("*")}
+    return {
+        str(path): (path.lstat().st_mode, stat.S_ISREG(path.lstat().st_mode) and on_disk(path))
+        for path in Path().rglob("*")
+    }
 
 
 def sealed(work, *, in_steps=False):
@@ -149,6 +161,21 @@ def test_nothing_is_destroyed():
 def test_programs_destroy_nothing_and_run_freely_afterwards():
     sealed(lambda: (each(PROGRAMS)(), seal.end(), PROGRAMS["rm"]()))
     assert not os.path.exists("out")
+
+
+def test_scratch_files_are_read_back_until_the_process_takes_part():
+    def work():
+        for path in ("out/file", "out/scratch"):
+            Path(path).write_text("own")
+            assert (Path(path).read_text(), pa.memory_map(path).read(), os.path.getsize(path)) == ("own", b"own", 3)
+        os.remove("out/scratch")
+        with pytest.raises(FileNotFoundError):
+            Path("out/scratch").read_text()
+        seal.end()
+        assert Path("out/file").read_text() == "trained"
+        shutil.copy2("link", "copied", follow_symlinks=False)
+
+    sealed(work, in_steps=True)
 
 
 def test_temporary_folders_are_real():
