@@ -43,6 +43,7 @@ launched.hide()  # before a script makes its TrainingArguments
 GO_ON = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
 OWN = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
+SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
 TOKENS = "_total_train_tokens"  # attribute in which TRL's trainers count
 SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
@@ -549,12 +550,12 @@ class Elastic(_Other):
         self.store_flos()
         self.__scales.note()
 
-        def save_checkpoint() -> str | None:
+        def save_checkpoint() -> dict[str, Any]:
             self.__check_role()
             super(Elastic, self)._save_checkpoint(model, trial)
-            return self.state.best_model_checkpoint
+            return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
-        self.state.best_model_checkpoint = self.__job.on_main(save_checkpoint)
+        vars(self.state).update(self.__job.on_main(save_checkpoint) or {})
 
     def __save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
