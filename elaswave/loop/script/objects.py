@@ -51,7 +51,7 @@ def is_of_script(module: str) -> bool:
     """Whether a module is neither installed nor built in."""
     path = getattr(sys.modules.get(module), "__file__", None) or STANDARD_LIBRARY
     is_installed = "-packages/" in path or path.startswith(STANDARD_LIBRARY) or is_of_product(module)
-    return module == "__main__" or not is_installed
+    return module == "__main__" or (path.startswith("/") and not is_installed)  # `torch.ops` makes up a file
 
 
 def is_of_product(module: Any) -> bool:
