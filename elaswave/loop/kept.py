@@ -67,7 +67,8 @@ def _same_groups(thing: Any) -> Iterator[None]:
     yield
     if groups is not None and len(groups) == len(thing.param_groups):
         for group, loaded in zip(groups, [*map(dict, thing.param_groups)], strict=True):
-            group.clear()
+            for option in group.keys() - loaded.keys():
+                del group[option]
             group.update(loaded)
         thing.param_groups = groups
 
