@@ -88,7 +88,7 @@ def given_local_rank() -> str:
 
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
-    """The rank variables of a spare that takes over `local_rank`; it is started with those of local rank 0."""
+    """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
     before = int(environ.get("LOCAL_RANK", "0"))
     changed = {name: str(local_rank) for name in (LOCAL_RANK, "LOCAL_RANK") if name in environ}
     if "RANK" in environ:
