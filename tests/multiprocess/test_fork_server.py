@@ -159,6 +159,12 @@ def test_no_fork_with_variables_that_the_imports_have_read(server: ForkServer, c
     assert server.fork(["show.py"], environment(**changed), 1, 2) is None
 
 
+def test_unions_of_types_are_as_written_whatever_was_imported_before(server: ForkServer, folder: Path):
+    text = "from typing import *\nOptional[Union[float, int]]\nprint(get_args(Optional[Union[int, float]])[0](1))"
+    (folder / "unions.py").write_text(text)
+    assert type(outcome(server, folder, "unions.py")[1]) is int
+
+
 def test_an_import_that_copies_the_environment_has_read_no_variable(monkeypatch: pytest.MonkeyPatch):
     def imported(name: str) -> None:
         _ = os.environ.copy(), dict(os.environ), {**os.environ}, [*os.environ.items()], os.environ.get("ASKED")

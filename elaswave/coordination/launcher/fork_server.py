@@ -22,6 +22,7 @@ import socket
 import subprocess
 import sys
 import threading
+import typing
 import warnings
 import weakref
 from collections.abc import Iterator, KeysView, Mapping, Sequence
@@ -81,6 +82,16 @@ def import_early(imports: ScriptImports) -> frozenset[str]:
     finally:
         os.environ.__class__ = before
     return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})  # `become_worker` does what depends on it
+
+
+def keep_unions_as_written() -> None:
+    """typing's cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
+
+    What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
+    order: LightningCLI would read a limit of 1 batch as 1.0, which means all.
+    """
+    special_form: Any = type(typing.Optional)
+    special_form.__getitem__ = getattr(special_form.__getitem__, "__wrapped__", special_form.__getitem__)
 
 
 def has_used_accelerator() -> bool:
@@ -200,6 +211,7 @@ class Server:
         is_script = words[0].lower().endswith(".py")
         sys.path[0] = os.path.dirname(os.path.realpath(words[0])) if is_script else os.getcwd()
         imports = started_script.read(words, sys.path)
+        keep_unions_as_written()
         self._read = import_early(imports)
         self._usable = (
             (is_script or words[0] == "-m")
