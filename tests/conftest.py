@@ -11,6 +11,7 @@ import os
 import signal
 import sys
 from collections.abc import Iterator
+from itertools import takewhile
 
 os.environ["CUDA_VISIBLE_DEVICES"] = ""
 os.environ["OMP_NUM_THREADS"] = "1"
@@ -39,3 +40,18 @@ def _every_test_is_a_script_of_its_own() -> Iterator[None]:
     yield
     if known := sys.modules.get("elaswave.coordination.last_words"):
         known.HERE.done = False
+
+
+@pytest.fixture(autouse=True)
+def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Otherwise each loop would look through the objects of pytest and of all other tests, for about a second."""
+    with pytest.MonkeyPatch.context() as patch:
+        if objects := sys.modules.get("elaswave.loop.script.objects"):
+            frames, own = objects.running_frames, {f"{request.module.__name__}:": request.module}
+            patch.setattr(objects, "script_modules", lambda: own)
+            patch.setattr(objects, "running_frames", lambda: takewhile(_is_of_test, frames()))
+        yield
+
+
+def _is_of_test(named_frame) -> bool:
+    return not named_frame[1].f_globals["__name__"].startswith("_pytest")
