@@ -385,7 +385,7 @@ def targets_of(result: Result, workers: int) -> Iterator[Target]:
     for name in (ELASWAVE, LOOP):
         goals.append((name, "stall of the survivors", "stall_s", 0.2))
         goals.append((name, "cost of a kill beyond healthy steps", "cost_s", cost_s))
-        goals.append((name, "replacement from a warm spare back in", "back_s", back_s))
+        goals.append((name, "replacement from a warm spare back in", "back_s", 0.5 if name == LOOP else back_s))
     goals += [(SHARDED, "stall of the survivors", "stall_s", 0.3), (KEPT, "first new step", "mttr_s", 3.0)]
     for name, what, metric, most in goals:
         if found := result.contenders.get(name + suffix, {}).get(metric):

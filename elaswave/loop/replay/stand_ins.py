@@ -27,7 +27,7 @@ def forms_in(frame: FrameType) -> list[Any]:
 
 
 class Probes:
-    """Finds out what workers have no time for: whether a loop counts in any object that the script can reach.
+    """Finds out what workers have no time for: whether a loop counts in any object that the script fills.
 
     Args:
         reach: gives these objects.

@@ -250,6 +250,10 @@ def walk(
         if id(thing) in seen or not (is_root or _can_be_reached(type(thing))):
             continue
         seen[id(thing)] = thing
+        if type(thing) in (dict, OrderedDict) and not thing:  # every module has a dozen of them
+            most -= 1
+            yield Reached(path, thing, {}, {})
+            continue
         if issubclass(type(thing), (*ARRAYS, *generators.KINDS)):
             most -= 1
             yield Reached(path, thing, None, {})

@@ -13,8 +13,8 @@ from elaswave.loop.kept import Kept, Values
 from elaswave.loop.script import older_checkpoints
 from elaswave.loop.script.changes import Changes, listed
 from elaswave.loop.script.main_values import MainValues
-from elaswave.loop.script.objects import CONTAINERS, Reached, is_of_script, roots_of_script, walk
-from elaswave.loop.script.undo import FILLED_BY_SCRIPTS, PARTS_MAX, Undo
+from elaswave.loop.script.objects import CONTAINERS, Reached, is_of_script, roots_of_script
+from elaswave.loop.script.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
 
 
 class Script:
@@ -52,7 +52,7 @@ class Script:
         return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
 
     def reached(self) -> Iterator[Reached]:
-        return walk(self._roots(), PARTS_MAX, self._kept_ids())
+        return objects_of_script(self._roots(), self._kept_ids())
 
     def answered(self, is_main: bool) -> bool:
         """The script has asked whether this is the main worker, and gets this answer."""

@@ -2,7 +2,8 @@
 
 import types
 from argparse import Namespace
-from collections.abc import Collection
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
 from operator import is_not
 from typing import Any
 
@@ -39,7 +40,9 @@ class Undo:
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._room = COPIED_MAX
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
-            if isinstance(reached.thing, generators.KINDS):
+            if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
+                self._objects.append(reached)
+            elif isinstance(reached.thing, generators.KINDS):
                 self._copies.append((reached, generators.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
@@ -80,6 +83,12 @@ class Undo:
         return [
             objects.readable(reached.path) for reached, version in self._versions if reached.thing._version != version
         ]
+
+
+def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
+    """Those that `Undo` puts back, without tensors and generators."""
+    reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
+    return (found for found in reached if _is_undone(found.thing))
 
 
 def is_plain(array: Any) -> bool:
