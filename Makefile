@@ -46,25 +46,25 @@ clean:  ## remove the environment and all caches; runs are kept
 	@$(PIP) "$(TORCH)"
 	@touch $@
 
-.venv/.stamp-run: pyproject.toml $(wildcard elaswave/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-run: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave"
 	@$(PIP) -e .
 	@$(COMPILE)
 	@touch $@
 
-.venv/.stamp-dev: pyproject.toml $(wildcard elaswave/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-dev: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave and what its tests need"
 	@$(PIP) -e '.[dev]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run .venv/.stamp-gpu
 
-.venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave and transformers"
 	@$(PIP) -e '.[transformers]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run
 
-.venv/.stamp-bench: pyproject.toml $(wildcard elaswave/kernels/*.c) .venv/.stamp-torch
+.venv/.stamp-bench: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave and the rivals of its benches"
 	@$(PIP) -e '.[bench]'
 	@touch $@ .venv/.stamp-run

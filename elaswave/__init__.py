@@ -12,20 +12,20 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from elaswave.config import Config
     from elaswave.config import load as load_config
+    from elaswave.engines.layers.handles import Attempt
+    from elaswave.engines.layers.models.transformer import LayerSpec
     from elaswave.errors import ElasWaveError, PeerLost
     from elaswave.job import Job
-    from elaswave.layers.handles import Attempt
-    from elaswave.models.transformer import LayerSpec
     from elaswave.session import join
 
 __version__ = "0.1.0"
 
 _HOMES = {
-    "Attempt": ("elaswave.layers.handles", "Attempt"),
+    "Attempt": ("elaswave.engines.layers.handles", "Attempt"),
     "Config": ("elaswave.config", "Config"),
     "ElasWaveError": ("elaswave.errors", "ElasWaveError"),
     "Job": ("elaswave.job", "Job"),
-    "LayerSpec": ("elaswave.models.transformer", "LayerSpec"),
+    "LayerSpec": ("elaswave.engines.layers.models.transformer", "LayerSpec"),
     "PeerLost": ("elaswave.errors", "PeerLost"),
     "join": ("elaswave.session", "join"),
     "load_config": ("elaswave.config", "load"),
@@ -50,9 +50,9 @@ def __dir__() -> list[str]:
 
 os.environ.setdefault("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # torch reads it at a process's first matrix product only
 os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # transformers' flash-attn ignores torch's own setting
-import_module("elaswave.plugins").keep_old_names()
-import_module("elaswave.optim.late_compiler").install()  # at import, as scripts create optimizers before they join
+import_module("elaswave.base.plugins").keep_old_names()
+import_module("elaswave.launch.late_compiler").install()  # at import, as scripts create optimizers before they join
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on
-    import_module("elaswave.coordination.last_words").install()
+    import_module("elaswave.launch.last_words").install()
     if "torch" in sys.modules:
         gc.freeze()  # imported modules are never garbage; collecting them at exit would take half a second

@@ -5,4 +5,4 @@
 
 from importlib import import_module
 
-import_module("elaswave.unedited.frameworks").follow()
+import_module("elaswave.launch.unedited.frameworks").follow()

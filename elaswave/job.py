@@ -12,27 +12,27 @@ import torch
 import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
-from elaswave.checkpoint import folders
 from elaswave.config import Config
+from elaswave.core import joining
+from elaswave.core.engine import Engine
+from elaswave.core.member import Member, Probe
 from elaswave.errors import ConfigError
-from elaswave.events import Phase, Recorder
-from elaswave.member import joining
-from elaswave.member.engine import Engine
-from elaswave.member.member import Member, Probe
+from elaswave.run.events import Phase, Recorder
+from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from torch.utils.data import Dataset as Source
 
-    from elaswave.data.dataset import Dataset
-    from elaswave.layers.build import Schedule
-    from elaswave.layers.engine import LayersEngine
-    from elaswave.layers.handles import Attempt, ModelHandle, OptimizerHandle
-    from elaswave.loop.batches import Evaluation
-    from elaswave.loop.loop import Loop
-    from elaswave.loop.step import Step
-    from elaswave.pipeline.counting import LossSum
-    from elaswave.sharded.loop import ShardedLoop
-    from elaswave.zero.schema import Choose, Make
+    from elaswave.engines.layers.build import Schedule
+    from elaswave.engines.layers.data.dataset import Dataset
+    from elaswave.engines.layers.engine import LayersEngine
+    from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
+    from elaswave.engines.layers.pipeline.counting import LossSum
+    from elaswave.engines.loop.loop import Loop
+    from elaswave.engines.loop.step import Step
+    from elaswave.engines.sharded.loop import ShardedLoop
+    from elaswave.script.data.batches import Evaluation
+    from elaswave.state.zero.schema import Choose, Make
 
 Kind = TypeVar("Kind", "Loop", "LayersEngine", "ShardedLoop")
 
@@ -53,7 +53,7 @@ def _provide_group(member: Member) -> None:
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
-        from elaswave.sharded.loop import ShardedLoop
+        from elaswave.engines.sharded.loop import ShardedLoop
 
         if type(member.engine) is Engine:
             _engine(member, ShardedLoop)
@@ -84,14 +84,14 @@ def _knows_fully_shard() -> bool:
 
 def loop_of(job: "_Inner") -> "Loop":
     """The engine for loops of the script's own; for integrations, which need more of it than scripts."""
-    from elaswave.loop.loop import Loop
+    from elaswave.engines.loop.loop import Loop
 
     return _engine(job.member, Loop)
 
 
 def layers_of(job: "_Inner") -> "LayersEngine":
     """The engine for layers."""
-    from elaswave.layers.engine import LayersEngine
+    from elaswave.engines.layers.engine import LayersEngine
 
     return _engine(job.member, LayersEngine)
 
@@ -183,7 +183,7 @@ class Job(Handle, _Inner):
     @property
     def is_main(self) -> bool:
         """Whether this worker prints for all; if it is lost, another one does."""
-        from elaswave.loop.script import openings
+        from elaswave.script.variables import openings
 
         return self.member.engine.answer(openings.answered(self._is_main()))
 
@@ -282,7 +282,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: the workers can't be divided so.
         """
-        from elaswave.sharded.loop import ShardedLoop
+        from elaswave.engines.sharded.loop import ShardedLoop
 
         return _engine(self.member, ShardedLoop).mesh(tp)
 
@@ -292,7 +292,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: the loader can't be shared out, or the job has not begun.
         """
-        from elaswave.loop.batches import share
+        from elaswave.script.data.batches import share
 
         return share(loop_of(self), loader)
 
@@ -347,7 +347,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: the model cannot be trained in this way; the message says why and what to do.
         """
-        from elaswave.layers.handles import ModelHandle
+        from elaswave.engines.layers.handles import ModelHandle
 
         return ModelHandle(layers_of(self), model, dataset, loss=loss)
 
@@ -373,7 +373,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: it is not elementwise, or needs squared gradients per sample, which this job cannot give.
         """
-        from elaswave.layers.handles import OptimizerHandle
+        from elaswave.engines.layers.handles import OptimizerHandle
 
         return OptimizerHandle(layers_of(self), make, model, groups=groups, schedule=schedule)
 
@@ -383,7 +383,7 @@ class Job(Handle, _Inner):
         The loop ends when the job is done. In a worker that leaves before, or was never needed, the process exits in
         here: code after the loop runs only on workers that have trained to the end.
         """
-        from elaswave.layers.handles import Attempt
+        from elaswave.engines.layers.handles import Attempt
 
         engine = layers_of(self)
         return engine.life.offer(lambda: Attempt(engine))

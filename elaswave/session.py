@@ -6,24 +6,24 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from elaswave.checkpoint.folders import AUTO
+from elaswave.base.plugins import named
 from elaswave.config import Config
-from elaswave.coordination import bootstrap, last_words
-from elaswave.coordination.launch_settings import FOLLOWED, as_launched
-from elaswave.coordination.run_folder import LATER, VARIABLE
+from elaswave.core import joining
+from elaswave.core.member import Probe
 from elaswave.errors import ConfigError
-from elaswave.event_files import JsonlSink
-from elaswave.events import Recorder, Sink
 from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import FAULTS, load
 from elaswave.job import Job
-from elaswave.member import joining
-from elaswave.member.member import Probe
-from elaswave.monitor import sinks as extras
-from elaswave.monitor.console import PlainProgress
-from elaswave.monitor.runs import CONFIG_FILE, write_config
-from elaswave.monitor.sinks import CallbackSink, Detail, Logger, LoggerSink, OpenTelemetry, SafeSink, TensorBoard
-from elaswave.plugins import named
+from elaswave.launch import bootstrap, last_words
+from elaswave.launch.launch_settings import FOLLOWED, as_launched
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Recorder, Sink
+from elaswave.run.monitor import sinks as extras
+from elaswave.run.monitor.console import PlainProgress
+from elaswave.run.monitor.runs import CONFIG_FILE, write_config
+from elaswave.run.monitor.sinks import CallbackSink, Detail, Logger, LoggerSink, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.run.run_folder import LATER, VARIABLE
+from elaswave.state.checkpoint.folders import AUTO
 
 FIRST = "ELASWAVE_FIRST_RUN_FOLDER"
 """In a later training: the run folder of the first one, which has the faults and the launcher's records."""

@@ -6,20 +6,20 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
     from elaswave.config import Config
-    from elaswave.events import Recorder
-    from elaswave.member.member import Probe
+    from elaswave.core.member import Probe
+    from elaswave.run.events import Recorder
 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Train; returns the worker's exit status: 0 done, 65 a restart would not help, 66 no longer a member."""
     bootstrap.start()  # before torch is imported
-    from elaswave.coordination import last_words
-    from elaswave.coordination.last_words import status_of
     from elaswave.errors import ElasWaveError
+    from elaswave.launch import last_words
+    from elaswave.launch.last_words import status_of
 
     try:
         _train(sys.argv[1:] if argv is None else argv)
@@ -46,10 +46,10 @@ def _train(argv: Sequence[str]) -> None:
 
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
     """Join the job, and repeat every step until it is committed; returns the loss of the last one."""
-    from elaswave.data.dataset import build_dataset
+    from elaswave.engines.layers.build import optimizer_maker, schedule_of
+    from elaswave.engines.layers.data.dataset import build_dataset
+    from elaswave.engines.layers.models.based import build_model
     from elaswave.job import join
-    from elaswave.layers.build import optimizer_maker, schedule_of
-    from elaswave.models.based import build_model
 
     with join(config, recorder=recorder, probe=probe) as job:
         dataset = build_dataset(config)
@@ -65,8 +65,8 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
 
 def _name_skipped(config: "Config") -> None:
     """Print once which files of a text folder are skipped, unless the launcher has done so."""
-    from elaswave.coordination.launch_settings import FOLLOWED
-    from elaswave.data import tokens
+    from elaswave.engines.layers.data import tokens
+    from elaswave.launch.launch_settings import FOLLOWED
 
     path = Path(config.data.path)
     if config.data.source != "text" or not path.is_dir() or os.environ.get("RANK") != "0":

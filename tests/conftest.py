@@ -38,7 +38,7 @@ def pytest_collection_finish() -> None:
 def _every_test_is_a_script_of_its_own() -> Iterator[None]:
     """A job may end with the training of layers; the next test of this process may train again."""
     yield
-    if known := sys.modules.get("elaswave.coordination.last_words"):
+    if known := sys.modules.get("elaswave.launch.last_words"):
         known.HERE.done = False
 
 
@@ -46,7 +46,7 @@ def _every_test_is_a_script_of_its_own() -> Iterator[None]:
 def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) -> Iterator[None]:
     """Otherwise each loop would look through the objects of pytest and of all other tests, for about a second."""
     with pytest.MonkeyPatch.context() as patch:
-        if objects := sys.modules.get("elaswave.loop.script.objects"):
+        if objects := sys.modules.get("elaswave.script.variables.objects"):
             frames, own = objects.running_frames, {f"{request.module.__name__}:": request.module}
             patch.setattr(objects, "script_modules", lambda: own)
             patch.setattr(objects, "running_frames", lambda: takewhile(_is_of_test, frames()))

@@ -2,5 +2,3 @@
 
 `main` imports a command only when it is called, so that commands without torch start fast.
 """
-
-__all__ = ["arguments", "doctor", "main", "plan"]

@@ -12,17 +12,17 @@ from math import inf
 from pathlib import Path
 from types import FrameType
 
-from elaswave.clock import SYSTEM
+from elaswave.base.clock import SYSTEM
 from elaswave.config import Config
-from elaswave.coordination import bootstrap, notices
-from elaswave.coordination.protocol import handshake
-from elaswave.event_fields import Ended
-from elaswave.event_files import Follower, JsonlSink
-from elaswave.events import Kind, Recorder
+from elaswave.control.protocol import handshake
 from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
-from elaswave.monitor.console import Console
+from elaswave.launch import bootstrap, notices
+from elaswave.run.event_fields import Ended
+from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.console import Console
 
 _OF_ONE_PROCESS = (
     "ELASWAVE_NODE_SOCKET",
@@ -70,7 +70,7 @@ def share(workers: int, agents: int) -> tuple[int, ...]:
 
 def agent_command(job: JobSpec, index: int) -> list[str]:
     command = [
-        *(sys.executable, "-m", "elaswave.coordination.bootstrap", "torch.distributed.run"),
+        *(sys.executable, "-m", "elaswave.launch.bootstrap", "torch.distributed.run"),
         f"--nnodes={len(job.workers)}:{MAX_NODES}",
         f"--nproc-per-node={job.workers[index]}",
         "--rdzv-backend=elaswave",

@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, NoReturn
 
+from elaswave.base.encoding import closest
 from elaswave.config.loading import names as setting_names
-from elaswave.encoding import closest
 from elaswave.errors import ConfigError
 
 RUNS = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"

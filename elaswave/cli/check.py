@@ -7,11 +7,11 @@ from rich.text import Text
 
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.errors import ConfigError
-from elaswave.event_files import Follower
 from elaswave.faults import checker
-from elaswave.monitor.console import STATE_STYLES
-from elaswave.monitor.runs import find_run, is_over, trainings_of
-from elaswave.monitor.state import RunState
+from elaswave.run.event_files import Follower
+from elaswave.run.monitor.console import STATE_STYLES
+from elaswave.run.monitor.runs import find_run, is_over, trainings_of
+from elaswave.run.monitor.state import RunState
 
 EPILOG = """\
 It reads the events of the run, and searches this machine for processes, sockets

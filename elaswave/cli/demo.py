@@ -4,13 +4,13 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from elaswave.base.encoding import duration
 from elaswave.cli import launch, report
 from elaswave.cli.arguments import Parser
-from elaswave.encoding import duration
 from elaswave.errors import ConfigError
-from elaswave.monitor.history import History
-from elaswave.monitor.recoveries import Recovery
-from elaswave.monitor.runs import write_report
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.runs import write_report
 
 CONFIG = "configs/train/gpt_tiny.toml"
 FAULTS = "configs/faults/demo.toml"

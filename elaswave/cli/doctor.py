@@ -21,15 +21,15 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
+from elaswave.base.encoding import size
+from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
-from elaswave.communicator.link import PROBE_BYTES
-from elaswave.coordination.launch_settings import seeds_of
-from elaswave.coordination.protocol import handshake
-from elaswave.coordination.protocol.messages import Address
-from elaswave.coordination.service import reactor
-from elaswave.encoding import size
-from elaswave.kernels.library import LOOPS, SCHEDULING, load
+from elaswave.control.protocol import handshake
+from elaswave.control.protocol.messages import Address
+from elaswave.control.service import reactor
+from elaswave.launch.launch_settings import seeds_of
+from elaswave.links.link import PROBE_BYTES
 
 GROUPS = Path("/sys/fs/cgroup")
 OWN_GROUPS = Path("/proc/self/cgroup")
@@ -44,12 +44,12 @@ _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
 _CONNECT_TIMEOUT_S = 2.0
 _READING_S = 60.0
 
-_SHOW = "import sys; from elaswave.communicator.link import ReadProbe; probe = ReadProbe()\n"
+_SHOW = "import sys; from elaswave.links.link import ReadProbe; probe = ReadProbe()\n"
 _SHOW += "sys.stdout.buffer.write(probe.published); sys.stdout.flush(); sys.stdin.read()"
 _READ = """
 import struct, sys
 import numpy as np
-from elaswave.communicator.link import PeerMemory
+from elaswave.links.link import PeerMemory
 probe, found = bytes.fromhex(sys.argv[2]), np.empty(16, np.uint8)
 ok = PeerMemory(int(sys.argv[1])).read(struct.unpack_from("<Q", probe)[0], found)
 sys.exit(not (ok and found.tobytes() == probe[-16:]))
@@ -129,15 +129,15 @@ def _torch() -> dict[str, Any]:
         return {}
     except (ImportError, OSError) as error:
         return {"torch_too_old": str(error)}
-    from elaswave.coordination.launcher import torch_contract
+    from elaswave.launch.launcher import torch_contract
 
     found: dict[str, Any] = {"torch": torch.__version__, "torch_too_old": torch_contract.too_old()}
     if dist.is_available():
         found |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
     if found["torch_too_old"]:
         return found
-    from elaswave import device
-    from elaswave.kernels import in_torch
+    from elaswave.base import device
+    from elaswave.base.kernels import in_torch
 
     found["torch_lacks"] = tuple(torch_contract.problems())
     if not (accelerators := tuple(device.every())):

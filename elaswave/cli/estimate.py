@@ -7,11 +7,21 @@ import textwrap
 from dataclasses import asdict, fields, replace
 from typing import Any
 
+from elaswave.base.encoding import duration
 from elaswave.cli.arguments import WIDTH, Parser
 from elaswave.config import Config, Numerics
-from elaswave.encoding import duration
-from elaswave.monitor.recoveries import table
-from elaswave.planner.estimate import Cost, Job, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
+from elaswave.engines.layers.planner.estimate import (
+    Cost,
+    Job,
+    after_loss,
+    ddp,
+    fits,
+    fsdp,
+    sharded,
+    whole,
+    workers_needed,
+)
+from elaswave.run.monitor.recoveries import table
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMED = {f"--{one.name.replace('_', '-')}": one for one in fields(Job) if one.metadata}

@@ -4,10 +4,10 @@ import argparse
 from collections.abc import Sequence
 from pathlib import Path
 
-from elaswave.checkpoint import folders
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
-from elaswave.monitor.runs import find_run
+from elaswave.run.monitor.runs import find_run
+from elaswave.state.checkpoint import folders
 
 
 def run(argv: Sequence[str]) -> int:
@@ -36,8 +36,8 @@ def _export(arguments: argparse.Namespace) -> int:
     source, target = arguments.checkpoint, Path(arguments.file)
     is_name = "/" not in source and not Path(source).exists()
     folder = folders.resolve(str(find_run(source)) if is_name else source)
-    from elaswave.checkpoint import export  # import torch only after checking the arguments
-    from elaswave.loop import checkpoints
+    from elaswave.engines.loop import checkpoints
+    from elaswave.state.checkpoint import export  # import torch only after checking the arguments
 
     is_loop = (folder / checkpoints.FILE).exists()
     if is_loop and (arguments.universal or arguments.state):

@@ -5,19 +5,19 @@ import time
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
+from elaswave.base import processes
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.cli.preflight import read_scenario
 from elaswave.config import from_mapping
-from elaswave.coordination import processes
 from elaswave.errors import ConfigError
-from elaswave.event_fields import Raw
-from elaswave.event_files import Follower, JsonlSink
-from elaswave.events import Kind, Recorder
 from elaswave.faults.hosts import find_router
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import Scenario, claim, fit, give, limits_of
-from elaswave.monitor.runs import find_run, read_config
-from elaswave.monitor.state import RunState
+from elaswave.run.event_fields import Raw
+from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.runs import find_run, read_config
+from elaswave.run.monitor.state import RunState
 
 LOOK_S = 0.05
 EPILOG = """\

@@ -10,18 +10,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from elaswave import encoding
-from elaswave.checkpoint import folders
-from elaswave.checkpoint.damage import report_damage
+from elaswave.base import encoding
+from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
 from elaswave.cli.agents import Agents, JobSpec, Onlooker, share
 from elaswave.cli.arguments import Parser, whole_from
 from elaswave.config import Config, check_file, load
-from elaswave.coordination import launch_settings, run_folder
-from elaswave.encoding import read_text
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
 from elaswave.faults.scenario import FAULTS
+from elaswave.launch import launch_settings
+from elaswave.run import run_folder
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.damage import report_damage
 
 WORKER_MODULE = "elaswave.train"
 OTHER_KINDS = {

@@ -15,9 +15,9 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from elaswave.encoding import meant
+from elaswave.base.encoding import meant
+from elaswave.base.plugins import LAB, lab_adds
 from elaswave.errors import ConfigError, ElasWaveError
-from elaswave.plugins import LAB, lab_adds
 
 COMMANDS = {
     "run": "run your training script on this machine; lost workers are replaced",

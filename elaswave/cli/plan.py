@@ -10,20 +10,20 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from elaswave.base.encoding import extent, runs, size
+from elaswave.base.topology import Member, View
 from elaswave.cli import estimate
 from elaswave.cli.arguments import Parser
 from elaswave.config import Config, DvfsBackend, load
-from elaswave.dvfs.build import Simulated
-from elaswave.encoding import extent, runs, size
+from elaswave.engines.layers.dvfs.build import Simulated
+from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of
+from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.engines.layers.planner.scheduler import POLICIES
+from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
-from elaswave.models.shape import shape_of
-from elaswave.planner.frequency import Clocks, Offer, clocks_of
-from elaswave.planner.plan import Plan, Profile
-from elaswave.planner.scheduler import POLICIES
-from elaswave.planner.timetable import plan_timetable
-from elaswave.topology import Member, View
-from elaswave.zero import ring
-from elaswave.zero.layout import Layout, cut, diff
+from elaswave.state.zero import ring
+from elaswave.state.zero.layout import Layout, cut, diff
 
 STATE_BYTES = 12  # optimizer state per element: master weight and two moments, as in AdamW
 WEIGHT_BYTES = 4  # size of a weight that is sent to a new holder
@@ -51,8 +51,8 @@ def profile_of(config: Config) -> Profile:
     shape = shape_of(config.model)
     if shape is not None:
         return shape
-    from elaswave.models.based import build_model
-    from elaswave.pipeline.layers import Layers
+    from elaswave.engines.layers.models.based import build_model
+    from elaswave.engines.layers.pipeline.layers import Layers
 
     return Layers(build_model(config.model, config.training.seed), seed=config.training.seed).profile()
 

@@ -10,17 +10,17 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 
+from elaswave.base.plugins import named
+from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
-from elaswave.coordination import bootstrap, launch_settings
-from elaswave.coordination.processes import port_holder
-from elaswave.data import tokens
+from elaswave.engines.layers.data import tokens
+from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.faults import hosts as virtual_hosts
 from elaswave.faults import scenario
-from elaswave.models.shape import shape_of
-from elaswave.monitor import sinks
-from elaswave.planner.scheduler import check_stages
-from elaswave.plugins import named
+from elaswave.launch import bootstrap, launch_settings
+from elaswave.run.monitor import sinks
 
 PORT_MAX = 65535
 DRIVER = Path("/dev/nvidia0")  # as in `device`, which imports torch
@@ -86,8 +86,8 @@ def check_device(config: Config) -> None:
     on_cpu = wanted == "cpu" or (wanted == "auto" and not DRIVER.exists())
     if on_cpu and kind in (Collectives.AUTO, Collectives.LINKS):
         return  # avoids importing torch, which takes a second
-    from elaswave import device
-    from elaswave.communicator import torch_group
+    from elaswave.base import device
+    from elaswave.links import torch_group
 
     torch_group.check(kind, device.choose(wanted, 0))
 
@@ -210,16 +210,16 @@ def try_out(config: Config) -> None:
         for name in names:
             named(key, name, ())
     if ":" in config.optimizer.name + config.optimizer.scheduler:
-        from elaswave.layers.build import optimizer_maker, schedule_of
+        from elaswave.engines.layers.build import optimizer_maker, schedule_of
 
         optimizer_maker(config.optimizer)
         schedule_of(config)
     if ":" in config.model.name:
-        from elaswave.models.based import build_model
+        from elaswave.engines.layers.models.based import build_model
 
         build_model(config.model, config.training.seed)
     if any(":" in source for _, source, _ in _sources(config)):
-        from elaswave.data.dataset import build_dataset
+        from elaswave.engines.layers.data.dataset import build_dataset
 
         build_dataset(config)
         return

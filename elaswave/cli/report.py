@@ -10,12 +10,12 @@ from statistics import median
 from rich.console import Console
 from rich.text import Text
 
+from elaswave.base.encoding import duration
 from elaswave.cli.arguments import RUNS, Parser
-from elaswave.encoding import duration
-from elaswave.monitor.console import STATE_STYLES
-from elaswave.monitor.recoveries import recovery_table
-from elaswave.monitor.runs import find_run, trainings_of, write_report
-from elaswave.monitor.summary import Report, as_json, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.console import STATE_STYLES
+from elaswave.run.monitor.recoveries import recovery_table
+from elaswave.run.monitor.runs import find_run, trainings_of, write_report
+from elaswave.run.monitor.summary import Report, as_json, carriers_text, devices_text, energy_text
 
 EPILOG = """\
 It writes report.html, report.json and trace.json into the run's folder.

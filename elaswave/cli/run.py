@@ -9,22 +9,23 @@ from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from elaswave import encoding
+from elaswave.base import encoding
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec
 from elaswave.cli.arguments import Parser
 from elaswave.cli.launch import run_to_end, say_finished
 from elaswave.config import check_file, from_mapping
-from elaswave.coordination import launch_settings, run_folder
 from elaswave.errors import ConfigError
-from elaswave.event_files import EVENTS_FOLDER
 from elaswave.faults import scenario
+from elaswave.launch import launch_settings
+from elaswave.run import run_folder
+from elaswave.run.event_files import EVENTS_FOLDER
 
 FEW = 2  # default number of workers without accelerators: the job can continue when one is lost
 ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
 SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
-OWN_PROCESSES = "elaswave.unedited.frameworks"
+OWN_PROCESSES = "elaswave.launch.unedited.frameworks"
 UNKNOWN = 10**9  # stands for numbers of steps and batches, which only the script knows
 CHECKPOINT_OPTIONS = {
     "every_steps": ("N", "steps between checkpoints"),

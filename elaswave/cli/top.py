@@ -8,12 +8,12 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.text import Text
 
+from elaswave.base.clock import SYSTEM
 from elaswave.cli.arguments import Parser
-from elaswave.clock import SYSTEM
-from elaswave.event_files import Follower
-from elaswave.monitor.console import screen
-from elaswave.monitor.recoveries import LiveRun
-from elaswave.monitor.runs import find_run, is_over, trainings_of
+from elaswave.run.event_files import Follower
+from elaswave.run.monitor.console import screen
+from elaswave.run.monitor.recoveries import LiveRun
+from elaswave.run.monitor.runs import find_run, is_over, trainings_of
 
 EVERY_S = 0.25
 TRAININGS = 2  # lines that the names of a script's trainings may take

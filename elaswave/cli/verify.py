@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from elaswave.cli.arguments import RUNS, Parser
-from elaswave.monitor.recoveries import table
-from elaswave.monitor.runs import find_run, read_history
-from elaswave.monitor.steps import Verdict, compare
+from elaswave.run.monitor.recoveries import table
+from elaswave.run.monitor.runs import find_run, read_history
+from elaswave.run.monitor.steps import Verdict, compare
 
 EXIT_STATUS = {Verdict.EQUAL: 0, Verdict.DIFFERENT: 1, Verdict.INCOMPARABLE: 2}
 

@@ -2,7 +2,7 @@
 
 # ruff: noqa: F401  these are the names for others
 
-from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml
+from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml, settings_in
 from elaswave.config.schema import (
     DENORMALS_MARK,
     ENDLESS,

@@ -12,10 +12,13 @@ from typing import Any, get_args, get_origin
 
 from pydantic import ValidationError
 
-from elaswave import encoding
-from elaswave.config.schema import FILE_SOURCES, SOURCES, Config
-from elaswave.encoding import closest, meant, read_text
+from elaswave.base import encoding
+from elaswave.base.encoding import closest, meant, read_text
+from elaswave.config.schema import FILE_SOURCES, SOURCES, Config, Denormals
 from elaswave.errors import ConfigError
+
+FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": Denormals.KEEP.value}}
+"""Former behaviour, for settings whose default differs from it."""
 
 
 def check_file(key: str, path: str | Path, *, like: str = "", once: bool = True) -> None:
@@ -165,3 +168,12 @@ def _known(location: tuple[int | str, ...]) -> str:
     for part in location[:-1]:
         section = get_args(section)[0] if isinstance(part, int) else section.model_fields[part].annotation
     return "known here: " + ", ".join(sorted(section.model_fields))
+
+
+def settings_in(config: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
+    """Settings of a run by section, with the former behaviour for those that are newer than the run."""
+    default = Config().model_dump(mode="json")
+    return {
+        section: default[section] | FORMER_DEFAULTS.get(section, {}) | dict(config.get(section) or {})
+        for section in default
+    }

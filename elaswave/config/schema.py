@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from elaswave.encoding import meant
+from elaswave.base.encoding import meant
 from elaswave.errors import ConfigError
 
 PositiveInt = Annotated[int, Field(ge=1)]

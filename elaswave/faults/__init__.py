@@ -2,5 +2,3 @@
 
 The checker shares no code with the job that it checks.
 """
-
-__all__ = ["checker", "fault", "hosts", "injector", "kinds", "nemesis", "scenario"]

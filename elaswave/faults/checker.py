@@ -16,10 +16,10 @@ from typing import Annotated, Any, get_args, get_origin, get_type_hints
 from pydantic import BaseModel, ConfigDict, Field, Strict, ValidationError, create_model
 from pydantic_core import from_json
 
-from elaswave.clock import SYSTEM
+from elaswave.base.clock import SYSTEM
 from elaswave.errors import ConfigError
-from elaswave.event_fields import FIELDS
-from elaswave.events import Kind, StepPart
+from elaswave.run.event_fields import FIELDS
+from elaswave.run.events import Kind, StepPart
 
 # -- the fields of events and settings that the checker needs, with their types, so that errors can name wrong ones -
 

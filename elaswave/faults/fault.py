@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, Unpack
 from pydantic import AfterValidator, ConfigDict, Field, ModelWrapValidatorHandler, model_validator
 from pydantic_core import PydanticCustomError
 
-from elaswave import event_fields
+from elaswave.base.encoding import meant
 from elaswave.config.schema import Section
-from elaswave.encoding import meant
-from elaswave.event_fields import HarmFields
-from elaswave.events import Kind, Phase, Recorder, StepPart
+from elaswave.run import event_fields
+from elaswave.run.event_fields import HarmFields
+from elaswave.run.events import Kind, Phase, Recorder, StepPart
 
 if TYPE_CHECKING:  # needs torch, which is imported only where a worker hurts itself
-    from elaswave.member.member import Member
+    from elaswave.core.member import Member
 
 Refusal = tuple[str, str]  # a key of the fault, and the remedy
 Undo = Callable[[], None]  # ends a fault that was injected from outside

@@ -9,17 +9,17 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.event_fields import HarmFields
-from elaswave.events import Recorder
+from elaswave.core.member import Member
 from elaswave.faults.fault import Fault, Harm, Worker
 from elaswave.faults.kinds import Flip, Target
 from elaswave.faults.nemesis import choose
 from elaswave.faults.scenario import Orders, Scenario, claim, is_claimed, is_let_go, settle
-from elaswave.member.member import Member
-from elaswave.monitor.state import Slot
+from elaswave.run.event_fields import HarmFields
+from elaswave.run.events import Recorder
+from elaswave.run.monitor.state import Slot
 
 if TYPE_CHECKING:
-    from elaswave.layers.engine import LayersEngine
+    from elaswave.engines.layers.engine import LayersEngine
 
 
 class Injector:
@@ -106,7 +106,7 @@ def roles(job: Member) -> list[Slot]:
     plan, view = job.plan, job.view
     if view is None or plan.worker_ids != view.worker_ids():
         return []
-    from elaswave.layers.holding import holders_of  # few jobs have faults that need it
+    from elaswave.engines.layers.holding import holders_of  # few jobs have faults that need it
 
     stage_of = plan.stage_of()
     holders = holders_of(job.config, plan)
@@ -130,7 +130,7 @@ class Region(NamedTuple):
 
 def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
     """Choose the bit by seed and `salt`; None without such memory yet. Raises PeerLost if a copy on its way is lost."""
-    from elaswave.layers.engine import LayersEngine
+    from elaswave.engines.layers.engine import LayersEngine
 
     if not isinstance(member.engine, LayersEngine):
         return None
@@ -168,7 +168,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
 
 
 def _shards(job: "LayersEngine") -> list[Region]:
-    from elaswave.zero.optimizer import DeviceOptimizer
+    from elaswave.state.zero.optimizer import DeviceOptimizer
 
     for held in job.state.holdings():
         if held.optimizer.versions:

@@ -19,16 +19,16 @@ from typing import TYPE_CHECKING, ClassVar, Literal, Self
 
 from pydantic import Field
 
-from elaswave.clock import SYSTEM, Deadline
-from elaswave.coordination import processes
-from elaswave.coordination.bootstrap import PARENT_PID
+from elaswave.base import processes
+from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.errors import LaunchError
-from elaswave.events import StepPart
 from elaswave.faults.fault import Fault, Harm, Limits, Process, Refusal, Undo, Victim, Worker, beyond
 from elaswave.faults.hosts import find_router
+from elaswave.launch.bootstrap import PARENT_PID
+from elaswave.run.events import StepPart
 
 if TYPE_CHECKING:
-    from elaswave.member.member import Member
+    from elaswave.core.member import Member
 
 
 # -- processes that end or stop -----------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ class Hog(Outage):
     """How many processes compute; one per core of the worker if not set."""
 
     def from_outside(self, run_folder: Path, victims: Sequence[Process]) -> Undo:
-        command = [sys.executable, "-m", "elaswave.coordination.bootstrap", "timeit", f"-n{ENDLESS}", "pass"]
+        command = [sys.executable, "-m", "elaswave.launch.bootstrap", "timeit", f"-n{ENDLESS}", "pass"]
         environment = {**os.environ, PARENT_PID: str(os.getpid())}
         started = []
         for victim in victims:

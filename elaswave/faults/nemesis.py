@@ -5,13 +5,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from elaswave import event_fields
-from elaswave.clock import SYSTEM, Clock
-from elaswave.event_fields import Raw
-from elaswave.events import Kind, Recorder
+from elaswave.base.clock import SYSTEM, Clock
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.scenario import Scenario, claim, give
-from elaswave.monitor.state import RunState, Slot
+from elaswave.run import event_fields
+from elaswave.run.event_fields import Raw
+from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.state import RunState, Slot
 
 
 def choose(fault: Fault, members: Sequence[Slot], salt: str) -> tuple[int, ...]:

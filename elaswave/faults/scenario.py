@@ -11,10 +11,10 @@ from typing import Any
 
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
-from elaswave.clock import SYSTEM, Clock
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.encoding import meant
 from elaswave.config import ENGINE, LOOP, Config, read_toml
 from elaswave.config.schema import Section
-from elaswave.encoding import meant
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
 from elaswave.faults.kinds import Target

@@ -18,16 +18,16 @@ import torch
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 from torch.utils.data import DataLoader
 
-from elaswave.data.torch_dataset import GENERATORS
+from elaswave.engines.layers.data.torch_dataset import GENERATORS
+from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.job import Job, loop_of
-from elaswave.loop import epochs
-from elaswave.loop.batches import batches_of, share_list
-from elaswave.loop.step import Step
-from elaswave.loop.streams import NONE
+from elaswave.script.data import epochs
+from elaswave.script.data.batches import batches_of, share_list
+from elaswave.script.data.streams import NONE
 
 BYTES_PER_S, FIXED_S = 3e8, 2e-3  # estimated speed and fixed cost of exchanging outputs
 PLAIN = bool | int | float | str | None

@@ -25,16 +25,16 @@ from accelerate.state import PartialState
 from packaging.requirements import Requirement
 
 from elaswave import session
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
+from elaswave.base.device import own_name
 from elaswave.config import Config
-from elaswave.coordination import arrival, last_words
-from elaswave.coordination.launch_settings import ELASTIC, OWN_PROCESSES
-from elaswave.device import own_name
+from elaswave.core.joining import leave_job, take_place
+from elaswave.core.member import run_folder
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
-from elaswave.member.joining import leave_job, take_place
-from elaswave.member.member import run_folder
+from elaswave.launch import arrival, last_words
+from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES
 
 NAMES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),

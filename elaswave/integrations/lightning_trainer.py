@@ -28,18 +28,18 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.config import ENDLESS
-from elaswave.coordination.run_folder import VARIABLE
+from elaswave.engines.loop import reports
+from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import PLAIN, Outputs, called_by
 from elaswave.integrations.launched import once, role
 from elaswave.job import Job, loop_of
-from elaswave.loop import reports
-from elaswave.loop.batches import batches_of
-from elaswave.loop.states import storable
-from elaswave.loop.step import Step
-from elaswave.loop.streams import NONE
-from elaswave.numerics.digests import digest_of_all, flat
+from elaswave.run.run_folder import VARIABLE
+from elaswave.script.data.batches import batches_of
+from elaswave.script.data.streams import NONE
+from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.state.states import storable
 
 CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",

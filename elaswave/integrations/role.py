@@ -17,15 +17,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
-from elaswave.clock import Deadline
-from elaswave.communicator.mesh import LOOK_S, Mesh
-from elaswave.coordination.bootstrap import is_own_worker
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import View
+from elaswave.core.joining import Stay, current_stay
+from elaswave.engines.loop.loop import Loop
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
-from elaswave.loop.loop import Loop
-from elaswave.loop.script import openings
-from elaswave.member.joining import Stay, current_stay
-from elaswave.topology import View
+from elaswave.launch.bootstrap import is_own_worker
+from elaswave.links.mesh import LOOK_S, Mesh
+from elaswave.script.variables import openings
 
 WAITS_TAG = 0x5A07  # of a note to the main worker: the stretch in which the sender waits for it
 REACHED_TAG = 0x5A08  # of a note from the main worker: its position

@@ -15,7 +15,7 @@ from functools import cache, cached_property
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from elaswave.member.life import by_choice
+from elaswave.core.life import by_choice
 
 
 class ScriptLoop:

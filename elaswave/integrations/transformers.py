@@ -25,16 +25,16 @@ from transformers.trainer_callback import ExportableState, TrainerCallback, Trai
 from transformers.trainer_utils import EvalLoopOutput
 from transformers.utils.logging import set_verbosity
 
+from elaswave.core.member import run_folder
+from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.job import Job, loop_of
-from elaswave.loop.replay.replay import Kind
-from elaswave.loop.script import openings
-from elaswave.loop.step import Step
-from elaswave.member.member import run_folder
-from elaswave.numerics.digests import digest_of_all, flat
+from elaswave.script.replay.replay import Kind
+from elaswave.script.variables import openings
+from elaswave.state.numerics.digests import digest_of_all, flat
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 

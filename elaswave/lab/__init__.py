@@ -3,5 +3,3 @@
 `catalogue` lists what it adds to the commands and to the names that configs know: models and data of `images`, and
 other systems' `policies`.
 """
-
-__all__ = ["images", "policies"]

@@ -1,6 +1,6 @@
 """What the lab adds to the names that configs and the command line know.
 
-The product looks here by name, through `elaswave.plugins`, and imports what it finds when somebody asks for it.
+The product looks here by name, through `elaswave.base.plugins`, and imports what it finds when somebody asks for it.
 """
 
 from collections.abc import Mapping

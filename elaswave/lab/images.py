@@ -13,16 +13,17 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.base.splitmix import mix
 from elaswave.config import Config, Model
-from elaswave.data.microbatch import mix, permute
+from elaswave.engines.layers.data.microbatch import permute
+from elaswave.engines.layers.models.shape import Profile
+from elaswave.engines.layers.models.transformer import Keyed, KeyedDropout, LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab import shapes
 from elaswave.lab.continual import mnist
 from elaswave.lab.continual.binary import beta_at, preactivation
 from elaswave.lab.continual.tasks import clusters
-from elaswave.models.shape import Profile
-from elaswave.models.transformer import Keyed, KeyedDropout, LayerSpec
-from elaswave.rng import Streams
+from elaswave.state.rng import Streams
 
 # An MLP-Mixer for small grey images (https://arxiv.org/abs/2105.01601): patches, mixing blocks, mean pool, classes.
 
@@ -123,7 +124,7 @@ class BinaryLinear(Keyed):
         if not self.training or self.streams is None:
             return x @ self.field.sign() / math.sqrt(self.field.shape[0])
         if not isinstance(self.streams, Streams):
-            raise TypeError(f"{type(self.streams).__name__} draws no noise; give an `elaswave.rng.Streams`")
+            raise TypeError(f"{type(self.streams).__name__} draws no noise; give an `elaswave.state.rng.Streams`")
         noise = self.streams.normals(self.layer, 0, (len(x), self.field.shape[1])).to(x.dtype)
         return preactivation(x, self.field, beta_at(self.streams.step, self.anneal_steps), noise)
 

@@ -11,11 +11,11 @@ import math
 from collections.abc import Container, Sequence
 from itertools import pairwise
 
+from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
+from elaswave.engines.layers.planner.plan import WHOLE, Leg, Plan, Profile, Task, buckets, cut
+from elaswave.engines.layers.planner.scheduler import Policy, changes
 from elaswave.errors import ConfigError
-from elaswave.planner.plan import WHOLE, Leg, Plan, Profile, Task, buckets, cut
-from elaswave.planner.scheduler import Policy, changes
-from elaswave.topology import View
 
 Pipeline = tuple[tuple[int, ...], tuple[int, ...]]
 """Members in order of layers, and their bounds: member i computes layers [bounds[i], bounds[i + 1])."""

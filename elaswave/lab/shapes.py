@@ -4,8 +4,8 @@ import math
 from functools import partial
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.shape import Profile
 from elaswave.errors import ConfigError
-from elaswave.models.shape import Profile
 
 
 def check_image(config: Model) -> None:

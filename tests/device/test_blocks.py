@@ -12,16 +12,16 @@ import torch
 from torch import nn
 
 import elaswave as ew
-from elaswave.communicator import torch_group
-from elaswave.communicator.spans import collect, spread
-from elaswave.communicator.torch_group import DeviceGroup, Ways
-from elaswave.device import CPU, pinned
+from elaswave.base.device import CPU, pinned
+from elaswave.engines.layers.pipeline.table import Buckets, Slot, tabulate
+from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights
+from elaswave.engines.layers.step import gather_weights
 from elaswave.errors import PeerLost
-from elaswave.layers.step import gather_weights
-from elaswave.pipeline.table import Buckets, Slot, tabulate
-from elaswave.pipeline.weights import DeviceWeights, Weights
-from elaswave.zero.layout import cut
-from elaswave.zero.schema import MASTER
+from elaswave.links import torch_group
+from elaswave.links.spans import collect, spread
+from elaswave.links.torch_group import DeviceGroup, Ways
+from elaswave.state.zero.layout import cut
+from elaswave.state.zero.schema import MASTER
 
 DEVICE = torch.device("pretend", 0)
 SIZE, BLOCK = 1000, 64

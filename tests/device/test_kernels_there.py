@@ -6,11 +6,11 @@ import pytest
 import torch
 from torch import nn
 
+from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Numerics
-from elaswave.kernels import in_torch, loops
 from elaswave.lab.bench.accelerator_parts import learning
-from elaswave.numerics.digests import digest_of_all
-from elaswave.numerics.sums import Sums
+from elaswave.state.numerics.digests import digest_of_all
+from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend")
 

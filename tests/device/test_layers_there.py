@@ -9,12 +9,12 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave import device
-from elaswave.data.dataset import build_dataset
+from elaswave.base import device
+from elaswave.core.joining import SoloClient
+from elaswave.engines.layers.build import optimizer_maker
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
 from elaswave.errors import ConfigError
-from elaswave.layers.build import optimizer_maker
-from elaswave.member.joining import SoloClient
-from elaswave.models.based import build_model
 
 SETTINGS = """
 model.layers=2 model.width=32 model.heads=2 model.sequence_length=16 model.dropout=0.1

@@ -12,8 +12,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.loop import checkpoints, states
-from elaswave.loop.kept import Kept
+from elaswave.engines.loop import checkpoints
+from elaswave.script.kept import Kept
+from elaswave.state import states
 
 
 def train(folder: Path, *settings: str, steps: int = 5) -> list[torch.Tensor]:

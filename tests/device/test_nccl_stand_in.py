@@ -21,14 +21,14 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.communicator.torch_group import BLOCK, GUARD_S, TorchGroup, resolve, why_slow
+from elaswave.base.device import bring, settle
+from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
-from elaswave.device import bring, settle
+from elaswave.engines.loop.step import Step
 from elaswave.job import Job
-from elaswave.kernels import in_torch
-from elaswave.loop.kept import Kept
-from elaswave.loop.step import Step
-from elaswave.numerics.sums import Sums
+from elaswave.links.torch_group import BLOCK, GUARD_S, TorchGroup, resolve, why_slow
+from elaswave.script.kept import Kept
+from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend", 0)
 

@@ -6,7 +6,7 @@ import pretend
 import torch
 from torch import nn
 
-from elaswave import on_host
+from elaswave.launch import on_host
 
 
 def test_tensors_say_where_they_will_be_and_move_there_with_their_hooks():

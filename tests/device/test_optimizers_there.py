@@ -7,11 +7,11 @@ import pytest
 import torch
 from support.rules import decaying
 
-from elaswave.device import CPU
-from elaswave.layers.build import OPTIMIZERS
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
-from elaswave.zero.schema import MASTER
+from elaswave.base.device import CPU
+from elaswave.engines.layers.build import OPTIMIZERS
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, make_shard
+from elaswave.state.zero.schema import MASTER
 
 DEVICE = torch.device("pretend", 0)
 SIZE, RANGES = 1215, ((5, 600), (613, 1209))

@@ -12,12 +12,12 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.device import bring
+from elaswave.base.device import bring
+from elaswave.engines.loop.crew import Crew
 from elaswave.errors import PeerLost
-from elaswave.loop.crew import Crew
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.optimizer import DeviceOptimizer, make_shard
-from elaswave.zero.schema import MASTER
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.optimizer import DeviceOptimizer, make_shard
+from elaswave.state.zero.schema import MASTER
 
 
 @pytest.fixture(autouse=True)

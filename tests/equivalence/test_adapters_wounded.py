@@ -15,7 +15,7 @@ from support.training import MiniJob, Starter, digests, fault
 from elaswave.cli.export import run as export
 from elaswave.config import from_mapping, load
 from elaswave.faults.scenario import FAULTS
-from elaswave.monitor.history import config_toml
+from elaswave.run.monitor.history import config_toml
 
 CONFIGS = Path(__file__).parents[2] / "configs/train"
 STEPS = 6

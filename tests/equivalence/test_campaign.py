@@ -9,7 +9,7 @@ import pytest
 from support.training import Starter
 
 from elaswave.lab.bench.campaign import GRIDS, case_of, differences, play, reference_of
-from elaswave.monitor.history import Commit, History
+from elaswave.run.monitor.history import Commit, History
 
 LONG_SEEDS = range(101, 121)
 

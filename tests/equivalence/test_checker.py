@@ -14,9 +14,9 @@ from support.training import MiniJob, Starter, fault
 
 from elaswave.cli import check as command
 from elaswave.errors import ConfigError
-from elaswave.event_fields import FIELDS
-from elaswave.events import Kind
 from elaswave.faults.checker import Rule, Verdict, check, digests, violations
+from elaswave.run.event_fields import FIELDS
+from elaswave.run.events import Kind
 
 Event = dict[str, Any]
 Events = dict[str, list[Event]]

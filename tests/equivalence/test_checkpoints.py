@@ -13,13 +13,13 @@ from safetensors.torch import load_file
 from support.lazy import Lazy
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.checkpoint import folders
+from elaswave.base.clock import Deadline
 from elaswave.cli.export import run as export
-from elaswave.clock import Deadline
-from elaswave.coordination.bootstrap import EXIT_REFUSED
 from elaswave.errors import BenchError
-from elaswave.event_files import Follower
-from elaswave.events import Kind
+from elaswave.launch.bootstrap import EXIT_REFUSED
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
+from elaswave.state.checkpoint import folders
 
 checkpoint = Lazy("torch.distributed.checkpoint")
 format_utils = Lazy("torch.distributed.checkpoint.format_utils")

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from support.training import TINY, MiniJob, Starter, digests, fault
 
-from elaswave.monitor.history import Clock, History
-from elaswave.monitor.summary import energy
+from elaswave.run.monitor.history import Clock, History
+from elaswave.run.monitor.summary import energy
 
 STEPS = 6
 TIMEOUT_S = 60.0
@@ -18,7 +18,7 @@ PIPELINE = ("--parallelism.stages", "2", "--dvfs.backend", "simulated", "--dvfs.
 ALONE = """
 import sys
 from pathlib import Path
-from elaswave.dvfs import build
+from elaswave.engines.layers.dvfs import build
 
 build.Cpufreq.__init__.__defaults__ = (Path(sys.argv[1]),)
 from elaswave.config import load

@@ -17,9 +17,9 @@ from support.slurm import Slurm
 from support.torchrun_job import ROOT, TIMEOUT_S, TrainJob
 from support.warm import Process
 
-from elaswave.clock import Deadline
-from elaswave.coordination.launch_settings import free_port
+from elaswave.base.clock import Deadline
 from elaswave.faults.hosts import Hosts, problem
+from elaswave.launch.launch_settings import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

@@ -13,21 +13,21 @@ from support import tied_pipeline
 from support.lazy import Lazy, needs
 from support.training import ROOT, MiniJob, Starter, fault
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 from elaswave.config import load
-from elaswave.coordination.bootstrap import EXIT_FENCED
+from elaswave.engines.layers.planner.plan import Choice
 from elaswave.errors import BenchError
-from elaswave.event_files import Follower
-from elaswave.events import Kind
 from elaswave.faults.scenario import scenario_toml
 from elaswave.integrations.deepspeed.settings import Batch, words_of
 from elaswave.lab.bench.campaign import Conductor, random_faults
-from elaswave.monitor.history import History, config_toml
-from elaswave.monitor.runs import read_history
-from elaswave.planner.plan import Choice
+from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
+from elaswave.run.monitor.history import History, config_toml
+from elaswave.run.monitor.runs import read_history
 
 pytestmark = needs("deepspeed", "deepspeed")
-export = Lazy("elaswave.checkpoint.export")
+export = Lazy("elaswave.state.checkpoint.export")
 STEPS = 12
 SEED = 56
 """Of a schedule in which somebody dies, leaves and comes."""

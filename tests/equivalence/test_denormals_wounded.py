@@ -8,8 +8,8 @@ from support.torchrun_job import TrainJob
 from support.training import MiniJob, Starter, digests, fault
 from test_own_loop import SCRIPT, alone, bits
 
-from elaswave.checkpoint import folders
-from elaswave.checkpoint.folders import FILE
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.folders import FILE
 
 FAINT = ("--optimizer.lr=1e-39", "--optimizer.schedule=constant", "--optimizer.warmup_steps=0")
 """Every update of a weight that begins at zero is a denormal."""

@@ -11,8 +11,8 @@ import pytest
 from support import pretended
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.event_files import Follower
-from elaswave.events import Kind
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
 
 STEPS = 25
 """Enough for a process group of torch to form behind the first ones, whose members are lost one after the other."""

@@ -11,11 +11,11 @@ import pytest
 from support.combinations import every_second
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.coordination.bootstrap import EXIT_REFUSED
 from elaswave.errors import BenchError
-from elaswave.event_files import Follower
-from elaswave.events import Kind, Phase, StepPart
-from elaswave.monitor.history import History
+from elaswave.launch.bootstrap import EXIT_REFUSED
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind, Phase, StepPart
+from elaswave.run.monitor.history import History
 
 STAGES = [str(stage) for stage in StepPart]
 GRID = ("--parallelism.stages", "2")

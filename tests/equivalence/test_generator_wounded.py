@@ -8,7 +8,7 @@ from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import from_mapping, load
 from elaswave.lab.bench import styles
-from elaswave.monitor.history import config_toml
+from elaswave.run.monitor.history import config_toml
 
 READY = Path(__file__).parents[2] / "configs/train/generator.toml"
 

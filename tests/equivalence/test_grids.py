@@ -6,8 +6,8 @@ import pytest
 from support.combinations import every_second
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.events import Phase, StepPart
-from elaswave.monitor.history import History
+from elaswave.run.events import Phase, StepPart
+from elaswave.run.monitor.history import History
 
 STAGES = [str(stage) for stage in StepPart]
 PHASES = [str(phase) for phase in Phase]

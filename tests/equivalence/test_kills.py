@@ -11,9 +11,9 @@ from support.combinations import every_second
 from support.training import MiniJob, Starter, as_soon_as, digests, fault
 
 from elaswave.config import SnapshotMode
-from elaswave.events import Phase, StepPart
 from elaswave.faults.scenario import let_go
-from elaswave.monitor.history import History
+from elaswave.run.events import Phase, StepPart
+from elaswave.run.monitor.history import History
 
 STAGES = [str(stage) for stage in StepPart]
 PHASES = [str(phase) for phase in Phase]

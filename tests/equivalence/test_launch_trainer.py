@@ -13,7 +13,7 @@ from support.agents import END_S, LOOK_S, processes_of
 from support.terminal import CTRL_C, HIDES_CURSOR, SHOWS_CURSOR, Terminal
 from support.torchrun_job import CONFIG, MICRO_BATCHES, ROOT, STEPS, TrainJob
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 
 ELASWAVE = [sys.executable, "-m", "elaswave.cli.main"]
 TIMEOUT_S = 150.0

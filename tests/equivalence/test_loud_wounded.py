@@ -6,8 +6,8 @@ import pytest
 from support.loud import TOML
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.event_files import Follower
-from elaswave.events import Kind
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
 
 AGAIN = [1, 3, 5, 6]
 """Steps whose gradients do not fit what the steps before have left."""

@@ -9,7 +9,7 @@ from support.torchrun_job import ROOT, TrainJob
 from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import load
-from elaswave.monitor.history import config_toml
+from elaswave.run.monitor.history import config_toml
 
 pytest.importorskip("mlxtend")
 SCRIPT = str(ROOT / "tests/support/gem_script.py")

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.clock import Deadline
-from elaswave.coordination.bootstrap import EXIT_REFUSED
+from elaswave.base.clock import Deadline
 from elaswave.errors import BenchError
-from elaswave.event_files import Follower
+from elaswave.launch.bootstrap import EXIT_REFUSED
+from elaswave.run.event_files import Follower
 
 KILLS = fault([1], "backward", 3) + fault([2], "commit", 5)
 

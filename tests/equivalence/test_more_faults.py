@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 from support.training import MiniJob, Starter, digests
 
-from elaswave.clock import Deadline
-from elaswave.event_files import Follower, JsonlSink
-from elaswave.events import Recorder
+from elaswave.base.clock import Deadline
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, What, scenario_toml
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
+from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.events import Recorder
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
 
 
 def workers(history: History) -> set[str]:

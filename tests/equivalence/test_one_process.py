@@ -13,15 +13,15 @@ import torch
 from support.cuts import square_sum_limbs
 from torch import nn
 
+from elaswave.base.kernels import in_torch
 from elaswave.config import Config, Numerics, ZeroLayout
-from elaswave.data.dataset import build_dataset
-from elaswave.kernels import in_torch
-from elaswave.layers.build import build_stage, optimizer_maker
-from elaswave.models.based import build_model
-from elaswave.numerics.norm import LIMBS, clip_scale, learning_rate, norm_from_limbs
-from elaswave.numerics.threads import pin_threads
-from elaswave.pipeline.stage import Stage
-from elaswave.zero.layout import Layout, cut
+from elaswave.engines.layers.build import build_stage, optimizer_maker
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.state.numerics.norm import LIMBS, clip_scale, learning_rate, norm_from_limbs
+from elaswave.state.numerics.threads import pin_threads
+from elaswave.state.zero.layout import Layout, cut
 
 STEPS = 6
 SIZES = (4, 3, 7, 2, 5, 1)

@@ -11,9 +11,9 @@ from support.collectives import kill_one
 from support.torchrun_job import ROOT, TrainJob
 from support.training import fault
 
-from elaswave.checkpoint import folders
 from elaswave.cli import inject
 from elaswave.faults.checker import check, violations
+from elaswave.state.checkpoint import folders
 
 SCRIPT = str(ROOT / "tests/support/loop_script.py")
 SPEECH = re.compile(r"step (\d+) loss (\S+)")

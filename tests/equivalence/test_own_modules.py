@@ -5,7 +5,7 @@ from pathlib import Path
 import torch
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.checkpoint import folders
+from elaswave.state.checkpoint import folders
 
 SCRIPT = "support.unseeded"
 WORDS = ("--checkpoint.every_steps=2", "--checkpoint.keep=9")

@@ -16,7 +16,7 @@ from elaswave.config import Config
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.campaign import Case, Grid, play, random_faults
 from elaswave.lab.continual.classp import CLASSP
-from elaswave.monitor.history import History, config_toml
+from elaswave.run.monitor.history import History, config_toml
 
 GRID = Grid(stages=2, replicas=2)
 EWC_FIRST = ["ewc", *(pytest.param(name, marks=pytest.mark.slow) for name in payloads.NAMES if name != "ewc")]

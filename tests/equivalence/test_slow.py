@@ -12,14 +12,14 @@ import pytest
 from support.steady import LAYER_S
 from support.training import MiniJob, Starter, as_soon_as, digests
 
-from elaswave.coordination.bootstrap import EXIT_FENCED
-from elaswave.event_files import Follower
-from elaswave.events import Kind, StepPart
 from elaswave.faults import scenario
 from elaswave.faults.scenario import Fault, Scenario
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
+from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind, StepPart
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
 
 STEPS, SLOW_FROM, SLOW_UNTIL = 28, 7, 16
 CONFIG = f"""

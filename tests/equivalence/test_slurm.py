@@ -11,7 +11,7 @@ from support.slurm import Slurm, directives
 from support.torchrun_job import ROOT, TrainJob
 from support.training import digests
 
-from elaswave.coordination.launch_settings import free_port
+from elaswave.launch.launch_settings import free_port
 
 SCRIPT = ROOT / "launch/slurm.sbatch"
 NODES = ["127.0.0.1", "127.0.0.2"]

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.event_files import Follower
-from elaswave.events import Kind
-from elaswave.planner.plan import Choice
+from elaswave.engines.layers.planner.plan import Choice
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind
 
 CONFIG = """
 [model]

@@ -12,7 +12,7 @@ from support.agents import TORCHRUN
 from support.terminal import Terminal
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.checkpoint import folders
+from elaswave.state.checkpoint import folders
 
 SETTINGS = ["--training.steps=60", "--training.train_batch_size=16", "--training.micro_batch_size=4"]
 

@@ -6,9 +6,9 @@ import pytest
 from support.combinations import every_second
 from support.training import MiniJob, Starter, digests, fault
 
-from elaswave.monitor.recoveries import recoveries
-from elaswave.monitor.steps import ledger
-from elaswave.planner.plan import PASSES
+from elaswave.engines.layers.planner.plan import PASSES
+from elaswave.run.monitor.recoveries import recoveries
+from elaswave.run.monitor.steps import ledger
 
 VICTIMS_SHARE = 1 / 4
 """Of a step, that each of four equal workers does."""

@@ -15,7 +15,7 @@ from elaswave.lab.bench.jobs import Processes
 SCRIPT = """
 import json, os, signal, subprocess, sys
 child = subprocess.Popen([sys.executable, "-c", '''
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 bootstrap.die_with_parent()
 print("up", flush=True)
 import signal

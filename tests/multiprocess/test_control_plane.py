@@ -8,11 +8,11 @@ import threading
 import pytest
 from support.control import FAST, PATIENCE_S, Cluster, wait_finished, wait_formed
 
-from elaswave.clock import Deadline
-from elaswave.coordination import processes
-from elaswave.coordination.detector import Evidence, Timeouts
-from elaswave.coordination.processes import Watch
-from elaswave.coordination.protocol.wire import Stream
+from elaswave.base import processes
+from elaswave.base.clock import Deadline
+from elaswave.base.processes import Watch
+from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.protocol.wire import Stream
 from elaswave.errors import DeadlineExceeded, LaunchError
 
 

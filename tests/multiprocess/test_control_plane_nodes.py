@@ -5,7 +5,7 @@ import signal
 
 from support.control import Cluster
 
-from elaswave.coordination.launch_settings import free_port
+from elaswave.launch.launch_settings import free_port
 
 
 def two_nodes(cluster, **options):

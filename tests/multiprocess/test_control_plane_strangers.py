@@ -7,10 +7,10 @@ import threading
 import pytest
 from support.control import PATIENCE_S, SECRET, Cluster, secret_key, wait_formed
 
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.protocol.messages import NodeEntry, NodeHello
-from elaswave.coordination.protocol.wire import Channel
-from elaswave.coordination.service import reactor
+from elaswave.control.detector import Timeouts
+from elaswave.control.protocol.messages import NodeEntry, NodeHello
+from elaswave.control.protocol.wire import Channel
+from elaswave.control.service import reactor
 from elaswave.errors import AuthenticationError, LaunchError
 
 OTHER = "another secret, of the right length"

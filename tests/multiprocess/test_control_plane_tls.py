@@ -4,9 +4,9 @@ import pytest
 from support.certificates import needs_openssl, own_certificate
 from support.control import Cluster, wait_formed
 
-from elaswave.coordination.launch_settings import free_port
-from elaswave.coordination.protocol.handshake import Tls
+from elaswave.control.protocol.handshake import Tls
 from elaswave.errors import TlsError
+from elaswave.launch.launch_settings import free_port
 
 pytestmark = needs_openssl
 

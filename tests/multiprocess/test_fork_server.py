@@ -15,10 +15,10 @@ from types import SimpleNamespace
 import pytest
 from support.launch_job import ToyJob
 
-from elaswave.coordination import bootstrap
-from elaswave.coordination.launcher import fork_server
-from elaswave.coordination.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, Server
-from elaswave.coordination.launcher.started_script import PYTHON
+from elaswave.launch import bootstrap
+from elaswave.launch.launcher import fork_server
+from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, Server
+from elaswave.launch.launcher.started_script import PYTHON
 
 WAIT_S = 150
 SHOW = """\
@@ -106,7 +106,7 @@ def agent(folder: Path, text: str, **options: object) -> subprocess.Popen[str]:
     """An agent that has been started with the workers' variables, so that it can be forked itself."""
     head = (
         "import os, signal, sys, torch\n"
-        "from elaswave.coordination.launcher import fork_server\n"
+        "from elaswave.launch.launcher import fork_server\n"
         "assert fork_server._can_serve(os.environ)\n"
         "environment = {**os.environ, 'RANK': '3', 'ELASWAVE_PARENT_PID': str(os.getpid())}\n"
     )

@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 
 TIMEOUT_S = 30.0
 CHILD = """
 import os, signal, sys
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 bootstrap.start()
 count = int(os.environ["TORCHELASTIC_RESTART_COUNT"])
 signal.signal(signal.SIGTERM, lambda *_: sys.exit(7))
@@ -30,7 +30,7 @@ WAIT = "signal.pause()"
 def supervised(tmp_path: Path, then: str, restarts: int = 50) -> Iterator[subprocess.Popen[str]]:
     script = tmp_path / "child.py"
     script.write_text(CHILD % then)
-    with started(["elaswave.coordination.supervise", str(script)], restarts) as process:
+    with started(["elaswave.launch.supervise", str(script)], restarts) as process:
         yield process
 
 
@@ -97,7 +97,7 @@ def test_the_budget_ends_it(tmp_path: Path):
 def test_an_error_that_comes_again_and_again_ends_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("ELASWAVE_NODE_SOCKET", "@x")
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(tmp_path / "error.json"))
-    with supervised(tmp_path, "from elaswave.coordination import last_words; last_words.install(); 1 / 0") as process:
+    with supervised(tmp_path, "from elaswave.launch import last_words; last_words.install(); 1 / 0") as process:
         out, err = process.communicate(timeout=TIMEOUT_S)
         assert process.returncode == 1
         assert len(out.splitlines()) == 5
@@ -121,7 +121,7 @@ def test_the_child_dies_with_a_killed_supervisor(tmp_path: Path):
 
 def test_a_parent_that_is_gone_already_is_noticed():
     env = {**os.environ, bootstrap.PARENT_PID: str((1 << 22) + 1)}  # no process has that id
-    code = "from elaswave.coordination import bootstrap; bootstrap.start()"
+    code = "from elaswave.launch import bootstrap; bootstrap.start()"
     done = subprocess.run([sys.executable, "-c", code], env=env, timeout=TIMEOUT_S)
     assert done.returncode == bootstrap.EXIT_ORPHAN
 
@@ -136,7 +136,7 @@ def test_bootstrap_turns_into_a_supervisor_when_told(tmp_path: Path):
     assert [words.split()[1] for words in done.stdout.splitlines()] == ["0", "1"]
 
 
-@pytest.mark.parametrize("module", ["elaswave.coordination.supervise", "elaswave.coordination.bootstrap"])
+@pytest.mark.parametrize("module", ["elaswave.launch.supervise", "elaswave.launch.bootstrap"])
 def test_usage(module: str):
     done = subprocess.run([sys.executable, "-m", module], timeout=TIMEOUT_S, capture_output=True, text=True)
     assert done.returncode != 0

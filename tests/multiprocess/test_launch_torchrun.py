@@ -10,8 +10,8 @@ import pytest
 from support.agents import LOOK_S, TORCHRUN
 from support.launch_job import Event, ToyJob
 
-from elaswave.clock import Deadline
-from elaswave.coordination import bootstrap
+from elaswave.base.clock import Deadline
+from elaswave.launch import bootstrap
 
 FAST = ("--rdzv-conf=suspicion_s=1.0,heartbeat_s=0.1,leave_timeout_s=10",)
 LATE = "1:8"

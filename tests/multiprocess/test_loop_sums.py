@@ -9,13 +9,13 @@ import torch
 from support.ranks import Rank, start
 from torch import nn
 
-from elaswave.communicator.group import Group
+from elaswave.base.device import CPU
 from elaswave.config import Collectives, Numerics
-from elaswave.device import CPU
+from elaswave.core.carrier import Carrier, gather_json
 from elaswave.errors import PeerLost
-from elaswave.events import Recorder
-from elaswave.member.carrier import Carrier, gather_json
-from elaswave.numerics.sums import Sums, make_sums
+from elaswave.links.group import Group
+from elaswave.run.events import Recorder
+from elaswave.state.numerics.sums import Sums, make_sums
 
 SHAPES = ((3, 5), (70_001,), (1,), (0,), (200, 300), (7,))
 BATCHES = 6
@@ -102,7 +102,7 @@ def backward(sums: Sums, batch: int) -> None:
 @pytest.mark.parametrize("kind", [Collectives.LINKS, Collectives.GLOO])
 def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, monkeypatch: pytest.MonkeyPatch):
     """Each step has other weights or batches; in the last but one, a gradient changes when its reduction has begun."""
-    monkeypatch.setattr("elaswave.numerics.sums.has_idle_core", lambda workers: True)
+    monkeypatch.setattr("elaswave.state.numerics.sums.has_idle_core", lambda workers: True)
     even, uneven = [(0, 1.0), (1, 1.0), (2, 1.0)], [(0, 2.0), (1, 1.0), (3, 7.0)]
     plans = [even, even, uneven, uneven, [(0, 1.0), (BATCHES, 1.0)], [(1, 1.0)]]
 

@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from multiprocessing.connection import Connection
 
-from elaswave.clock import Deadline
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.node_client import NodeClient
+from elaswave.base.clock import Deadline
+from elaswave.control.detector import Timeouts
 from elaswave.lab.bench.forked import FORK, Child
 from elaswave.lab.bench.miniature import local_node
+from elaswave.launch.node_client import NodeClient
 
 WAIT_S = 20.0
 

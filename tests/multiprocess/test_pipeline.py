@@ -8,9 +8,9 @@ from support.planning import config_of, model_of, view_of
 from support.ranks import Rank, start
 from support.stages import LAYERS, MICRO_BATCHES, alone, empty_stage, hold, layers_of, sums_of
 
-from elaswave.layers.engine import operations_of
-from elaswave.pipeline.executor import Executor
-from elaswave.planner.scheduler import make_plan
+from elaswave.engines.layers.engine import operations_of
+from elaswave.engines.layers.pipeline.executor import Executor
+from elaswave.engines.layers.planner.scheduler import make_plan
 
 STEPS = 2
 

@@ -8,11 +8,11 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from elaswave.coordination.launch_settings import free_port
 from elaswave.errors import BenchError
 from elaswave.lab.bench import communicator as freed
 from elaswave.lab.bench import repair
 from elaswave.lab.bench.forked import FORK, Child, Rank, run_ranks
+from elaswave.launch.launch_settings import free_port
 
 GROUPS = {"data 0": [0, 2], "data 1": [1, 3], "pipeline 0": [0, 1], "pipeline 1": [2, 3]}
 

@@ -9,16 +9,16 @@ import torch
 from support.ranks import Rank, start
 from support.rules import decaying
 
-from elaswave.communicator.group import Group
-from elaswave.encoding import CHUNK
+from elaswave.base.encoding import CHUNK
+from elaswave.core.carrier import gather_json
 from elaswave.errors import PeerLost
-from elaswave.member.carrier import gather_json
-from elaswave.numerics.digests import combine, digest
-from elaswave.zero.layout import Layout, cut, route
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.pool import Copy, Pool
-from elaswave.zero.remap import Part, Remap
-from elaswave.zero.ring import Decision, Holding, choose, holders
+from elaswave.links.group import Group
+from elaswave.state.numerics.digests import combine, digest
+from elaswave.state.zero.layout import Layout, cut, route
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.ring import Decision, Holding, choose, holders
 
 LAYERS = (500_000, 400_123, 300_000, 77)
 SIZE = sum(LAYERS)

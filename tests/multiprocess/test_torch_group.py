@@ -6,12 +6,12 @@ import pytest
 import torch
 from support.ranks import Rank, start
 
-from elaswave.communicator.group import Group
+from elaswave.base.device import CPU
 from elaswave.config import Collectives
-from elaswave.device import CPU
+from elaswave.core.carrier import Carrier, Via, gather_rows
 from elaswave.errors import PeerLost
-from elaswave.events import Recorder
-from elaswave.member.carrier import Carrier, Via, gather_rows
+from elaswave.links.group import Group
+from elaswave.run.events import Recorder
 
 SIZE = 100_003
 SPANS = ([[(0, 7), (50, 60_000)], [(7, 50)], [(60_000, SIZE)]], [[(0, 11), (50_000, SIZE)], [(11, 50_000)]])

@@ -15,7 +15,7 @@ from support.agents import LOOK_S
 from support.launch_job import ToyJob
 from support.warm import Process
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 
 SCRIPT = Path(__file__).parents[1] / "support" / "ddp_script.py"
 FORKED = {"ELASWAVE_FORK_SERVER": "1"}

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 from support.simulation.checker import Checker, Violation
 
+from elaswave.base.topology import Member, View
 from elaswave.errors import DeadlineExceeded, Fenced, ProtocolError, Unrecoverable
-from elaswave.topology import Member, View
 
 NODE = SimpleNamespace(node_id="n1", life="l")
 

@@ -2,12 +2,12 @@
 
 from support.virtual import World
 
-from elaswave.communicator.inbox import OFFERS, Inbox
-from elaswave.communicator.link import Frame, Kind, parse
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.primary.roll import Roll
-from elaswave.coordination.protocol.messages import Activate, NodeEntry, NodeHello
+from elaswave.control.detector import Timeouts
+from elaswave.control.primary.membership import Policy
+from elaswave.control.primary.roll import Roll
+from elaswave.control.protocol.messages import Activate, NodeEntry, NodeHello
+from elaswave.links.inbox import OFFERS, Inbox
+from elaswave.links.link import Frame, Kind, parse
 
 
 def roll_of(*names: str) -> Roll:

@@ -12,8 +12,8 @@ from pathlib import Path
 from support import warm
 from support.warm import Process
 
-from elaswave.clock import Deadline
-from elaswave.coordination.launch_settings import free_port
+from elaswave.base.clock import Deadline
+from elaswave.launch.launch_settings import free_port
 
 TORCHRUN = [str(Path(sys.executable).with_name("torchrun"))]
 LOOK_S = 0.02

@@ -4,10 +4,10 @@ from pathlib import Path
 
 import torch
 
-from elaswave.checkpoint import folders, tensors
-from elaswave.checkpoint.folders import Manifest
-from elaswave.checkpoint.tensors import Part
-from elaswave.device import Slot
+from elaswave.base.device import Slot
+from elaswave.state.checkpoint import folders, tensors
+from elaswave.state.checkpoint.folders import Manifest
+from elaswave.state.checkpoint.tensors import Part
 
 SPANS = [("w", 0, 60), ("b", 60, 100)]
 RANGES = [[(0, 30), (60, 70)], [(30, 60), (70, 100)]]

@@ -11,10 +11,10 @@ import threading
 import time
 from pathlib import Path
 
-from elaswave.clock import Deadline
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.service.node import NodeService
-from elaswave.events import Recorder
+from elaswave.base.clock import Deadline
+from elaswave.control.detector import Timeouts
+from elaswave.control.service.node import NodeService
+from elaswave.run.events import Recorder
 
 HERE = Path(__file__).parent
 SECRET = "0123456789abcdef0123456789abcdef"

@@ -8,13 +8,13 @@ import sys
 import time
 from pathlib import Path
 
-from elaswave.clock import Deadline
-from elaswave.coordination.bootstrap import die_with_parent
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.protocol.handshake import job_secret
-from elaswave.coordination.service.node import NodeService
+from elaswave.base.clock import Deadline
+from elaswave.control.detector import Timeouts
+from elaswave.control.protocol.handshake import job_secret
+from elaswave.control.service.node import NodeService
 from elaswave.errors import ElasWaveError
-from elaswave.events import Recorder
+from elaswave.launch.bootstrap import die_with_parent
+from elaswave.run.events import Recorder
 
 RUN_ID = "test"
 

@@ -7,10 +7,10 @@ import select
 import sys
 import time
 
-from elaswave.clock import Deadline
-from elaswave.coordination.bootstrap import die_with_parent
-from elaswave.coordination.node_client import NodeClient
+from elaswave.base.clock import Deadline
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
+from elaswave.launch.bootstrap import die_with_parent
+from elaswave.launch.node_client import NodeClient
 
 
 def say(**fields):

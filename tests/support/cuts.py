@@ -6,10 +6,10 @@ import numpy as np
 import torch
 from hypothesis import strategies as st
 
+from elaswave.base.encoding import Ranges
 from elaswave.config import ZeroLayout
-from elaswave.encoding import Ranges
-from elaswave.numerics.norm import limbs_of, square_sums
-from elaswave.zero.layout import Layout, cut
+from elaswave.state.numerics.norm import limbs_of, square_sums
+from elaswave.state.zero.layout import Layout, cut
 
 MEMBERS_MAX = 6
 KINDS = st.sampled_from(list(ZeroLayout))

@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 from elaswave.lab.bench.gem_protocol import initial
 from elaswave.lab.bench.perceptrons import logits, loss_of
 from elaswave.lab.continual import mnist

@@ -17,8 +17,8 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from elaswave.communicator import torch_group
-from elaswave.member import carrier
+from elaswave.core import carrier
+from elaswave.links import torch_group
 
 
 class Nccl:

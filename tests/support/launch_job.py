@@ -11,7 +11,7 @@ from typing import Any
 from support.agents import Agents
 from support.warm import Process
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 
 Event = dict[str, Any]
 TIMEOUT_S = 60.0

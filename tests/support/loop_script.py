@@ -26,7 +26,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import elaswave as ew
-from elaswave.numerics import sums
+from elaswave.state.numerics import sums
 
 if "IDLE_CORE" in os.environ:  # reduce gradients while others are computed
     sums.has_idle_core = lambda workers: True

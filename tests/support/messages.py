@@ -1,6 +1,7 @@
 """A sample of every message of the control plane."""
 
-from elaswave.coordination.protocol.messages import (
+from elaswave.base.topology import Member, View
+from elaswave.control.protocol.messages import (
     Activate,
     Await,
     Bye,
@@ -30,7 +31,6 @@ from elaswave.coordination.protocol.messages import (
     WorkerRecord,
     WorkerWelcome,
 )
-from elaswave.topology import Member, View
 
 WORKER, NODE = "a" * 12, "b" * 12
 MEMBER = Member(rank=0, worker_id=WORKER, node_id=NODE, host_id="h", pid=7, address={"port": 1, "host": "x"})

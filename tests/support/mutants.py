@@ -24,13 +24,13 @@ MODULES = (
     *(
         ".".join(path.relative_to(ROOT).with_suffix("").parts)
         for room in DECISIONS
-        for path in sorted((ROOT / "elaswave/coordination" / room).glob("[!_]*.py"))
+        for path in sorted((ROOT / "elaswave/launch" / room).glob("[!_]*.py"))
     ),
-    "elaswave.coordination.detector",
-    "elaswave.coordination.node_client",
-    "elaswave.coordination.protocol.messages",
-    "elaswave.member.views",
-    "elaswave.communicator.inbox",
+    "elaswave.control.detector",
+    "elaswave.launch.node_client",
+    "elaswave.control.protocol.messages",
+    "elaswave.core.views",
+    "elaswave.links.inbox",
 )
 QUICK = (
     *(

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from elaswave.optim import adamw
+from elaswave.state.zero import adamw
 
 FREE_STEPS = 6
 FIRST_S = 0.05

@@ -17,25 +17,25 @@ from pathlib import Path
 
 from support.messages import MESSAGES
 
-from elaswave.checkpoint import folders
-from elaswave.communicator.inbox import Inbox
-from elaswave.communicator.link import Kind, Link, pack
 from elaswave.config import load
-from elaswave.coordination.launch_settings import SETTINGS, seeds_of, settings_of
-from elaswave.coordination.protocol import wire
-from elaswave.coordination.protocol.handshake import Handshake
-from elaswave.coordination.protocol.wire import Channel
-from elaswave.coordination.run_folder import known_before_start, of_torchrun
+from elaswave.control.protocol import wire
+from elaswave.control.protocol.handshake import Handshake
+from elaswave.control.protocol.wire import Channel
+from elaswave.core.carrier import read_row
 from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolError
-from elaswave.event_files import EVENTS_FOLDER
 from elaswave.faults import checker, scenario
 from elaswave.integrations.deepspeed import settings as deepspeed
 from elaswave.integrations.deepspeed.settings import batch_of, words_of
-from elaswave.member.carrier import read_row
-from elaswave.monitor.live_page import Window
-from elaswave.monitor.page import page
-from elaswave.monitor.runs import CONFIG_FILE, read_history
-from elaswave.monitor.summary import as_json, report_build
+from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
+from elaswave.links.inbox import Inbox
+from elaswave.links.link import Kind, Link, pack
+from elaswave.run.event_files import EVENTS_FOLDER
+from elaswave.run.monitor.live_page import Window
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.runs import CONFIG_FILE, read_history
+from elaswave.run.monitor.summary import as_json, report_build
+from elaswave.run.run_folder import known_before_start, of_torchrun
+from elaswave.state.checkpoint import folders
 
 SECRET, PEER = b"s" * 32, "a" * 12
 CONFIGS = Path(__file__).parents[2] / "configs"
@@ -155,7 +155,7 @@ def activations(data: bytes) -> None:
     """The header of a message between pipeline stages."""
     import torch
 
-    from elaswave.pipeline.executor import HEADER_WORDS, empty_like
+    from elaswave.engines.layers.pipeline.executor import HEADER_WORDS, empty_like
 
     size = 8 * HEADER_WORDS
     empty_like(torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.int64))

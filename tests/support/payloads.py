@@ -6,11 +6,11 @@ from typing import Any
 import torch
 
 from elaswave.config import Config, from_mapping, load
-from elaswave.data.dataset import build_dataset, span_of
+from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.layers.data.dataset import build_dataset, span_of
+from elaswave.engines.layers.models.based import build_model
 from elaswave.job import Job, join, layers_of
-from elaswave.layers.build import optimizer_maker, schedule_of
-from elaswave.models.based import build_model
-from elaswave.zero.schema import Make
+from elaswave.state.zero.schema import Make
 
 FOLDER = Path(__file__).parents[2] / "configs/train"
 NAMES = ("classp", "ewc", "binary")

@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable, Sequence
 
 from hypothesis import strategies as st
 
+from elaswave.base.topology import Member, View
 from elaswave.config import Config, Schedule, from_mapping
-from elaswave.planner.frequency import Clocks, recost
-from elaswave.planner.plan import Plan, Profile, Task
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import Op, OpKind
-from elaswave.topology import Member, View
+from elaswave.engines.layers.planner.frequency import Clocks, recost
+from elaswave.engines.layers.planner.plan import Plan, Profile, Task
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import Op, OpKind
 
 Key = tuple[OpKind, int, int]
 """Kind, micro-batch and index of the leg."""

@@ -15,10 +15,10 @@ from typing import Any
 
 import torch
 
-from elaswave.communicator.group import Group, GroupSpec
-from elaswave.communicator.mesh import Mesh
+from elaswave.base.device import keep_freed
 from elaswave.config import Transport
-from elaswave.device import keep_freed
+from elaswave.links.group import Group, GroupSpec
+from elaswave.links.mesh import Mesh
 
 PR_SET_PDEATHSIG = 1
 SECRET = b"0" * 32

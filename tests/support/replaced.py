@@ -7,7 +7,7 @@ import os
 import signal
 from importlib import import_module
 
-Deadline = import_module("elaswave.clock").Deadline
+Deadline = import_module("elaswave.base.clock").Deadline
 
 
 def share_outputs():

@@ -3,8 +3,8 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from elaswave.encoding import Range, join
-from elaswave.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny
+from elaswave.base.encoding import Range, join
+from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny
 
 
 def rule_of(make: Make, groups: Groups) -> Rule:

@@ -12,9 +12,9 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.communicator.group import Group
-from elaswave.communicator.torch_group import TorchGroup
-from elaswave.device import bring
+from elaswave.base.device import bring
+from elaswave.links.group import Group
+from elaswave.links.torch_group import TorchGroup
 
 UNITS, WIDTH, BATCHES = 3, 32, 2  # batches: of each worker
 used = Counter()

@@ -6,8 +6,8 @@ tensors travel in many blocks, as those of larger models do.
 
 import torch
 
-from elaswave.communicator import torch_group
-from elaswave.zero import optimizer
+from elaswave.links import torch_group
+from elaswave.state.zero import optimizer
 
 torch.backends.cuda.enable_flash_sdp(False)
 torch_group.TRANSFER_BLOCK = 999

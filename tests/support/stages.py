@@ -7,11 +7,11 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.models.transformer import KeyedDropout, LayerSpec, connect
-from elaswave.numerics.sums import Accumulator
-from elaswave.pipeline.layers import Layers
-from elaswave.pipeline.stage import Stage
-from elaswave.rng import Streams
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, connect
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.rng import Streams
 
 MICRO_BATCHES = 6
 LAYERS = 5

@@ -6,9 +6,9 @@ import torch
 from torch.nn import functional
 
 from elaswave.config import Config, Model
+from elaswave.core import views
+from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.lab.bench.paced import Block, Vectors
-from elaswave.member import views
-from elaswave.models.transformer import LayerSpec
 
 LAYER_S = 0.006
 WIDTH = 64

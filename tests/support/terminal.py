@@ -11,7 +11,7 @@ import termios
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 
 CTRL_C = b"\x03"
 SHOWS_CURSOR, HIDES_CURSOR = "\x1b[?25h", "\x1b[?25l"

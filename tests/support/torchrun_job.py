@@ -12,11 +12,11 @@ from support.paced import ASKED
 from support.training import digests
 from support.warm import Process
 
-from elaswave.clock import Deadline
-from elaswave.event_files import Follower
+from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
+from elaswave.run.event_files import Follower
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
 
 Event = dict[str, Any]
 ROOT = Path(__file__).parents[2]

@@ -4,7 +4,7 @@ Environment: TOY_EVENTS (a FIFO for JSON lines), TOY_STOP (the job is done once 
 end only once this file exists, too), TOY_FAIL (exit 1 at once), TOY_DIGEST (of the config).
 """
 
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 
 if __name__ == "__main__":
     bootstrap.start()
@@ -16,11 +16,11 @@ import sys
 from pathlib import Path
 from typing import TextIO
 
-from elaswave import seal
-from elaswave.clock import Deadline
-from elaswave.coordination.node_client import NodeClient
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import View
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, RefusedError
-from elaswave.topology import View
+from elaswave.launch import seal
+from elaswave.launch.node_client import NodeClient
 
 LOOK_S = 0.02
 

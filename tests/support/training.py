@@ -10,7 +10,7 @@ from pathlib import Path
 from elaswave.faults.checker import check, violations
 from elaswave.lab.bench import miniature
 from elaswave.lab.bench.miniature import SECRET
-from elaswave.monitor.history import History
+from elaswave.run.monitor.history import History
 
 __all__ = ["ROOT", "SECRET", "TINY", "MiniJob", "Starter", "as_soon_as", "digests", "fault"]
 
@@ -41,7 +41,7 @@ class Starter(miniature.Starter):
 
     def __init__(self, *modules: str) -> None:
         path = [str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]
-        super().__init__("elaswave.checkpoint.tensors", "support.text", *modules, PYTHONPATH=":".join(path))
+        super().__init__("elaswave.state.checkpoint.tensors", "support.text", *modules, PYTHONPATH=":".join(path))
 
 
 class MiniJob(miniature.MiniJob):

@@ -7,10 +7,10 @@ from support.simulation.scenario import draw
 from support.simulation.world import PORT
 from support.simulation.world import World as Simulation
 
-from elaswave.coordination.detector import Evidence, Timeouts
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import NODES_MAX, VERSION, Depart, Fate, Join, Pulse, Turned, WorkerHello
-from elaswave.coordination.protocol.wire import pack, unpack
+from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import NODES_MAX, VERSION, Depart, Fate, Join, Pulse, Turned, WorkerHello
+from elaswave.control.protocol.wire import pack, unpack
 
 TIMEOUTS = Timeouts(suspicion_s=1.0, heartbeat_s=0.2, grace_s=0.4)
 LOOK_S = 0.005

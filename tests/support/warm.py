@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 
-from elaswave.coordination import bootstrap
-from elaswave.coordination.launcher.fork_server import READ_EARLY, AdoptedProcess, ForkServer, first_environment
+from elaswave.launch import bootstrap
+from elaswave.launch.launcher.fork_server import READ_EARLY, AdoptedProcess, ForkServer, first_environment
 
 TESTS = Path(__file__).parents[1]
 TORCHRUN = str(TESTS / "support" / "torchrun.py")

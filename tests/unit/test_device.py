@@ -13,9 +13,9 @@ import torch
 from packaging.requirements import Requirement
 
 import elaswave as ew
-from elaswave import device
+from elaswave.base import device
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.member.member import Member
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import codecs
 
 import pytest
 
+from elaswave.base.encoding import decode, is_plain, read_text
 from elaswave.config import load
-from elaswave.encoding import decode, is_plain, read_text
 from elaswave.errors import ConfigError
 
 TEXT = 'name = "café 日本"\nsteps = 3\n'

@@ -1,7 +1,7 @@
 """Reading events while they are written."""
 
-from elaswave import event_files as module
-from elaswave.event_files import Follower
+from elaswave.run import event_files as module
+from elaswave.run.event_files import Follower
 
 
 def append(path, text):

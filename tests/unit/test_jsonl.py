@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.event_fields import Joined, Spare
-from elaswave.event_files import Follower, JsonlSink
-from elaswave.events import Recorder
+from elaswave.run.event_fields import Joined, Spare
+from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.events import Recorder
 
 
 def lines(path: Path) -> list[dict]:
@@ -113,7 +113,7 @@ def test_needs_exactly_one_identity(tmp_path):
 
 def test_what_was_emitted_survives_sigkill(tmp_path):
     code = (
-        "import os, signal, sys; from elaswave.event_files import JsonlSink\n"
+        "import os, signal, sys; from elaswave.run.event_files import JsonlSink\n"
         "sink = JsonlSink(sys.argv[1], worker_id='abc')\n"
         "for i in range(500): sink.emit({'t': float(i), 'kind': 'view', 'rank': 0, 'epoch': i})\n"
         "os.kill(os.getpid(), signal.SIGKILL)"

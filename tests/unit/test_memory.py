@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from elaswave.device import allocate, give_back
+from elaswave.base.device import allocate, give_back
 
 PIECE_BYTES, PIECES = 100_000, 400
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 import elaswave
+from elaswave.base.plugins import MOVED, new_name
 from elaswave.lab.continual.classp import CLASSP
-from elaswave.plugins import MOVED, new_name
 
 
 @pytest.mark.parametrize(("old", "new"), MOVED.items())
@@ -26,8 +26,8 @@ def test_what_is_in_a_package_that_has_moved_is_found_too():
 
 
 def test_what_has_not_moved_keeps_its_name():
-    assert new_name("elaswave.runtime.build") == "elaswave.layers.build"
-    assert new_name("elaswave.optim.adamw") is None
+    assert new_name("elaswave.runtime.build") == "elaswave.engines.layers.build"
+    assert new_name("elaswave.errors") is None
     with pytest.raises(ModuleNotFoundError, match=r"elaswave\.bench\.nothing"):
         importlib.import_module("elaswave.bench.nothing")
 

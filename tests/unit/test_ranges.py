@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.encoding import intersect
+from elaswave.base.encoding import intersect
 
 
 @given(

@@ -24,7 +24,7 @@ import safetensors.numpy
 import torch
 from safetensors.torch import save_file
 
-from elaswave import seal
+from elaswave.launch import seal
 
 HAS_LANDLOCK = ctypes.CDLL(None).syscall(444, None, 0, 1) >= 3
 

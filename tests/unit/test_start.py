@@ -8,7 +8,7 @@ from support.training import TINY
 
 from elaswave import train
 from elaswave.config import from_mapping
-from elaswave.coordination.launch_settings import FOLLOWED
+from elaswave.launch.launch_settings import FOLLOWED
 
 CODE = """
 import sys
@@ -34,7 +34,7 @@ def test_no_compiler_is_imported_to_train(tmp_path):
 
 STAGE = """
 import sys, torch
-from elaswave.pipeline.modules import Deferred, backward
+from elaswave.engines.layers.pipeline.modules import Deferred, backward
 x = torch.ones(3, requires_grad=True)
 (found,) = backward([2 * x], [torch.ones(3)], [x], Deferred())
 assert found.tolist() == [2, 2, 2]

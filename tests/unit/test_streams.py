@@ -7,7 +7,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.rng import Streams, key_of
+from elaswave.state.rng import Streams, key_of
 
 SHAPE = (7, 5)
 

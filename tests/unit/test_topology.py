@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.topology import Member, all_on_one_machine, failure_domains
+from elaswave.base.topology import Member, all_on_one_machine, failure_domains
 
 
 def members(*places: tuple[str, str], bind: str = "10.0.0.7") -> list[Member]:

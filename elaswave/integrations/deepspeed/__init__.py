@@ -1,3 +1,1 @@
 """Three ways to train with DeepSpeed: `elastic.join`, `pipeline.Pipeline`, and `launch --deepspeed` with `settings`."""
-
-__all__ = ["elastic", "pipeline", "settings"]

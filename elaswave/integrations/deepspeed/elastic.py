@@ -2,7 +2,7 @@
 
 Every step copies the engine's sharded state to neighbours (`state.py`). After a loss the survivors link up in place,
 build a new engine for their number, restore the state, and repeat the interrupted step.
-`member/life.py` decides who takes part, and when, as in every job.
+`core/life.py` decides who takes part, and when, as in every job.
 """
 
 import json
@@ -16,29 +16,29 @@ from types import TracebackType
 from typing import Any, Self
 
 from elaswave import session
-from elaswave.communicator.group import GroupSpec
+from elaswave.base.topology import View
 from elaswave.config import ENGINE, Config, Denormals, Numerics
+from elaswave.core import speeds
+from elaswave.core.carrier import gather_json, gather_rows
+from elaswave.core.checkpoints import record
+from elaswave.core.engine import Engine, denormals_of, mark_denormals, replicated, settle_denormals
+from elaswave.core.joining import connect
+from elaswave.core.life import Life
+from elaswave.core.member import Member, run_folder
+from elaswave.core.speeds import Speeds
+from elaswave.engines.deepspeed import checkpoints, engine
+from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
+from elaswave.engines.deepspeed.state import State, layout_of
+from elaswave.engines.layers.planner.cost_model import Report, slowdowns
+from elaswave.engines.layers.planner.plan import WHOLE, Plan
 from elaswave.errors import Unrecoverable
-from elaswave.event_fields import Ballot, Commit, RecoveryFields
-from elaswave.events import Phase, StepPart
 from elaswave.integrations import launched
-from elaswave.integrations.deepspeed import checkpoints, engine
-from elaswave.integrations.deepspeed.checkpoints import UniversalCheckpoints
 from elaswave.integrations.deepspeed.settings import SIZES, Batch, batch_of, check_engine, read
-from elaswave.integrations.deepspeed.state import State, layout_of
 from elaswave.job import Handle
-from elaswave.member import speeds
-from elaswave.member.carrier import gather_json, gather_rows
-from elaswave.member.checkpoints import record
-from elaswave.member.engine import Engine, denormals_of, mark_denormals, replicated, settle_denormals
-from elaswave.member.joining import connect
-from elaswave.member.life import Life
-from elaswave.member.member import Member, run_folder
-from elaswave.member.speeds import Speeds
-from elaswave.numerics.threads import pin_threads
-from elaswave.planner.cost_model import Report, slowdowns
-from elaswave.planner.plan import WHOLE, Plan
-from elaswave.topology import View
+from elaswave.links.group import GroupSpec
+from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
+from elaswave.run.events import Phase, StepPart
+from elaswave.state.numerics.threads import pin_threads
 
 
 class EngineSpeeds(Speeds):

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import nn
 
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, key_dropouts
+from elaswave.engines.layers.pipeline.copies import copy_of
 from elaswave.errors import ConfigError
-from elaswave.models.transformer import KeyedDropout, LayerSpec, key_dropouts
-from elaswave.pipeline.copies import copy_of
 
 LossOfMean = Callable[[torch.Tensor, torch.Tensor], torch.Tensor]
 """Output of the last layer and labels -> the mean loss."""

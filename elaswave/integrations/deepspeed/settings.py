@@ -9,10 +9,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from elaswave import encoding
-from elaswave.encoding import read_text
+from elaswave.base import encoding
+from elaswave.base.encoding import read_text
+from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
-from elaswave.integrations.deepspeed.engine import import_deepspeed
 
 ENGINE_NEEDS = "use 1 or 2: a stock engine is elastic with ZeRO stage 1 and 2"
 REFUSED_OF_ENGINES = {  # by dotted key: why it is refused, and what to do

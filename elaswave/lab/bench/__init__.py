@@ -3,17 +3,3 @@
 `lab.cli.bench` runs each by its name. `__all__` has the tools that they share, and the experiments of `continual`,
 which are functions of a seed and a size.
 """
-
-__all__ = [
-    "binary_nets",
-    "campaign",
-    "forked",
-    "gem_protocol",
-    "jobs",
-    "language",
-    "perceptrons",
-    "result",
-    "styles",
-    "trainers",
-    "workload",
-]

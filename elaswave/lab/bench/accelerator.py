@@ -12,17 +12,17 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 from elaswave.config import Collectives
-from elaswave.coordination.arrival import ON_HOST
-from elaswave.coordination.launch_settings import free_port
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, UNALIGNED
 from elaswave.lab.bench.result import HERE, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
-from elaswave.monitor.steps import Verdict, compare
+from elaswave.launch.arrival import ON_HOST
+from elaswave.launch.launch_settings import free_port
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
+from elaswave.run.monitor.steps import Verdict, compare
 
 MODULE = "elaswave.lab.bench.accelerator_parts"
 ALL_S, PART_S = 570.0, 150.0  # timeouts of the whole bench and of each process that it starts

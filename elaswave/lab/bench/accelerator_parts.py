@@ -23,20 +23,20 @@ from torch.nn.functional import cross_entropy, layer_norm, linear, scaled_dot_pr
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave import device as devices
-from elaswave.clock import Deadline
-from elaswave.communicator import torch_group
-from elaswave.communicator.group import Group
-from elaswave.communicator.spans import Spans
+from elaswave.base import device as devices
+from elaswave.base.clock import Deadline
+from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Collectives, Config, Numerics, from_mapping
-from elaswave.coordination.last_words import HERE
-from elaswave.data.dataset import build_dataset
+from elaswave.engines.layers.build import optimizer_maker
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
 from elaswave.job import Job
-from elaswave.kernels import in_torch, loops
 from elaswave.lab.bench.workload import Workload
-from elaswave.layers.build import optimizer_maker
-from elaswave.models.based import build_model
-from elaswave.numerics.threads import pin_threads
+from elaswave.launch.last_words import HERE
+from elaswave.links import torch_group
+from elaswave.links.group import Group
+from elaswave.links.spans import Spans
+from elaswave.state.numerics.threads import pin_threads
 
 TIMES = 5
 SLOW_S = 0.01  # a device that takes longer for a product of two matrices of width 1024 gets small sizes

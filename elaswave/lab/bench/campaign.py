@@ -8,21 +8,21 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
 from elaswave.config import Config, Precision, SnapshotMode, Transport, ZeroLayout, from_mapping
 from elaswave.config import Schedule as Order
-from elaswave.coordination.bootstrap import EXIT_FENCED
 from elaswave.errors import BenchError
-from elaswave.event_files import Follower
-from elaswave.events import Kind, Phase, StepPart
 from elaswave.faults import kinds
 from elaswave.faults.checker import check, violations
 from elaswave.faults.fault import Fault
 from elaswave.faults.scenario import What, let_go, scenario_toml
 from elaswave.lab.bench import train
 from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
+from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind, Phase, StepPart
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
 
 # Random schedules of kills, hangs, leaves and joins that a job must survive: a pure function of a seed. Now and then
 # workers are held at a point until the job has seen all that happens outside them, so that the members are known when

@@ -12,21 +12,21 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import whole_from
-from elaswave.clock import Deadline
-from elaswave.communicator.group import GroupSpec
-from elaswave.communicator.mesh import Mesh
 from elaswave.config import Transport
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.node_client import NodeClient
-from elaswave.coordination.protocol.handshake import job_secret
+from elaswave.control.detector import Timeouts
+from elaswave.control.protocol.handshake import job_secret
 from elaswave.errors import BenchError, ConfigError, PeerLost
 from elaswave.lab.bench import repair
 from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, store
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.repair import GRIDS
 from elaswave.lab.bench.result import HERE, Measured, Result, at_least, below, gathered, spread, summary
-from elaswave.topology import View, lost_between
+from elaswave.launch.node_client import NodeClient
+from elaswave.links.group import GroupSpec
+from elaswave.links.mesh import Mesh
 
 PARTS = ("recovery", "collectives", "freed")
 TIMEOUT_S = 60.0

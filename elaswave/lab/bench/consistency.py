@@ -18,13 +18,13 @@ from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, Precision
+from elaswave.engines.layers.models.transformer import MaskSource, connect
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.campaign import GRIDS, Played, case_of, play, reference_config, reference_of
 from elaswave.lab.bench.miniature import Starter
 from elaswave.lab.bench.result import HERE, Measured, Result, at_least, at_most, summary
 from elaswave.lab.bench.workload import Workload
-from elaswave.models.transformer import MaskSource, connect
-from elaswave.monitor.history import History
+from elaswave.run.monitor.history import History
 
 ELASWAVE = "elaswave"
 RUNS, FAULTS, IN_RECOVERY = 20, 200, 30
@@ -100,7 +100,7 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[Played]) 
         hurt = sum(one.tally["faults"] for one in played)
         return len(played) >= runs and (hurt >= arguments.faults or len(played) >= MORE_RUNS * runs)
 
-    with closing(Starter("elaswave.sharded.loop")) as starter:
+    with closing(Starter("elaswave.engines.sharded.loop")) as starter:
         while not enough():
             case = case_of(arguments.seed + len(played), faults=FAULTS_PER_RUN)
             HERE.tell(f"run {len(played) + 1} of at least {runs}: {case}")

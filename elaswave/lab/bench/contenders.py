@@ -7,15 +7,15 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.config import Config
-from elaswave.coordination import run_folder
-from elaswave.coordination.launch_settings import SPARES, free_port
-from elaswave.event_fields import Fault, Raw
-from elaswave.event_files import JsonlSink
-from elaswave.events import Kind, Recorder
 from elaswave.lab.bench import jobs, train
 from elaswave.lab.bench.jobs import Blow, LoggedJob, Outcome, Processes, Struck
-from elaswave.monitor.recoveries import recoveries
-from elaswave.monitor.runs import read_history
+from elaswave.launch.launch_settings import SPARES, free_port
+from elaswave.run import run_folder
+from elaswave.run.event_fields import Fault, Raw
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.recoveries import recoveries
+from elaswave.run.monitor.runs import read_history
 
 
 class ElasWaveJob(LoggedJob):

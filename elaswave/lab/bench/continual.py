@@ -23,12 +23,12 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.cli.arguments import whole_from
-from elaswave.coordination.bootstrap import die_with_parent
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import perceptrons
 from elaswave.lab.bench.result import HERE, Metrics, Result, as_table, at_least, at_most, gathered, summary
 from elaswave.lab.continual import mnist, tasks
 from elaswave.lab.continual.tasks import Interval, Stream, interval, paired, scores
+from elaswave.launch.bootstrap import die_with_parent
 
 
 @dataclass(slots=True, kw_only=True)

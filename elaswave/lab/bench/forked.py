@@ -18,10 +18,10 @@ from multiprocessing.context import ForkProcess
 from statistics import fmean
 from typing import Any, Protocol
 
-from elaswave.clock import Deadline
-from elaswave.coordination import bootstrap
+from elaswave.base.clock import Deadline
 from elaswave.errors import BenchError
 from elaswave.lab.bench.result import HERE, Measured, Result, complete
+from elaswave.launch import bootstrap
 
 LEAD_S = 0.025  # from the parent's word until all ranks start: long enough for each of them to be awake and sleeping
 START_TIMEOUT_S = 120.0
@@ -171,7 +171,7 @@ def take_turns(
     early. Returns `step_ms` of the slowest worker, `cpu_per_worker_ms` of a step, and the mean over workers of what
     else they tell. Raises BenchError, which names the contender that failed.
     """
-    from elaswave.optim.late_compiler import import_compiler
+    from elaswave.launch.late_compiler import import_compiler
 
     import_compiler()
     names = list(contenders)

@@ -25,7 +25,7 @@ from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import HERE, Result, at_most, gathered, spread, summary
-from elaswave.monitor.history import config_toml
+from elaswave.run.monitor.history import config_toml
 
 TIMES = 10
 WORKERS = 3

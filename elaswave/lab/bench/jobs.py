@@ -17,14 +17,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Self, TypeVar
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
+from elaswave.base.processes import parent
 from elaswave.config import Config
-from elaswave.coordination import bootstrap
-from elaswave.coordination.processes import parent
 from elaswave.errors import BenchError
-from elaswave.event_fields import Raw
-from elaswave.event_files import Follower
 from elaswave.lab.bench import train
+from elaswave.launch import bootstrap
+from elaswave.run.event_fields import Raw
+from elaswave.run.event_files import Follower
 
 
 class Blow(StrEnum):

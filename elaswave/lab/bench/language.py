@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.based import adapt, penalty
+from elaswave.engines.layers.models.transformer import GPT
 from elaswave.lab.bench.continual import Part
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary
 from elaswave.lab.continual.ewc import mean_squares
-from elaswave.models.based import adapt, penalty
-from elaswave.models.transformer import GPT
 
 ROWS, VOCABULARY, LENGTH = 256, 32, 32
 CHAIN_TOKENS, SHARPNESS = 20, 2.5

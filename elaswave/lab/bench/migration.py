@@ -19,9 +19,9 @@ import numpy as np
 
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, ZeroLayout, from_mapping
-from elaswave.coordination.detector import Timeouts
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.errors import BenchError, ConfigError
-from elaswave.events import StepPart
 from elaswave.job import join, layers_of
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.miniature import local_node
@@ -38,9 +38,9 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
-from elaswave.layers.build import optimizer_maker, schedule_of
-from elaswave.numerics.digests import combine
-from elaswave.optim.late_compiler import import_compiler
+from elaswave.launch.late_compiler import import_compiler
+from elaswave.run.events import StepPart
+from elaswave.state.numerics.digests import combine
 
 STAGES = 2
 MODES = BLOCKING, BACKGROUND = "blocking", "non-blocking"

@@ -12,20 +12,20 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Self
 
-from elaswave.clock import Deadline
-from elaswave.coordination import bootstrap
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.launch_settings import TRAINER
-from elaswave.coordination.launcher.fork_server import AdoptedProcess, ForkServer
-from elaswave.coordination.protocol.handshake import VARIABLE, job_secret
-from elaswave.coordination.service.node import NodeService
+from elaswave.base.clock import Deadline
+from elaswave.control.detector import Timeouts
+from elaswave.control.protocol.handshake import VARIABLE, job_secret
+from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
-from elaswave.event_files import JsonlSink
-from elaswave.events import Recorder
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
-from elaswave.monitor.history import History
-from elaswave.monitor.runs import read_history
+from elaswave.launch import bootstrap
+from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Recorder
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
 
 SECRET = "0123456789abcdef0123456789abcdef"
 STACKS = "elaswave.lab.bench.stacks"

@@ -27,13 +27,10 @@ import numpy as np
 from rich.console import Console
 from rich.markdown import Markdown
 
+from elaswave.base.clock import SYSTEM
 from elaswave.cli.arguments import whole_from
-from elaswave.clock import SYSTEM
 from elaswave.config import Config, from_mapping, load
-from elaswave.coordination import run_folder
 from elaswave.errors import BenchError, ConfigError
-from elaswave.event_files import EVENTS_FOLDER
-from elaswave.events import Phase
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench import jobs, repair
@@ -53,9 +50,12 @@ from elaswave.lab.bench.result import (
     spread,
     summary,
 )
-from elaswave.monitor.charts import SEGMENTS
-from elaswave.monitor.history import config_toml
-from elaswave.monitor.recoveries import recoveries
+from elaswave.run import run_folder
+from elaswave.run.event_files import EVENTS_FOLDER
+from elaswave.run.events import Phase
+from elaswave.run.monitor.charts import SEGMENTS
+from elaswave.run.monitor.history import config_toml
+from elaswave.run.monitor.recoveries import recoveries
 
 # Tables of what faults have cost: one line per fault, with the two events that its figure lies between.
 

@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from statistics import median
 
+from elaswave.base.device import keep_freed
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, from_mapping, load
-from elaswave.device import keep_freed
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import trainers
 from elaswave.lab.bench.forked import Contender, Trainer, store, take_turns
 from elaswave.lab.bench.result import Measured, Metrics, Result, Spread, Target, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.train import FOR_DEEPSPEED
-from elaswave.numerics.threads import flush
+from elaswave.state.numerics.threads import flush
 
 EXACT, FAST, BARE = "elaswave exact", "elaswave fast", ", no copies"
 DDP, ZERO, DEEPSPEED, ONE_F_ONE_B = "torch DDP", "torch DDP + ZeRO optimizer", "deepspeed ZeRO-1", "torch 1F1B"

@@ -10,12 +10,12 @@ import numpy as np
 
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Schedule
+from elaswave.engines.layers.planner.frequency import ClockProfile
+from elaswave.engines.layers.planner.plan import Profile, cut
+from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.lab.bench.result import HERE, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline
 from elaswave.lab.simulator.workload import ClockOptions, bound, drop_replicas, fluid_cuts, loads_of, plan_at_scale
-from elaswave.planner.frequency import ClockProfile
-from elaswave.planner.plan import Profile, cut
-from elaswave.planner.scheduler import make_plan
 
 SEED = 0
 COST_SPREAD = 0.1  # costs of layers differ by so much in both directions

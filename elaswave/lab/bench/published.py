@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 
 from elaswave.config import Schedule
-from elaswave.coordination.detector import Timeouts
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.lab.bench.result import HERE, Result, spread
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, failures
 from elaswave.lab.simulator.goodput import COSTS, Job, live
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
 from elaswave.lab.simulator.workload import Workload
-from elaswave.planner.scheduler import POLICIES
 
 # Nothing is tuned to fit. What a source does not say is assumed here in the open, and `why` says what can make the two
 # differ. Bamboo, Varuna and Unicron are left out: they publish ratios without a set-up that could be simulated.

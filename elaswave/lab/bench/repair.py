@@ -19,13 +19,13 @@ import torch
 import torch.distributed as dist
 from torch.distributed import PrefixStore, ProcessGroup, ProcessGroupGloo, Store
 
-from elaswave.communicator.group import GroupSpec
-from elaswave.communicator.mesh import Mesh
 from elaswave.config import Transport
-from elaswave.coordination.launch_settings import free_port
 from elaswave.errors import BenchError
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.result import Measured, Result, Spread, Target, at_least, below, paired_ratios, spread
+from elaswave.launch.launch_settings import free_port
+from elaswave.links.group import GroupSpec
+from elaswave.links.mesh import Mesh
 
 GRIDS = {4: (4, 1), 8: (4, 2), 16: (4, 4), 32: (8, 4)}
 """Ranks -> (data-parallel size, pipeline stages); rank = pipeline * stages + stage."""

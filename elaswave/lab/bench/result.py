@@ -22,8 +22,8 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.clock import SYSTEM, Clock
-from elaswave.encoding import for_json
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.encoding import for_json
 
 Measured = Mapping[str, Mapping[str, Sequence[float]]]  # contender -> metric -> one value per repetition
 

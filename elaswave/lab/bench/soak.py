@@ -17,21 +17,23 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from elaswave.clock import SYSTEM, Deadline
+from elaswave.base import processes
+from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.config import from_mapping
-from elaswave.coordination import launch_settings, processes, run_folder
 from elaswave.errors import ConfigError
-from elaswave.event_fields import Fault
-from elaswave.event_files import Follower, JsonlSink
-from elaswave.events import Kind, Phase, Recorder
 from elaswave.faults.checker import digests
 from elaswave.lab.bench import train
 from elaswave.lab.bench.jobs import Processes, Sample, growth, look, rendezvous, torchrun_arguments
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import HERE, Result, at_least, at_most, summary
-from elaswave.monitor.history import history_build
-from elaswave.monitor.recoveries import Recovery, recoveries
-from elaswave.monitor.state import RunState
+from elaswave.launch import launch_settings
+from elaswave.run import run_folder
+from elaswave.run.event_fields import Fault
+from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.events import Kind, Phase, Recorder
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.recoveries import Recovery, recoveries
+from elaswave.run.monitor.state import RunState
 
 NODES, WORKERS = 2, 4
 STEPS = 10_000_000

@@ -7,9 +7,9 @@ from functools import partial
 from pathlib import Path
 
 from elaswave.cli.arguments import whole_from
-from elaswave.coordination.launch_settings import free_port
 from elaswave.lab.bench.jobs import Processes
 from elaswave.lab.bench.result import HERE, Result, at_most, complete, paired_ratios, spread, summary
+from elaswave.launch.launch_settings import free_port
 
 DDP = "torchrun, DDP"
 GOAL = 0.7

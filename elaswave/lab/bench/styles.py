@@ -17,13 +17,13 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.config import Config, Model
+from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.continual import Part
 from elaswave.lab.bench.perceptrons import descend
 from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
 from elaswave.lab.continual.ewc import EWC, mean_squares
 from elaswave.lab.continual.tasks import scikit_learn
-from elaswave.models.transformer import LayerSpec
 
 SIDE, PIXELS, DIGITS = 8, 64, 10
 RESTYLED: Mapping[str, Callable[[Tensor], Tensor]] = {

@@ -14,21 +14,21 @@ from typing import Any
 
 import torch
 
-from elaswave.communicator.group import Group
-from elaswave.communicator.inbox import Handle
 from elaswave.config import Config, Schedule, Transport
+from elaswave.engines.layers.build import build_stage
+from elaswave.engines.layers.engine import operations_of
+from elaswave.engines.layers.pipeline.executor import Executor, Operation
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
 from elaswave.errors import ConfigError
-from elaswave.events import StepPart
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.paced import Blocks, Vectors
 from elaswave.lab.bench.repair import world
 from elaswave.lab.simulator.pipeline import Grid, Machine, step_time
-from elaswave.layers.build import build_stage
-from elaswave.layers.engine import operations_of
-from elaswave.pipeline.executor import Executor, Operation
-from elaswave.pipeline.stage import Stage
-from elaswave.planner.plan import Plan, Profile
-from elaswave.planner.scheduler import POLICIES, Policy
+from elaswave.links.group import Group
+from elaswave.links.inbox import Handle
+from elaswave.run.events import StepPart
 
 WIDTH, SEQUENCE = 16, 4
 """Of the smallest layers that are whole: what is computed does not matter here, who computes it does."""

@@ -16,7 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
     from elaswave.config import Config
@@ -35,7 +35,7 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
     if word != "layers":
         told = {"config": config.model_dump(mode="json"), "folder": str(folder), **more}
         return (__name__, word), {TOLD: json.dumps(told)}
-    from elaswave.monitor.history import config_toml
+    from elaswave.run.monitor.history import config_toml
 
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / "layers.toml"
@@ -52,8 +52,8 @@ class Worker:
 
     def __init__(self, told: Mapping[str, Any]) -> None:
         from elaswave.config import from_mapping
-        from elaswave.event_files import JsonlSink
         from elaswave.lab.bench.workload import Workload
+        from elaswave.run.event_files import JsonlSink
 
         self.told, self.workload, self.folder = told, Workload(from_mapping(told["config"])), Path(told["folder"])
         self.rank = int(told.get("rank", os.environ.get("RANK", "0")))

@@ -29,19 +29,19 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from elaswave import session
 from elaswave.config import Config, Numerics
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.launch_settings import FOLLOWED
-from elaswave.coordination.run_folder import VARIABLE
-from elaswave.data.dataset import build_dataset
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.build import optimizer_maker, schedule_of
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
 from elaswave.errors import BenchError
-from elaswave.events import Phase, StepPart
 from elaswave.job import layers_of
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.workload import Workload
-from elaswave.layers.build import optimizer_maker, schedule_of
-from elaswave.models.based import build_model
-from elaswave.numerics.threads import pin_threads
+from elaswave.launch.launch_settings import FOLLOWED
+from elaswave.run.events import Phase, StepPart
+from elaswave.run.run_folder import VARIABLE
+from elaswave.state.numerics.threads import pin_threads
 
 # What the parts of a step take in this process: instructions where the machine counts them, else processor time.
 

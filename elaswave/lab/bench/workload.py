@@ -8,14 +8,14 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
+from elaswave.base.device import CPU, bring
 from elaswave.config import Config
-from elaswave.data.dataset import build_dataset
-from elaswave.device import CPU, bring
-from elaswave.layers.build import MicroBatches
-from elaswave.models.based import build_model
-from elaswave.models.transformer import connect
-from elaswave.pipeline.layers import Layers
-from elaswave.rng import Streams
+from elaswave.engines.layers.build import MicroBatches
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.transformer import connect
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.state.rng import Streams
 
 
 class Whole(nn.Module):

@@ -1,3 +1,1 @@
 """The commands that the lab adds."""
-
-__all__ = ["bench"]

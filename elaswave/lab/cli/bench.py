@@ -10,10 +10,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.encoding import meant
 from elaswave.cli.arguments import Parser
-from elaswave.coordination import bootstrap
-from elaswave.encoding import meant
 from elaswave.errors import ConfigError
+from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
     from elaswave.lab.bench.result import Result

@@ -12,15 +12,15 @@ from rich.console import Console
 from elaswave.cli.arguments import Parser
 from elaswave.cli.plan import profile_of
 from elaswave.config import Config, load
-from elaswave.coordination.detector import Timeouts
-from elaswave.dvfs.build import NOMINAL_MHZ
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.dvfs.build import NOMINAL_MHZ
+from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
+from elaswave.engines.layers.planner.plan import Profile
+from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.cluster import Cluster
 from elaswave.lab.simulator.goodput import Job, Study, by_policy, page, report_of, summary
 from elaswave.lab.simulator.workload import Workload
-from elaswave.planner.frequency import profile_of as clocks_of
-from elaswave.planner.plan import Profile
-from elaswave.planner.scheduler import check_stages
 
 EPILOG = """\
 A worker fails with any of its --devices-per-worker, and so that much more

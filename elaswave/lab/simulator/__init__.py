@@ -2,5 +2,3 @@
 
 Pure functions; the membership and the planner are those of the product.
 """
-
-__all__ = ["cluster", "goodput", "pipeline", "workload"]

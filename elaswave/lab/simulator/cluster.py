@@ -9,12 +9,12 @@ from typing import Any
 
 import numpy as np
 
-from elaswave.coordination.detector import Standing, Timeouts, examine_node, examine_worker
-from elaswave.coordination.primary.membership import NodeState, State, vacancies_after, view_compute
-from elaswave.coordination.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
+from elaswave.base.topology import View
+from elaswave.control.detector import Standing, Timeouts, examine_node, examine_worker
+from elaswave.control.primary.membership import NodeState, State, vacancies_after, view_compute
+from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.errors import ConfigError, ElasWaveError
-from elaswave.topology import View
-from elaswave.zero import ring
+from elaswave.state.zero import ring
 
 # What goes wrong in a cluster, and when: drawn once from rates, the same for every policy. Failures of devices and
 # racks, and slow phases, are Poisson processes; repairs take an exponential time.

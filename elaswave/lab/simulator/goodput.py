@@ -12,11 +12,11 @@ from rich.console import Console
 from rich.table import Column, Table
 from rich.text import Text
 
-from elaswave.coordination.detector import Timeouts
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.planner.frequency import ClockProfile
+from elaswave.engines.layers.planner.plan import PASSES, Choice, Outlook, decide
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Moment, failures, moments
 from elaswave.lab.simulator.workload import Periods, Workload, busy
-from elaswave.planner.frequency import ClockProfile
-from elaswave.planner.plan import PASSES, Choice, Outlook, decide
 
 OURS = "elaswave"
 

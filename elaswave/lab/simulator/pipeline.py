@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
+from elaswave.base.topology import Member, View
 from elaswave.config import Config, Parallelism, Schedule, from_mapping
+from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
+from elaswave.engines.layers.planner.timetable import Op, plan_timetable
 from elaswave.errors import ConfigError
-from elaswave.planner.plan import Plan, Profile
-from elaswave.planner.scheduler import POLICIES, Policy
-from elaswave.planner.timetable import Op, plan_timetable
-from elaswave.topology import Member, View
 
 Ops = Sequence[Sequence[Op]]  # per member its operations in order
 

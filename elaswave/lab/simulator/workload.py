@@ -8,10 +8,10 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from elaswave.config import Schedule
+from elaswave.engines.layers.planner.dataflow import way_through
+from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose
+from elaswave.engines.layers.planner.plan import PASSES, Profile, cut, fractions
 from elaswave.lab.policies import ROOM
-from elaswave.planner.dataflow import way_through
-from elaswave.planner.frequency import ClockProfile, Clocks, choose
-from elaswave.planner.plan import PASSES, Profile, cut, fractions
 
 # Plans for very many workers, as arrays: the same decisions as `scheduler.make_plan`, without an object per worker.
 # Nothing here grows with ranks times layers, or with micro-batches.

@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from support.simulation.requests import WaitControl
 
-from elaswave.coordination.node_client import NodeClientCore
-from elaswave.coordination.protocol.messages import Depart, Fate, Join, Suspect
+from elaswave.control.protocol.messages import Depart, Fate, Join, Suspect
+from elaswave.launch.node_client import NodeClientCore
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
 
-    from elaswave.clock import Deadline
-    from elaswave.topology import View
+    from elaswave.base.clock import Deadline
+    from elaswave.base.topology import View
 
 
 class SimAgent:

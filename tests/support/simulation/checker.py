@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.errors import DeadlineExceeded, ElasWaveError, ProtocolError, Unrecoverable
 
 if TYPE_CHECKING:
-    from elaswave.topology import View
+    from elaswave.base.topology import View
 
 
 Key = tuple[str, int]

@@ -9,7 +9,7 @@ from support.simulation.group import SimGroup
 from support.simulation.network import End
 from support.simulation.requests import Wait
 
-from elaswave.communicator.inbox import Patience
+from elaswave.links.inbox import Patience
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker

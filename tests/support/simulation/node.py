@@ -10,12 +10,12 @@ from support.simulation.engine import Process
 from support.simulation.network import End
 from support.simulation.worker import SimWorker
 
-from elaswave.coordination.detector import Evidence
-from elaswave.coordination.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
-from elaswave.coordination.node.failover import Dial, Failover
-from elaswave.coordination.node.workers import Kill, NodeWorkers, ToWorker
-from elaswave.coordination.primary.membership import Published, Record
-from elaswave.coordination.protocol.messages import (
+from elaswave.control.detector import Evidence
+from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
+from elaswave.control.node.failover import Dial, Failover
+from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
+from elaswave.control.primary.membership import Published, Record
+from elaswave.control.protocol.messages import (
     NODES_MAX,
     Address,
     Claim,
@@ -24,9 +24,9 @@ from elaswave.coordination.protocol.messages import (
     WorkerHello,
     WorkerWelcome,
 )
-from elaswave.coordination.service.node import TICKS_PER_HEARTBEAT
+from elaswave.control.service.node import TICKS_PER_HEARTBEAT
 from elaswave.errors import ProtocolError
-from elaswave.event_fields import Death, Error
+from elaswave.run.event_fields import Death, Error
 
 if TYPE_CHECKING:
     from support.simulation.world import World

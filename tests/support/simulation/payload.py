@@ -15,20 +15,20 @@ from support.simulation.requests import Sleep, Wait
 from support.simulation.state import Held, pieces, placed
 
 from elaswave.config import Config, from_mapping
+from elaswave.core.engine import Engine, replicated
+from elaswave.core.life import Life
+from elaswave.core.member import Member
+from elaswave.engines.layers.holding import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
-from elaswave.events import Recorder
-from elaswave.layers.holding import GENERATION_BITS
-from elaswave.member.engine import Engine, replicated
-from elaswave.member.life import Life
-from elaswave.member.member import Member
-from elaswave.zero.ring import Decision, choose
+from elaswave.run.events import Recorder
+from elaswave.state.zero.ring import Decision, choose
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
     from support.simulation.world import World
 
-    from elaswave.planner.plan import Plan
-    from elaswave.topology import View
+    from elaswave.base.topology import View
+    from elaswave.engines.layers.planner.plan import Plan
 
 
 class Clock:

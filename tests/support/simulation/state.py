@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from functools import cache
 
-from elaswave.zero.ring import Holding, holders
+from elaswave.state.zero.ring import Holding, holders
 
 
 @cache

@@ -11,9 +11,9 @@ from support.simulation.node import SimNode
 from support.simulation.scenario import Fault, Kind, Scenario
 from support.simulation.worker import SimWorker
 
-from elaswave.coordination.detector import Evidence, Timeouts
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import Address, Claim
+from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import Address, Claim
 
 PORT = 7000
 STEP_S = 0.4

@@ -8,11 +8,11 @@ import pytest
 import torch
 from support.checkpoint_parts import part_of, slot
 
-from elaswave.checkpoint import export, folders, tensors
-from elaswave.checkpoint.damage import report_damage
 from elaswave.config import from_mapping
+from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError
-from elaswave.loop import checkpoints
+from elaswave.state.checkpoint import export, folders, tensors
+from elaswave.state.checkpoint.damage import report_damage
 
 VALUES = torch.arange(100) + 0.5
 RUN, NEXT_RUN = "20260101-000000-job", "20260101-000001-job"

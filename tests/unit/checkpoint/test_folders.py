@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.checkpoint import folders
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders
 
 
 def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -> Path:

@@ -6,10 +6,10 @@ import pytest
 import torch
 from support.checkpoint_parts import check_whole, part_of, slot
 
-from elaswave.checkpoint import folders
-from elaswave.checkpoint.tensors import write
+from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError
-from elaswave.loop import checkpoints
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.tensors import write
 
 
 @pytest.fixture(params=["memory", "local"])

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from elaswave.checkpoint import folders, tensors
-from elaswave.checkpoint.tensors import Range, Span
+from elaswave.state.checkpoint import folders, tensors
+from elaswave.state.checkpoint.tensors import Range, Span
 
 SPANS: list[Span] = [("a", 0, 300), ("b.weight", 300, 301), ("c", 301, 900), ("d", 900, 1024)]
 KINDS = {"master": torch.float32, "exp_avg": torch.float32, "hits": torch.int64}

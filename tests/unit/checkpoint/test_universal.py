@@ -4,7 +4,7 @@ from pathlib import Path
 
 import torch
 
-from elaswave.checkpoint import export
+from elaswave.state.checkpoint import export
 
 
 def written(parent: Path, step: int) -> Path:

@@ -16,11 +16,11 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.checkpoint import folders, tensors
-from elaswave.checkpoint.tensors import write
 from elaswave.cli.main import main
-from elaswave.events import Recorder
-from elaswave.member.checkpoints import Writer
+from elaswave.core.checkpoints import Writer
+from elaswave.run.events import Recorder
+from elaswave.state.checkpoint import folders, tensors
+from elaswave.state.checkpoint.tensors import write
 
 CALLS = ("fsync", "replace", "rename", "rmdir", "mkdir", "unlink")
 

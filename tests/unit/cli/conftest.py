@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.events import NO_PIDS
 
-from elaswave.coordination.run_folder import VARIABLE
+from elaswave.run.run_folder import VARIABLE
 
 
 class Torchrun:

@@ -6,9 +6,9 @@ import pytest
 import torch
 from safetensors import safe_open
 
-from elaswave.checkpoint import folders, tensors
 from elaswave.cli.main import main
-from elaswave.monitor.runs import write_config
+from elaswave.run.monitor.runs import write_config
+from elaswave.state.checkpoint import folders, tensors
 
 SHAPES = {"stack.0.weight": (3, 4), "scale": ()}
 SPANS = [("stack.0.weight", 0, 12), ("scale", 12, 13)]

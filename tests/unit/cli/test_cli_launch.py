@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from elaswave import device
+from elaswave.base import device
 from elaswave.cli.main import main
-from elaswave.event_fields import Checkpoint
-from elaswave.event_files import JsonlSink
-from elaswave.events import Recorder
+from elaswave.run.event_fields import Checkpoint
+from elaswave.run.event_files import JsonlSink
+from elaswave.run.events import Recorder
 
 
 @pytest.fixture

@@ -7,7 +7,7 @@ import torch
 
 from elaswave.cli.main import main
 from elaswave.config import load
-from elaswave.coordination.launch_settings import as_launched
+from elaswave.launch.launch_settings import as_launched
 
 
 @pytest.mark.parametrize(("device", "workers"), [("nvidiactl", 2), ("nvidia0", 3), ("kfd", 3), ("dri/renderD128", 3)])

@@ -5,10 +5,10 @@ import socket
 
 import pytest
 
-from elaswave.communicator import mesh
-from elaswave.communicator.mesh import Doors
 from elaswave.config import Transport
-from elaswave.coordination.service import reactor
+from elaswave.control.service import reactor
+from elaswave.links import mesh
+from elaswave.links.mesh import Doors
 
 
 @pytest.fixture(autouse=True)

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.communicator.link import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, INLINE_BYTES_MAX, KINDS, Kind, pack, parse
 from elaswave.errors import ProtocolError
+from elaswave.links.link import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, INLINE_BYTES_MAX, KINDS, Kind, pack, parse
 
 U32, U64 = st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1)
 

@@ -4,9 +4,9 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from elaswave.communicator import mesh as module
-from elaswave.communicator.mesh import LEFT_BEHIND_S, Mesh
 from elaswave.errors import PeerLost
+from elaswave.links import mesh as module
+from elaswave.links.mesh import LEFT_BEHIND_S, Mesh
 
 
 class Clock:

@@ -7,9 +7,9 @@ from collections.abc import Iterator
 import numpy as np
 import pytest
 
-from elaswave.clock import Deadline
-from elaswave.communicator.link import FRAME_BYTES_MAX, HEADER, Frame, Kind, Link, ReadProbe, pack
-from elaswave.coordination.protocol.handshake import Handshake
+from elaswave.base.clock import Deadline
+from elaswave.control.protocol.handshake import Handshake
+from elaswave.links.link import FRAME_BYTES_MAX, HEADER, Frame, Kind, Link, ReadProbe, pack
 
 SECRET = b"s" * 32
 WAIT_S = 20.0

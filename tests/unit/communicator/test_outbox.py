@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from elaswave.communicator.inbox import OFFER_BYTES, OFFERS, Outbox, Send
-from elaswave.communicator.link import FRAME_BYTES_MAX, Frame, Kind, parse
+from elaswave.links.inbox import OFFER_BYTES, OFFERS, Outbox, Send
+from elaswave.links.link import FRAME_BYTES_MAX, Frame, Kind, parse
 
 PEER = "b" * 12
 STATE, ACTIVATION = 1, 2

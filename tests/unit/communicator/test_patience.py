@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.communicator.inbox import LEFT_BEHIND_S, Patience
+from elaswave.links.inbox import LEFT_BEHIND_S, Patience
 
 
 @pytest.fixture

@@ -2,8 +2,8 @@
 
 from support.virtual import World
 
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import Turned
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import Turned
 from elaswave.errors import RefusedError
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.coordination import bootstrap
+from elaswave.launch import bootstrap
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ from collections.abc import Mapping
 
 import pytest
 
-from elaswave.coordination.primary.admission import CUT, DATA, DENORMALS, PARAMETERS, SCRIPT, mismatch
-from elaswave.coordination.protocol.messages import Join
+from elaswave.control.primary.admission import CUT, DATA, DENORMALS, PARAMETERS, SCRIPT, mismatch
+from elaswave.control.protocol.messages import Join
 
 
 def worker(versions: Mapping[str, str], digest: str = "d") -> Join:

@@ -2,9 +2,9 @@
 
 from support.virtual import World
 
-from elaswave.coordination.primary.failures import RECONNECTS_MAX
-from elaswave.coordination.protocol.messages import Suspect
-from elaswave.member.views import Course
+from elaswave.control.primary.failures import RECONNECTS_MAX
+from elaswave.control.protocol.messages import Suspect
+from elaswave.core.views import Course
 
 
 def complain(world, by, about):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.coordination.detector import Evidence, Standing, Timeouts, examine_node, examine_worker
+from elaswave.control.detector import Evidence, Standing, Timeouts, examine_node, examine_worker
 from elaswave.errors import ConfigError
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0, start_timeout_s=60)

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from elaswave.coordination.service import reactor
+from elaswave.control.service import reactor
 
 ROUTES = {"10.0.0.2": "10.0.0.1", "127.0.0.1": "127.0.0.1", reactor.OUTSIDE[0]: "10.9.9.9"}
 NAMES = {"own-name": "127.0.0.1", "localhost": "127.0.0.1", "other": "10.0.0.2"}

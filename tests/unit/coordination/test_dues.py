@@ -1,10 +1,10 @@
 """How long a primary waits: for nodes that it took over, for changes that may share a view, for missing workers."""
 
-from elaswave.coordination.detector import Standing, Timeouts
-from elaswave.coordination.primary.coordinator import Dues
-from elaswave.coordination.primary.membership import NodeState, State
-from elaswave.coordination.protocol.messages import Join, NodeEntry, Report, WorkerRecord
-from elaswave.topology import Member, View
+from elaswave.base.topology import Member, View
+from elaswave.control.detector import Standing, Timeouts
+from elaswave.control.primary.coordinator import Dues
+from elaswave.control.primary.membership import NodeState, State
+from elaswave.control.protocol.messages import Join, NodeEntry, Report, WorkerRecord
 
 TIMEOUTS = Timeouts(heartbeat_s=0.25, loss_coalesce_s=0.0625, join_coalesce_s=0.5, wait_for_workers_s=5)
 MEMBER = Member(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)

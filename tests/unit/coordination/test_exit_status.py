@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave import errors
-from elaswave.coordination.last_words import status_of
+from elaswave.launch.last_words import status_of
 
 
 @pytest.mark.parametrize(

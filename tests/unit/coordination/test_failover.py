@@ -1,8 +1,8 @@
 """The search for the primary: whom to ask, when to lead, when to give up."""
 
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.node.failover import SILENT_MAX, Dial, Failover, Promote, Silent
-from elaswave.coordination.protocol.messages import NodeEntry, Roster
+from elaswave.control.detector import Timeouts
+from elaswave.control.node.failover import SILENT_MAX, Dial, Failover, Promote, Silent
+from elaswave.control.protocol.messages import NodeEntry, Roster
 from elaswave.errors import AuthenticationError, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
 TIMEOUTS = Timeouts(grace_s=1.0, suspicion_s=1.0, heartbeat_s=0.2, wait_for_workers_s=30)

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 from support.messages import MEMBER
 
-from elaswave.coordination.primary.failures import ROUNDS_MAX, Failures
-from elaswave.coordination.protocol.messages import Failed
-from elaswave.topology import View
+from elaswave.base.topology import View
+from elaswave.control.primary.failures import ROUNDS_MAX, Failures
+from elaswave.control.protocol.messages import Failed
 
 ERROR = "OSError: cannot read photos/77.jpg"
 

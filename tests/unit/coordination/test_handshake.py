@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.coordination.protocol.handshake import HELLO_BYTES, Handshake
+from elaswave.control.protocol.handshake import HELLO_BYTES, Handshake
 from elaswave.errors import AuthenticationError
 
 SECRET = b"s" * 32

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.coordination import last_words
-from elaswave.coordination.bootstrap import EXIT_REFUSED, PARENT_PID
-from elaswave.coordination.last_words import ERROR_FILE, NODE_SOCKET, LastWords
-from elaswave.coordination.launcher.output import ToldErrors
+from elaswave.launch import last_words
+from elaswave.launch.bootstrap import EXIT_REFUSED, PARENT_PID
+from elaswave.launch.last_words import ERROR_FILE, NODE_SOCKET, LastWords
+from elaswave.launch.launcher.output import ToldErrors
 
 BUG = "import elaswave\nnothing_of_that_name"
 SETTING = "import elaswave\nelaswave.load_config(None, ['--training.steps=0'])"

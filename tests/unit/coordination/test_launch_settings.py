@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from elaswave.config import from_mapping
-from elaswave.coordination.launch_settings import (
+from elaswave.errors import ConfigError
+from elaswave.launch.launch_settings import (
     DEFAULT_PORT,
     SETTINGS,
     SPARES,
@@ -16,7 +17,6 @@ from elaswave.coordination.launch_settings import (
     seeds_of,
     settings_of,
 )
-from elaswave.errors import ConfigError
 
 
 @pytest.mark.parametrize(

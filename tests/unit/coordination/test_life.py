@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from elaswave.coordination.processes import SIZE, Life, Watch
+from elaswave.base.processes import SIZE, Life, Watch
 from elaswave.errors import ProtocolError
 
 

@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.coordination.detector import Standing
-from elaswave.coordination.primary.membership import (
+from elaswave.base.topology import Member, View
+from elaswave.control.detector import Standing
+from elaswave.control.primary.membership import (
     Changes,
     NodeState,
     Quorum,
@@ -20,7 +21,7 @@ from elaswave.coordination.primary.membership import (
     seen_by_most,
     view_compute,
 )
-from elaswave.coordination.protocol.messages import (
+from elaswave.control.protocol.messages import (
     Fate,
     Join,
     NewView,
@@ -33,7 +34,6 @@ from elaswave.coordination.protocol.messages import (
     news_for,
 )
 from elaswave.errors import ProtocolError
-from elaswave.topology import Member, View
 
 
 def record(worker_id, local_rank=0, *, replaces="", member=False):

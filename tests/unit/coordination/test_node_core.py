@@ -5,11 +5,11 @@ from dataclasses import replace
 import pytest
 from support.virtual import World
 
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.node.core import ClosePeer, ToPeer
-from elaswave.coordination.node.failover import Dial
-from elaswave.coordination.primary.membership import Policy, Published, Send
-from elaswave.coordination.protocol.messages import (
+from elaswave.control.detector import Timeouts
+from elaswave.control.node.core import ClosePeer, ToPeer
+from elaswave.control.node.failover import Dial
+from elaswave.control.primary.membership import Policy, Published, Send
+from elaswave.control.protocol.messages import (
     Activate,
     Bye,
     Claim,

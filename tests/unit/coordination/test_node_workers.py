@@ -4,10 +4,11 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from elaswave.coordination.detector import Evidence, Timeouts
-from elaswave.coordination.node.workers import FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
-from elaswave.coordination.primary.membership import Record
-from elaswave.coordination.protocol.messages import (
+from elaswave.base.topology import Member, View
+from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.workers import FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
+from elaswave.control.primary.membership import Record
+from elaswave.control.protocol.messages import (
     RESTS,
     Activate,
     Bye,
@@ -22,8 +23,7 @@ from elaswave.coordination.protocol.messages import (
     Turned,
     WorkerHello,
 )
-from elaswave.event_fields import Death
-from elaswave.topology import Member, View
+from elaswave.run.event_fields import Death
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0)
 

@@ -7,8 +7,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.virtual import World
 
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import KINDS, decode, encode
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import KINDS, decode, encode
 from elaswave.errors import ProtocolError
 
 WORDS = [f"{number:012x}" for number in range(4)]

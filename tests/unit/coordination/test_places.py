@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 from support.virtual import World
 
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import Terms
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import Terms
 from elaswave.errors import RefusedError
 
 TERMS = Terms(max_nodes=2, started="20260131-235959", folder="/runs/20260131-235959-none")

@@ -3,8 +3,8 @@
 import os
 import socket
 
-from elaswave.coordination.launch_settings import free_port
-from elaswave.coordination.processes import port_holder
+from elaswave.base.processes import port_holder
+from elaswave.launch.launch_settings import free_port
 
 
 def test_the_process_that_listens_is_named():

@@ -3,9 +3,9 @@
 import pytest
 from support.virtual import World
 
-from elaswave.coordination.detector import Timeouts
-from elaswave.coordination.primary.failures import FREE, LONGEST_S, SHORTEST_S, Quarantine, rest_s
-from elaswave.coordination.primary.membership import Policy
+from elaswave.control.detector import Timeouts
+from elaswave.control.primary.failures import FREE, LONGEST_S, SHORTEST_S, Quarantine, rest_s
+from elaswave.control.primary.membership import Policy
 
 PLACE, OTHER = ("host", 0, 1), ("host", 1, 1)
 

@@ -4,8 +4,8 @@ from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 from support.virtual import World
 
-from elaswave.coordination.primary.membership import Policy
-from elaswave.coordination.protocol.messages import NewView, apply_delta
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol.messages import NewView, apply_delta
 
 FAULTS = st.sampled_from(
     ["kill", "kill", "hang", "depart", "replace", "replace", "kill_node", "add_node", "cut", "heal", "sleep", "wake"]

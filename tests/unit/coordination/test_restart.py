@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.coordination.supervise import BACKOFF_MAX_S, FAILURES_MAX, Action, Death, History, decide, describe_exit
+from elaswave.launch.supervise import BACKOFF_MAX_S, FAILURES_MAX, Action, Death, History, decide, describe_exit
 
 LIMIT = 100
 

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.coordination import run_folder
 from elaswave.errors import ConfigError, LaunchError
+from elaswave.run import run_folder
 
 
 def test_name_is_time_and_name(tmp_path: Path):

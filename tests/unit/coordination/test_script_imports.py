@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.coordination.launcher import started_script
-from elaswave.coordination.launcher.started_script import UNKNOWN, ScriptImports
+from elaswave.launch.launcher import started_script
+from elaswave.launch.launcher.started_script import UNKNOWN, ScriptImports
 
 
 def read(folder: Path, text: str) -> ScriptImports:
@@ -23,7 +23,7 @@ def test_installed_modules_in_order(tmp_path: Path):
     ("settings", "found"),
     [
         ("", ()),
-        ("--checkpoint.every_steps=5", ("elaswave.checkpoint.tensors",)),
+        ("--checkpoint.every_steps=5", ("elaswave.state.checkpoint.tensors",)),
         ("--training.activation_checkpointing=true", ("torch._dynamo",)),
         ("--wrong.setting=1", ()),
     ],

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from elaswave.coordination.protocol.handshake import FILE_VARIABLE, VARIABLE, job_secret, problem
+from elaswave.control.protocol.handshake import FILE_VARIABLE, VARIABLE, job_secret, problem
 from elaswave.errors import LaunchError
 
 

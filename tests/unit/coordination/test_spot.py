@@ -3,7 +3,7 @@
 import pytest
 from support.cloud import Metadata
 
-from elaswave.coordination import spot
+from elaswave.launch import spot
 
 
 @pytest.mark.parametrize("cloud", spot.HAS_NOTICE)

@@ -5,9 +5,9 @@ import itertools
 import pytest
 from support.virtual import World
 
-from elaswave.coordination.detector import Evidence, Timeouts, examine_worker
-from elaswave.coordination.primary.failures import Waits, describe
-from elaswave.coordination.protocol.messages import Await, Pulse
+from elaswave.control.detector import Evidence, Timeouts, examine_worker
+from elaswave.control.primary.failures import Waits, describe
+from elaswave.control.protocol.messages import Await, Pulse
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.coordination.launcher import started_script
-from elaswave.coordination.launcher.started_script import SCRIPT_TEXT, StartedScript
+from elaswave.launch.launcher import started_script
+from elaswave.launch.launcher.started_script import SCRIPT_TEXT, StartedScript
 
 SCRIPT = """import sys, traceback, helper
 print("as it was", __name__, __file__ == sys.argv[0], helper.VALUE, sys.argv[1:])

@@ -4,9 +4,9 @@ import pytest
 from support.certificates import needs_openssl, openssl, own_certificate, signed_certificate
 
 from elaswave.config import from_mapping
-from elaswave.coordination.protocol.handshake import Tls
-from elaswave.coordination.protocol.messages import Pulse
-from elaswave.coordination.protocol.wire import Channel
+from elaswave.control.protocol.handshake import Tls
+from elaswave.control.protocol.messages import Pulse
+from elaswave.control.protocol.wire import Channel
 from elaswave.errors import AuthenticationError, ConfigError, ProtocolError, TlsError
 
 SECRET = b"s" * 32

@@ -2,8 +2,8 @@
 
 import pytest
 
-from elaswave.coordination.launcher import torch_contract
-from elaswave.coordination.launcher.torch_contract import Requirement
+from elaswave.launch.launcher import torch_contract
+from elaswave.launch.launcher.torch_contract import Requirement
 
 
 def test_installed_torch_keeps_the_contract():

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.messages import HELLO, MEMBER, MESSAGES
 
-from elaswave.coordination.protocol.messages import KINDS, Join, NewView, Pulse, Turn, Turned, decode, encode
-from elaswave.coordination.protocol.wire import FRAME_BYTES_MAX, OUTGOING_BYTES_MAX, Channel, pack, unpack
+from elaswave.control.protocol.messages import KINDS, Join, NewView, Pulse, Turn, Turned, decode, encode
+from elaswave.control.protocol.wire import FRAME_BYTES_MAX, OUTGOING_BYTES_MAX, Channel, pack, unpack
 from elaswave.errors import AuthenticationError, ProtocolError
 
 SECRET = b"s" * 32

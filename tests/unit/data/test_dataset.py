@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.data import dataset as dataset_module
-from elaswave.data import tokens
-from elaswave.data.dataset import TokenDataset, build_dataset
+from elaswave.engines.layers.data import dataset as dataset_module
+from elaswave.engines.layers.data import tokens
+from elaswave.engines.layers.data.dataset import TokenDataset, build_dataset
 from elaswave.errors import ConfigError
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.data.tokens import Table, hold_tokens
+from elaswave.engines.layers.data.tokens import Table, hold_tokens
 from elaswave.errors import ConfigError
 
 TEXTS = ["first text", "second, text"]

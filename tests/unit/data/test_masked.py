@@ -5,9 +5,9 @@ import pytest
 import torch
 
 from elaswave.config import Config
-from elaswave.data.dataset import MaskedDataset, TokenDataset, build_dataset
+from elaswave.engines.layers.data.dataset import MaskedDataset, TokenDataset, build_dataset
+from elaswave.engines.layers.models.transformer import MASK
 from elaswave.errors import ConfigError
-from elaswave.models.transformer import MASK
 
 
 def masked(length=20):

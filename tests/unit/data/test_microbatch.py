@@ -3,7 +3,7 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.data.microbatch import permute, sample_ids
+from elaswave.engines.layers.data.microbatch import permute, sample_ids
 
 
 def ids(step, micro_batch, *, size, batch, samples, seed=1):

@@ -6,10 +6,10 @@ import torch
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
-from elaswave.data.dataset import Switched, TokenDataset, build_dataset, span_of
-from elaswave.data.torch_dataset import adapted
+from elaswave.engines.layers.build import MicroBatches
+from elaswave.engines.layers.data.dataset import Switched, TokenDataset, build_dataset, span_of
+from elaswave.engines.layers.data.torch_dataset import adapted
 from elaswave.errors import ConfigError
-from elaswave.layers.build import MicroBatches
 
 TASKS = {"source": "digits", "switches": ({"step": 4, "source": "clusters"}, {"step": 9, "source": "permuted digits"})}
 

@@ -7,8 +7,8 @@ import pytest
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
-from elaswave.data.microbatch import SampleIds
-from elaswave.data.torch_dataset import MapStyle, Streamed, adapted
+from elaswave.engines.layers.data.microbatch import SampleIds
+from elaswave.engines.layers.data.torch_dataset import MapStyle, Streamed, adapted
 from elaswave.errors import ConfigError
 
 

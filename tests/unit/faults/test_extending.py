@@ -8,13 +8,13 @@ from typing import Any, cast
 
 import pytest
 
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.events import Recorder
 from elaswave.faults import kinds
 from elaswave.faults.fault import KINDS
 from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import load
-from elaswave.member.member import Member
+from elaswave.run.events import Recorder
 
 TEXT = (Path(__file__).parents[3] / "docs" / "extending.md").read_text().partition("## A kind of fault")[2]
 

@@ -11,14 +11,14 @@ from typing import cast
 
 import pytest
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.events import Kind, Recorder
 from elaswave.faults.checker import wrong_with
 from elaswave.faults.injector import Injector
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import Fault, Scenario, What, claim, let_go, load
-from elaswave.member.member import Member
+from elaswave.run.events import Kind, Recorder
 
 
 class Memory:

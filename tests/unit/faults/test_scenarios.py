@@ -12,15 +12,15 @@ from typing import Any, cast
 import pytest
 
 from elaswave.config import ENGINE, Config, Model
+from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.events import Kind, Recorder
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
 from elaswave.faults.kinds import Slow
 from elaswave.faults.nemesis import Nemesis, choose
 from elaswave.faults.scenario import Fault, Orders, Scenario, Victim, What, fit, give, limits_of, load, settle
-from elaswave.member.member import Member
-from elaswave.monitor.state import Slot
+from elaswave.run.events import Kind, Recorder
+from elaswave.run.monitor.state import Slot
 
 READY = sorted((Path(__file__).parents[3] / "configs" / "faults").glob("*.toml"))
 LARGE = Limits(workers=6, agents=3, hosts=3, stages=2, micro_batches=8, steps=200, copies=2, free_bytes=1 << 20)

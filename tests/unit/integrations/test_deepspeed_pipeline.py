@@ -5,10 +5,10 @@ from support.lazy import Lazy, needs
 from torch import nn
 from torch.nn.functional import cross_entropy
 
+from elaswave.engines.layers.models.transformer import KeyedDropout
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.integrations.deepspeed.pipeline import Pipeline
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.transformer import KeyedDropout
-from elaswave.pipeline.layers import Layers
 
 pipe, pytestmark = Lazy("deepspeed.pipe"), needs("deepspeed", "deepspeed")
 

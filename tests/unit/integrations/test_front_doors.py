@@ -12,11 +12,11 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from elaswave.device import own_name
+from elaswave.base.device import own_name
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.job import Job
-from elaswave.loop import batches
+from elaswave.script.data import batches
 
 accelerate, transformers = Lazy("accelerate"), Lazy("transformers")
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
@@ -35,7 +35,7 @@ def runs(monkeypatch):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
     found = {"wandb": "first"}
-    monkeypatch.setattr("elaswave.loop.reports.active", lambda: dict(found))
+    monkeypatch.setattr("elaswave.engines.loop.reports.active", lambda: dict(found))
     return found
 
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from support.lazy import Lazy
 
-from elaswave.coordination.run_folder import VARIABLE
 from elaswave.errors import DeadlineExceeded
 from elaswave.integrations import launched
+from elaswave.run.run_folder import VARIABLE
 
 transformers = Lazy("transformers")
 elastic_accelerate, elastic_transformers = (

@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from elaswave.device import CPU
-from elaswave.kernels import in_torch
+from elaswave.base.device import CPU
+from elaswave.base.kernels import in_torch
 
 INTERPRETED = """
 import torch
-from elaswave.device import CPU
-from elaswave.kernels import in_torch, in_triton
+from elaswave.base.device import CPU
+from elaswave.base.kernels import in_torch, in_triton
 assert in_torch.differs(in_triton, CPU) == ""
 values = torch.tensor([1.0, -3.0, float("inf")])
 sums = [torch.zeros(3, dtype=torch.int64) for _ in range(4)]
@@ -30,7 +30,7 @@ import triton
 import triton.language as tl
 from triton.backends.compiler import GPUTarget
 from triton.compiler import ASTSource
-from elaswave.kernels import in_triton
+from elaswave.base.kernels import in_triton
 rows = {"rows": "*i64", "owners": "*i32"}
 for kernel, types, fixed in (
     (in_triton._add_fixed, {"largest": "*i32"}, {"KIND": tl.bfloat16, "SUM": tl.int32, "SIZE": 1024}),

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from elaswave.kernels import in_torch, library, loops
+from elaswave.base.kernels import in_torch, library, loops
 
 ROOT = Path(__file__).parents[3]
 COMPILER = shutil.which("gcc")

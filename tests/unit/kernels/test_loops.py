@@ -11,8 +11,8 @@ import torch
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from elaswave.kernels import in_torch, loops
-from elaswave.kernels.library import LOOPS, load, path
+from elaswave.base.kernels import in_torch, loops
+from elaswave.base.kernels.library import LOOPS, load, path
 
 compiled = pytest.mark.skipif(load(LOOPS) is None, reason="the package was installed without a compiler")
 LENGTHS = st.integers(0, 200) | st.sampled_from([loops.BLOCK - 1, loops.BLOCK + 17])
@@ -210,7 +210,7 @@ def test_words_and_weights_must_be_there(piece: tuple[int, int, int]):
 
 
 def test_nothing_was_compiled():
-    absent = replace(LOOPS, name="elaswave.kernels._absent")
+    absent = replace(LOOPS, name="elaswave.base.kernels._absent")
     assert path(absent) is None
     assert load(absent) is None
 

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.config import Schedule
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.scheduler import POLICIES
+from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError
 from elaswave.lab import policies
 from elaswave.lab.simulator.pipeline import step_time
-from elaswave.planner.dataflow import retask
-from elaswave.planner.scheduler import POLICIES
-from elaswave.planner.timetable import plan_timetable
 
 BASELINES = {name: policy for name, policy in POLICIES.items() if name != "elaswave"}
 

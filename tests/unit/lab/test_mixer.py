@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from elaswave.config import Model
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workload import Whole
 from elaswave.lab.images import Mixer, Patches
-from elaswave.pipeline.layers import Layers
 
 SHAPE = Model(name="mixer", layers=2, width=16, sequence_length=64, patch=2, classes=10, dropout=0.1)
 

@@ -6,11 +6,11 @@ import pytest
 import torch
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.transformer import connect
 from elaswave.lab.continual.binary import beta_at, preactivation
 from elaswave.lab.images import BinaryLinear
-from elaswave.models.based import build_model
-from elaswave.models.transformer import connect
-from elaswave.rng import Streams
+from elaswave.state.rng import Streams
 
 
 def layer(**options) -> BinaryLinear:

@@ -7,13 +7,13 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.base.kernels import loops
+from elaswave.base.kernels.library import LOOPS, load
 from elaswave.config import Config
+from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.job import join
-from elaswave.kernels import loops
-from elaswave.kernels.library import LOOPS, load
-from elaswave.models.transformer import LayerSpec
-from elaswave.optim.adamw import AdamW
+from elaswave.state.zero.adamw import AdamW
 
 CONFIG = Config.model_validate(
     {"training": {"steps": 4, "train_batch_size": 8, "micro_batch_size": 2}, "optimizer": {"warmup_steps": 0}}

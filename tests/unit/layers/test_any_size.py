@@ -12,8 +12,8 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import IterableDataset
 
 from elaswave.config import Config
-from elaswave.events import Kind, Recorder
 from elaswave.job import join
+from elaswave.run.events import Kind, Recorder
 
 BATCH, STEPS, WIDTH, SEQUENCE = 16, 4, 8, 4000
 EVEN = (1.0,) * (STEPS + 1)

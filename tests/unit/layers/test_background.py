@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from elaswave.layers.holding import NICENESS, Chore, Chores, make_thread
+from elaswave.engines.layers.holding import NICENESS, Chore, Chores, make_thread
 
 NICENESS_MAX = 19
 WAIT_S = 20.0

@@ -10,9 +10,9 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
-from elaswave.checkpoint.folders import FILE
 from elaswave.config import Optimizer
-from elaswave.numerics.norm import learning_rate
+from elaswave.state.checkpoint.folders import FILE
+from elaswave.state.numerics.norm import learning_rate
 
 STEPS = 8
 SIZES = (f"--training.steps={STEPS}", "--training.train_batch_size=4", "--run.progress=false")

@@ -10,11 +10,11 @@ from support.nvml import FakeNvml
 from support.planning import plan_of
 
 from elaswave.config import Config, DvfsBackend, from_mapping
-from elaswave.dvfs.build import Simulated
+from elaswave.engines.layers.dvfs.build import Simulated
+from elaswave.engines.layers.pacing import NOT_YET, Governor, Place, device_of
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
-from elaswave.events import Kind, Recorder
-from elaswave.layers.pacing import NOT_YET, Governor, Place, device_of
-from elaswave.planner.plan import Plan
+from elaswave.run.events import Kind, Recorder
 
 COSTS = (1.0, 1.0)
 CORES = sorted(os.sched_getaffinity(0))[:1] * 3
@@ -185,7 +185,7 @@ def test_a_worker_without_a_clock_of_its_own_is_refused(
 
 
 def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elaswave.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
+    monkeypatch.setattr("elaswave.engines.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
     cores = os.sched_getaffinity(0)
     governor = Governor(from_mapping({"dvfs": {"backend": "cpufreq"}}), Recorder())
     governor.open(Place(rank=0, local_rank=0, cores=sorted(cores)))
@@ -205,7 +205,7 @@ def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
 def test_a_clock_that_is_really_set_explains_how_slow_its_worker_is(
     plan: Plan, made: list[Workers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("elaswave.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
+    monkeypatch.setattr("elaswave.engines.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
     monkeypatch.setattr(os, "sched_setaffinity", lambda pid, cores: None)  # three workers are in this one process
     made.append(workers := Workers(plan, backend="cpufreq"))
     assert [governor.slower for governor in workers.all] == [1.0] * 3

@@ -9,12 +9,12 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.communicator.spans import spread
-from elaswave.encoding import Range
-from elaswave.layers.holding import Holding, collect
-from elaswave.numerics.digests import combine, digest
-from elaswave.zero.layout import cut
-from elaswave.zero.ring import Holding as Offer
+from elaswave.base.encoding import Range
+from elaswave.engines.layers.holding import Holding, collect
+from elaswave.links.spans import spread
+from elaswave.state.numerics.digests import combine, digest
+from elaswave.state.zero.layout import cut
+from elaswave.state.zero.ring import Holding as Offer
 
 SIZE = 20
 

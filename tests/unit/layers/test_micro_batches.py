@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from elaswave.config import Config
+from elaswave.engines.layers.build import MicroBatches
 from elaswave.errors import ConfigError
-from elaswave.layers.build import MicroBatches
 
 
 class Noisy:

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 import torch
 
-from elaswave.clock import Deadline
+from elaswave.base.clock import Deadline
+from elaswave.engines.layers.holding import Migration, make_thread
 from elaswave.errors import PeerLost
-from elaswave.layers.holding import Migration, make_thread
 
 VERSION = 4
 

@@ -21,11 +21,11 @@ from torch.optim.lr_scheduler import (
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config, Precision
+from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.job import join
-from elaswave.models.transformer import LayerSpec
-from elaswave.numerics.norm import learning_rate
-from elaswave.optim.adamw import AdamW
+from elaswave.state.numerics.norm import learning_rate
+from elaswave.state.zero.adamw import AdamW
 
 STEPS, BATCH = 8, 16
 X = torch.randn(BATCH, 4, generator=torch.Generator().manual_seed(1))

@@ -6,14 +6,14 @@ import pytest
 import torch
 
 from elaswave.config import Config, Optimizer
+from elaswave.engines.layers.build import optimizer_maker
 from elaswave.errors import ConfigError
 from elaswave.job import join
 from elaswave.lab.continual.binary import FieldAdam
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.lab.continual.ewc import ElasticSGD
-from elaswave.layers.build import optimizer_maker
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.schema import discover
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.schema import discover
 
 KINDS = {"adamw": AdamW, "sgd": torch.optim.SGD, "classp": CLASSP, "ewc": ElasticSGD, "fields": FieldAdam}
 

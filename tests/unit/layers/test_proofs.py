@@ -6,12 +6,12 @@ import pytest
 import torch
 from support.rules import decaying, rule_of
 
-from elaswave.encoding import Range
-from elaswave.layers.holding import proofs
-from elaswave.numerics.digests import BLOCK, combine, digest
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.schema import Groups
+from elaswave.base.encoding import Range
+from elaswave.engines.layers.holding import proofs
+from elaswave.state.numerics.digests import BLOCK, combine, digest
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import Groups
 
 SIZE = 2 * BLOCK + 101
 UNITS = ((0, 7), (7, 7), (7, BLOCK + 3), (BLOCK + 3, SIZE))

@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from elaswave.clock import SystemClock
+from elaswave.base.clock import SystemClock
 from elaswave.config import Snapshot
-from elaswave.layers import engine
-from elaswave.layers.engine import OpenStep
-from elaswave.layers.holding import ShardedState
+from elaswave.engines.layers import engine
+from elaswave.engines.layers.engine import OpenStep
+from elaswave.engines.layers.holding import ShardedState
 
 
 class Sums:
@@ -53,7 +53,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
 def announce(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job writes down what it would have announced."""
     monkeypatch.setattr(
-        "elaswave.layers.engine.announce", lambda job, version, digest: job.announced.append((version, digest))
+        "elaswave.engines.layers.engine.announce", lambda job, version, digest: job.announced.append((version, digest))
     )
 
 

@@ -12,18 +12,18 @@ from support.fake_group import FakeNetwork
 from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
-from elaswave.encoding import ranges_of
+from elaswave.base.encoding import ranges_of
+from elaswave.engines.layers.holding import bring_together
+from elaswave.engines.layers.pipeline.executor import everything
+from elaswave.engines.layers.pipeline.table import Buckets
+from elaswave.engines.layers.pipeline.weights import Gradients
+from elaswave.engines.layers.planner.plan import Plan
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.vote import Done, Salvage, salvage
 from elaswave.errors import CorruptState
-from elaswave.layers.holding import bring_together
-from elaswave.layers.vote import Done, Salvage, salvage
-from elaswave.numerics.scales import FIRST, Scales
-from elaswave.numerics.sums import Accumulator
-from elaswave.pipeline.executor import everything
-from elaswave.pipeline.table import Buckets
-from elaswave.pipeline.weights import Gradients
-from elaswave.planner.plan import Plan
-from elaswave.planner.scheduler import make_plan
-from elaswave.zero.layout import cut
+from elaswave.state.numerics.scales import FIRST, Scales
+from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.zero.layout import cut
 
 VERSION = 2
 LAYERS = 4

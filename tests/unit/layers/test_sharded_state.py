@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from elaswave.config import Snapshot
+from elaswave.engines.layers.holding import DAMAGES_MAX, GENERATION_BITS, ShardedState
+from elaswave.engines.layers.vote import Finished, Vote
 from elaswave.errors import CorruptState, Damaged
-from elaswave.layers.holding import DAMAGES_MAX, GENERATION_BITS, ShardedState
-from elaswave.layers.vote import Finished, Vote
-from elaswave.numerics.digests import combine
+from elaswave.state.numerics.digests import combine
 
 STEP, DIGESTS, ARRIVED, UNITS = 3, (11, 12), 555, (21, 22)
 

@@ -14,10 +14,10 @@ from torch.utils.data import TensorDataset
 
 from elaswave import LayerSpec
 from elaswave.config import Config
+from elaswave.engines.layers.handles import ModelHandle
+from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
 from elaswave.job import Job, join
-from elaswave.layers.handles import ModelHandle
-from elaswave.models.transformer import KeyedDropout
 
 STEPS = 5
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))

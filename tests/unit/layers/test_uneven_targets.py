@@ -9,9 +9,9 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils.rnn import pad_sequence
 
 from elaswave.config import Config
-from elaswave.events import Kind, Recorder
 from elaswave.job import join
 from elaswave.lab.continual.ewc import ElasticSGD
+from elaswave.run.events import Kind, Recorder
 
 STEPS, BATCH, WORDS = 5, 8, 6
 LENGTHS = (1, 9, 0, 3, 12, 2, 5, 0, 4, 1, 7)

@@ -5,11 +5,11 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.core.carrier import signed
+from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.vote import Vote, ballot, count
 from elaswave.errors import CorruptState
-from elaswave.layers.vote import Vote, ballot, count
-from elaswave.member.carrier import signed
-from elaswave.numerics.norm import LIMBS
-from elaswave.pipeline.counting import Count
+from elaswave.state.numerics.norm import LIMBS
 
 WORKERS = 4
 LAYERS = 3

@@ -2,10 +2,10 @@
 
 from support.planning import config_of, plan_of
 
-from elaswave.clock import SystemClock
-from elaswave.layers.engine import OpenStep, operations_of
-from elaswave.planner.dataflow import retask
-from elaswave.planner.plan import Task
+from elaswave.base.clock import SystemClock
+from elaswave.engines.layers.engine import OpenStep, operations_of
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.plan import Task
 
 COSTS = (1.0,) * 4
 PARALLEL = config_of(4, stages=2).parallelism

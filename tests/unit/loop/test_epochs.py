@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from elaswave.errors import ConfigError
-from elaswave.loop.epochs import Wanted
+from elaswave.script.data.epochs import Wanted
 
 ONE = {"batches_per_step": 3, "epochs": None, "steps": None, "after": 0, "epoch": None, "limit": None}
 

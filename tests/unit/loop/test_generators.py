@@ -14,8 +14,8 @@ from torch import nn
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, Subset, default_collate
 
 import elaswave
-from elaswave.loop.batches import Batches
-from elaswave.loop.generators import reachable
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.generators import reachable
 
 datasets = Lazy("datasets")
 SIZE = 12

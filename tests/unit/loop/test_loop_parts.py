@@ -14,10 +14,10 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 import elaswave
 from elaswave.config import Numerics
 from elaswave.errors import ConfigError
-from elaswave.loop.batches import Alone, Batches, connected
-from elaswave.loop.kept import Gradients, Kept
-from elaswave.numerics.scales import BOUND
-from elaswave.numerics.sums import Sums, as_json, largest_of
+from elaswave.script.data.batches import Alone, Batches, connected
+from elaswave.script.kept import Gradients, Kept
+from elaswave.state.numerics.scales import BOUND
+from elaswave.state.numerics.sums import Sums, as_json, largest_of
 
 ALONE = SimpleNamespace(size=1, rank=0)
 

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, RandomSampler, Sampler
 
 import elaswave
 from elaswave.errors import ConfigError
-from elaswave.loop import order
+from elaswave.script.data import order
 
 
 class Untold(Sampler):

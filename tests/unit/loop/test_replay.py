@@ -12,10 +12,10 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.coordination.launch_settings import JOURNAL
-from elaswave.loop.replay import journal, numbers
-from elaswave.loop.replay.journal import Journal
-from elaswave.loop.replay.shortcuts import Shortcuts
+from elaswave.launch.launch_settings import JOURNAL
+from elaswave.script.replay import journal, numbers
+from elaswave.script.replay.journal import Journal
+from elaswave.script.replay.shortcuts import Shortcuts
 
 
 @pytest.fixture

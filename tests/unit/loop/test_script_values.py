@@ -21,11 +21,11 @@ from torch.utils.data import TensorDataset
 
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError
-from elaswave.loop import states
-from elaswave.loop.kept import Kept
-from elaswave.loop.script.changes import Changes, differing, listed
-from elaswave.loop.script.undo import Undo
-from elaswave.loop.script.values import UNKNOWN, Values, digest_of
+from elaswave.script.kept import Kept
+from elaswave.script.variables.changes import Changes, differing, listed
+from elaswave.script.variables.undo import Undo
+from elaswave.script.variables.values import UNKNOWN, Values, digest_of
+from elaswave.state import states
 
 
 def sent(value):

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from elaswave.errors import ConfigError
-from elaswave.loop import states
+from elaswave.state import states
 
 
 class Colour(Enum):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from elaswave.config import Numerics
-from elaswave.loop.kept import Gradients, Kept
+from elaswave.script.kept import Gradients, Kept
 
 ALONE = SimpleNamespace(size=1, rank=0)
 

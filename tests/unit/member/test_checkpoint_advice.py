@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from support.checkpoint_parts import part_of
 
-from elaswave.checkpoint import folders
 from elaswave.config import from_mapping
-from elaswave.coordination import last_words
+from elaswave.core.checkpoints import Checkpoints
 from elaswave.errors import ConfigError
-from elaswave.member.checkpoints import Checkpoints
+from elaswave.launch import last_words
 from elaswave.session import check_resume
+from elaswave.state.checkpoint import folders
 
 NAME = "20260102-000000-a"
 

@@ -6,7 +6,7 @@ from types import ModuleType
 
 import pytest
 
-from elaswave.member.identity import argument_identity, command_identity
+from elaswave.core.identity import argument_identity, command_identity
 
 
 def test_arguments_are_told_by_name_or_number():

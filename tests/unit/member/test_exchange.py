@@ -3,9 +3,9 @@
 import pytest
 import torch
 
+from elaswave.core import carrier
+from elaswave.core.carrier import ROW_BYTES_MAX, gather_json
 from elaswave.errors import ProtocolError
-from elaswave.member import carrier
-from elaswave.member.carrier import ROW_BYTES_MAX, gather_json
 
 
 class Several:

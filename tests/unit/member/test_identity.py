@@ -3,9 +3,9 @@
 import pytest
 
 from elaswave.config import load
-from elaswave.coordination.primary.admission import CUT, DATA
-from elaswave.member import identity
-from elaswave.member.identity import SETTINGS_BYTES_MAX, digest_of, everything, settings, shapes_identity
+from elaswave.control.primary.admission import CUT, DATA
+from elaswave.core import identity
+from elaswave.core.identity import SETTINGS_BYTES_MAX, digest_of, everything, settings, shapes_identity
 
 
 def job(*overrides: str, corpus="c", shapes=None, **optimizer):

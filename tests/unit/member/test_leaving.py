@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from elaswave.member.life import by_choice
+from elaswave.core.life import by_choice
 
 
 class Block:

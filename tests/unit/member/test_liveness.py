@@ -3,9 +3,9 @@
 import pytest
 
 from elaswave.config import Elasticity
+from elaswave.core.member import NAMED_MAX, Liveness, patience_s
 from elaswave.errors import LaunchError
-from elaswave.events import Phase, StepPart
-from elaswave.member.member import NAMED_MAX, Liveness, patience_s
+from elaswave.run.events import Phase, StepPart
 
 SETTINGS = Elasticity(hang_factor=10, hang_s=8, collective_timeout_s=400)
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 from support.planning import view_of
 
+from elaswave.base.topology import Member, View
+from elaswave.core import views
+from elaswave.core.views import Replacements, Seen, choose, merge, wait
+from elaswave.engines.layers.planner.plan import Choice
 from elaswave.errors import DeadlineExceeded
-from elaswave.member import views
-from elaswave.member.views import Replacements, Seen, choose, merge, wait
-from elaswave.planner.plan import Choice
-from elaswave.topology import Member, View
 
 SEEN = Seen(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
 

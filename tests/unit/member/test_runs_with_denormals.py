@@ -12,12 +12,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
-from elaswave.checkpoint.folders import FILE
 from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
-from elaswave.coordination.primary.admission import mismatch
-from elaswave.member import identity
-from elaswave.member.engine import settle_denormals
-from elaswave.numerics import threads as denormals
+from elaswave.control.primary.admission import mismatch
+from elaswave.core import identity
+from elaswave.core.engine import settle_denormals
+from elaswave.state.checkpoint.folders import FILE
+from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39
 """No float32 of this size has a full mantissa."""

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.member.views import Course, at_boundary, chain, interrupting
-from elaswave.topology import Member, View
+from elaswave.base.topology import Member, View
+from elaswave.core.views import Course, at_boundary, chain, interrupting
 
 
 def view(epoch: int, ids: str, *, departed: str = "", term: int = 0, paused: bool = False) -> View:

@@ -7,10 +7,10 @@ import torch
 from safetensors.torch import save_file
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.transformer import MASK
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.models.based import build_model
-from elaswave.models.transformer import MASK
-from elaswave.pipeline.layers import Layers
 
 SIZES = {"layers": 1, "width": 16, "heads": 2, "sequence_length": 16, "dropout": 0.0}
 STRENGTH = 3.0

@@ -2,7 +2,7 @@
 
 import torch
 
-from elaswave.models.transformer import KeyedDropout, connect
+from elaswave.engines.layers.models.transformer import KeyedDropout, connect
 
 
 class Recorded:

@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.transformer import MASK, Encoder
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.transformer import MASK, Encoder
-from elaswave.pipeline.layers import Layers
 
 SHAPE = Model(name="encoder", layers=2, width=32, heads=4, sequence_length=8, dropout=0.1)
 TOKENS = torch.tensor([[3, MASK, 5, 6, 7, 8, MASK, 9], [MASK, 4, 5, 6, MASK, 8, 9, 10]])

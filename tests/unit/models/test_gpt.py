@@ -4,9 +4,9 @@ import pytest
 import torch
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.transformer import GPT
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.transformer import GPT
-from elaswave.pipeline.layers import Layers
 
 SHAPE = Model(layers=2, width=32, heads=4, sequence_length=16, dropout=0.1)
 

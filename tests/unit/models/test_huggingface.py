@@ -6,14 +6,14 @@ from safetensors.torch import load_file, save_file
 from support.huggingface import ROWS, SHAPE, save_config
 from support.lazy import Lazy, needs
 
-from elaswave.checkpoint.export import export
-from elaswave.checkpoint.folders import resolve
 from elaswave.config import Config, Model
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.transformer import KeyedDropout
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.based import build_model
-from elaswave.models.transformer import KeyedDropout
-from elaswave.pipeline.layers import Layers
+from elaswave.state.checkpoint.export import export
+from elaswave.state.checkpoint.folders import resolve
 from elaswave.train import train
 
 transformers, pytestmark = Lazy("transformers"), needs("hf", "transformers")

@@ -6,8 +6,8 @@ import pytest
 import torch
 from torch import nn
 
+from elaswave.engines.layers.models.based import LowRank, adapt, merge, penalty
 from elaswave.lab.continual.ewc import EWC
-from elaswave.models.based import LowRank, adapt, merge, penalty
 
 
 def model() -> nn.Module:

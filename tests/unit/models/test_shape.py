@@ -5,10 +5,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.config import Model
+from elaswave.engines.layers.models.based import KNOWN, build_model
+from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.models.based import KNOWN, build_model
-from elaswave.models.shape import shape_of
-from elaswave.pipeline.layers import Layers
 
 BUILT_IN = sorted(KNOWN.keys() - {"transformers"})
 

@@ -8,19 +8,19 @@ from pathlib import Path
 
 from support.events import CONFIG, MadeUpRun
 
-from elaswave.monitor.history import history_build
-from elaswave.monitor.page import page
-from elaswave.monitor.summary import as_json, report_build
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.summary import as_json, report_build
 
 ROOT = Path(__file__).parents[3]
 SHOW = """
 import json, sys, types
 source, events = json.load(sys.stdin)
-module = sys.modules["elaswave.event_fields"] = types.ModuleType("elaswave.event_fields")
+module = sys.modules["elaswave.run.event_fields"] = types.ModuleType("elaswave.run.event_fields")
 exec(source, vars(module))
-from elaswave.monitor.history import history_build
-from elaswave.monitor.page import page
-from elaswave.monitor.summary import report_build
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.summary import report_build
 print(page(report_build(history_build(events))))
 """
 

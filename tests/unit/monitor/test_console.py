@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 from support.events import Kill, MadeUpRun, write_run
 
-from elaswave.event_files import Follower
-from elaswave.monitor.console import Console, PlainProgress
-from elaswave.monitor.history import history_build
-from elaswave.monitor.runs import read_config, write_config
-from elaswave.monitor.state import RunState, Tone
+from elaswave.run.event_files import Follower
+from elaswave.run.monitor.console import Console, PlainProgress
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.runs import read_config, write_config
+from elaswave.run.monitor.state import RunState, Tone
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 

@@ -1,8 +1,8 @@
 """What a long run writes of its steps: everything at first, then what is needed to explain a loss."""
 
-from elaswave.event_fields import Commit, Recovered, Span
-from elaswave.events import Kind, Phase, Recorder, StepPart
-from elaswave.monitor.sinks import Detail
+from elaswave.run.event_fields import Commit, Recovered, Span
+from elaswave.run.events import Kind, Phase, Recorder, StepPart
+from elaswave.run.monitor.sinks import Detail
 
 
 class Kept:

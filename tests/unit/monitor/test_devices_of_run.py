@@ -5,12 +5,12 @@ import io
 from rich.console import Console
 from support.events import CONFIG, START_T, MadeUpRun
 
-from elaswave.monitor.console import screen
-from elaswave.monitor.history import history_build
-from elaswave.monitor.live_page import metrics_text
-from elaswave.monitor.page import page
-from elaswave.monitor.recoveries import LiveRun
-from elaswave.monitor.summary import as_json, carriers_text, devices_text, report_build
+from elaswave.run.monitor.console import screen
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.live_page import metrics_text
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.recoveries import LiveRun
+from elaswave.run.monitor.summary import as_json, carriers_text, devices_text, report_build
 
 
 def told() -> MadeUpRun:

@@ -3,9 +3,9 @@
 import pytest
 from support.events import CONFIG, MadeUpRun
 
-from elaswave.monitor.history import history_build
-from elaswave.monitor.page import page
-from elaswave.monitor.summary import as_json, energy, energy_text, report_build
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.summary import as_json, energy, energy_text, report_build
 
 
 def told(simulated: bool, asked_mhz: int = 900):

@@ -6,10 +6,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
-from elaswave.events import Kind
-from elaswave.monitor.history import history_build, trace
-from elaswave.monitor.page import page
-from elaswave.monitor.summary import as_json, report_build
+from elaswave.run.events import Kind
+from elaswave.run.monitor.history import history_build, trace
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.summary import as_json, report_build
 
 
 def test_no_events_are_an_empty_history():

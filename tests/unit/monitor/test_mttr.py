@@ -3,8 +3,8 @@
 import pytest
 from support.events import DETECT_GAP_S, PHASES_S, STEP_S, Kill, MadeUpRun
 
-from elaswave.monitor.history import history_build
-from elaswave.monitor.recoveries import changes, recoveries
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.recoveries import changes, recoveries
 
 
 def only(run, **kwargs):

@@ -10,11 +10,11 @@ from support.pages import texts_of
 
 from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
-from elaswave.monitor.history import Fault, config_toml, faults_toml, history_build, trace
-from elaswave.monitor.markup import Markup, el, join, nice_ticks
-from elaswave.monitor.page import page
-from elaswave.monitor.state import thin
-from elaswave.monitor.summary import as_json, report_build
+from elaswave.run.monitor.history import Fault, config_toml, faults_toml, history_build, trace
+from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.state import thin
+from elaswave.run.monitor.summary import as_json, report_build
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]
 

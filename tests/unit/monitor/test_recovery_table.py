@@ -2,8 +2,8 @@
 
 from support.events import Kill, MadeUpRun
 
-from elaswave.monitor.history import history_build
-from elaswave.monitor.recoveries import HEADER, recoveries, recovery_line, recovery_table
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.recoveries import HEADER, recoveries, recovery_line, recovery_table
 
 FOUND = recoveries(history_build(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
 

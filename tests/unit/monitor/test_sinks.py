@@ -9,8 +9,8 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
-from elaswave.monitor import sinks
-from elaswave.monitor.sinks import FOLDER, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.run.monitor import sinks
+from elaswave.run.monitor.sinks import FOLDER, OpenTelemetry, SafeSink, TensorBoard
 
 
 def events_of(run: MadeUpRun, rank: int):

@@ -8,13 +8,13 @@ import time
 import pytest
 from support.events import CONFIG, MadeUpRun, write_run
 
+from elaswave.base import processes
 from elaswave.cli.main import main
-from elaswave.coordination import processes
-from elaswave.monitor.history import history_build
-from elaswave.monitor.page import page
-from elaswave.monitor.runs import is_over
-from elaswave.monitor.state import RunState, State
-from elaswave.monitor.summary import report_build
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.runs import is_over
+from elaswave.run.monitor.state import RunState, State
+from elaswave.run.monitor.summary import report_build
 
 MEMBERS = [[0, "a", 1]]
 

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
-from elaswave.monitor.charts import MOST_LANES
-from elaswave.monitor.history import history_build
-from elaswave.monitor.page import page
-from elaswave.monitor.summary import Report, as_json, report_build
+from elaswave.run.monitor.charts import MOST_LANES
+from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.page import page
+from elaswave.run.monitor.summary import Report, as_json, report_build
 
 LOST, STEP = 2, 8
 

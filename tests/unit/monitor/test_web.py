@@ -14,11 +14,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 from support.events import CONFIG, Kill, MadeUpRun, write_run
 
-from elaswave.clock import Deadline
-from elaswave.coordination.launch_settings import free_port
-from elaswave.coordination.launcher.output import Monitor
+from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
-from elaswave.monitor.live_page import LiveServer, Window
+from elaswave.launch.launch_settings import free_port
+from elaswave.launch.launcher.output import Monitor
+from elaswave.run.monitor.live_page import LiveServer, Window
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 

@@ -7,10 +7,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
-from elaswave.kernels import in_torch
-from elaswave.numerics.scales import BOUND
-from elaswave.numerics.sums import Accumulator, to_float
+from elaswave.state.numerics.scales import BOUND
+from elaswave.state.numerics.sums import Accumulator, to_float
 
 MICRO_BATCHES = 12
 SIZE = 500

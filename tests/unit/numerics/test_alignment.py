@@ -2,7 +2,7 @@
 
 import torch
 
-from elaswave.numerics.digests import first_difference, impression
+from elaswave.state.numerics.digests import first_difference, impression
 
 SIZES = (1000, 3, 0, 70)
 

@@ -6,14 +6,14 @@ import sys
 import pytest
 import torch
 
+from elaswave.base.kernels import in_torch, loops
 from elaswave.errors import ConfigError
-from elaswave.kernels import in_torch, loops
-from elaswave.numerics import threads
+from elaswave.state.numerics import threads
 
 THREADS = """
 import threading
 import torch
-from elaswave.numerics import threads
+from elaswave.state.numerics import threads
 
 torch.set_num_threads(4)
 a = torch.randn(512, 512) @ torch.randn(512, 512)  # torch's threads begin

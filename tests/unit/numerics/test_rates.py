@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.config import Optimizer
-from elaswave.numerics.norm import learning_rate
+from elaswave.state.numerics.norm import learning_rate
 
 
 def test_learning_rate():

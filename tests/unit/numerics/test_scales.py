@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.numerics.scales import (
+from elaswave.state.numerics.scales import (
     BOUND,
     CHANGES,
     FIRST,

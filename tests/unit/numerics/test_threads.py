@@ -6,7 +6,7 @@ import sys
 import pytest
 import torch
 
-from elaswave.numerics.threads import pin_threads
+from elaswave.state.numerics.threads import pin_threads
 
 
 @pytest.fixture(autouse=True)
@@ -31,7 +31,7 @@ def test_threads_are_pinned_and_only_deterministic_kernels_run(num_threads):
 def test_the_compiler_is_not_imported_and_is_deterministic_once_it_is():
     code = """
 import sys
-from elaswave.numerics.threads import pin_threads
+from elaswave.state.numerics.threads import pin_threads
 pin_threads(1)
 assert not [name for name in sys.modules if name.startswith(("torch._inductor", "torch._dynamo"))]
 import torch._inductor.config as compiler

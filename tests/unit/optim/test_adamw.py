@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from elaswave.optim.adamw import AdamW
+from elaswave.state.zero.adamw import AdamW
 
 SETTINGS = {"lr": 3e-3, "betas": (0.9, 0.95), "eps": 1e-8}
 

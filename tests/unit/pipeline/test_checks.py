@@ -8,9 +8,9 @@ from torch import nn
 from torch.nn import utils
 from torch.nn.utils import prune
 
+from elaswave.engines.layers.models.transformer import KeyedDropout
+from elaswave.engines.layers.pipeline.copies import check_layer, refuse
 from elaswave.errors import ConfigError
-from elaswave.models.transformer import KeyedDropout
-from elaswave.pipeline.copies import check_layer, refuse
 
 
 class Net:

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
+from elaswave.engines.layers.pipeline.counting import Count, Loss, is_mean, measure_of
 from elaswave.errors import ConfigError
-from elaswave.pipeline.counting import Count, Loss, is_mean, measure_of
 
 
 def draw(*shape):

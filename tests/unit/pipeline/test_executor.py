@@ -15,14 +15,14 @@ from support.stages import LAYERS, MICRO_BATCHES, Sums, alone, empty_stage, hold
 from support.turns import Turns
 
 from elaswave.config import Config, Schedule
+from elaswave.engines.layers.engine import operations_of
+from elaswave.engines.layers.pipeline.executor import Executor, Operation
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.plan import Plan, Task
+from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.errors import ConfigError, DeadlineExceeded, PeerLost
-from elaswave.events import StepPart
-from elaswave.layers.engine import operations_of
-from elaswave.pipeline.executor import Executor, Operation
-from elaswave.pipeline.stage import Stage
-from elaswave.planner.dataflow import retask
-from elaswave.planner.plan import Plan, Task
-from elaswave.planner.scheduler import make_plan
+from elaswave.run.events import StepPart
 
 COSTS = layers_of().profile().costs
 

@@ -7,12 +7,12 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.encoding import ranges_of
-from elaswave.kernels import in_torch
-from elaswave.numerics.digests import Digests, digest
-from elaswave.numerics.sums import Accumulator
-from elaswave.pipeline.table import Buckets, Key, Place, Slot, tabulate
-from elaswave.pipeline.weights import Gradients, Weights
+from elaswave.base.encoding import ranges_of
+from elaswave.base.kernels import in_torch
+from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Slot, tabulate
+from elaswave.engines.layers.pipeline.weights import Gradients, Weights
+from elaswave.state.numerics.digests import Digests, digest
+from elaswave.state.numerics.sums import Accumulator
 
 TABLE = tabulate(
     [

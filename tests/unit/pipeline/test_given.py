@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.pipeline.layers import Layers
 
 
 class Noisy(nn.Module):

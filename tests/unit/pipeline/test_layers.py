@@ -12,10 +12,10 @@ from torch import nn
 from torch.nn import functional
 
 from elaswave import LayerSpec
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.modules import Limit
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workload import Whole
-from elaswave.pipeline.layers import Layers
-from elaswave.pipeline.modules import Limit
 
 
 def loss_sum(output, targets):

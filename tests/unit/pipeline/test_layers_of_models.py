@@ -5,13 +5,13 @@ import torch
 from support.gradients import Found
 
 from elaswave.config import Config
-from elaswave.data.dataset import build_dataset
+from elaswave.engines.layers.data.dataset import build_dataset
+from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.transformer import KeyedDropout, connect
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.based import build_model
-from elaswave.models.transformer import KeyedDropout, connect
-from elaswave.pipeline.layers import Layers
-from elaswave.pipeline.modules import Deferred, backward, split_linears
-from elaswave.rng import Streams
+from elaswave.state.rng import Streams
 
 SAMPLES = (3, 11, 8)
 SMALL = {"layers": 2, "width": 16, "heads": 2, "dropout": 0.2}

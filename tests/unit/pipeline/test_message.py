@@ -5,8 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.errors import ConfigError, ProtocolError
-from elaswave.pipeline.executor import (
+from elaswave.engines.layers.pipeline.executor import (
     ALIGNMENT,
     DIMS_MAX,
     DTYPES,
@@ -19,6 +18,7 @@ from elaswave.pipeline.executor import (
     room_for,
     shapes_of,
 )
+from elaswave.errors import ConfigError, ProtocolError
 
 BYTES_MAX = 1 << 20
 """No test makes room for more."""

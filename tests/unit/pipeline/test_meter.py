@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from elaswave.pipeline.meter import LAYER_WORDS, Meter
-from elaswave.planner.plan import FORWARD, INPUT, WEIGHTS
+from elaswave.engines.layers.pipeline.meter import LAYER_WORDS, Meter
+from elaswave.engines.layers.planner.plan import FORWARD, INPUT, WEIGHTS
 
 
 class Hands:

@@ -7,15 +7,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
-from elaswave.communicator.group import TAG_MAX
+from elaswave.base.encoding import within
+from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
-from elaswave.encoding import within
-from elaswave.pipeline.executor import LEGS_MAX, TAG_BASE, Operation, operations
-from elaswave.planner.dataflow import retask
-from elaswave.planner.plan import Leg, Plan, Profile, Task
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import timetable
-from elaswave.topology import View
+from elaswave.engines.layers.pipeline.executor import LEGS_MAX, TAG_BASE, Operation, operations
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.plan import Leg, Plan, Profile, Task
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import timetable
+from elaswave.links.group import TAG_MAX
 
 
 class Message(NamedTuple):

@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.pipeline.modules import Deferred, backward, split_linears
+from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
 
 
 class Net(nn.Module):

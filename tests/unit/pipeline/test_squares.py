@@ -24,8 +24,8 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError, NumericsError
-from elaswave.models.transformer import KeyedDropout
 
 DEPTH, WIDTH, TARGETS = 4, 6, 3
 MEASURED = 2

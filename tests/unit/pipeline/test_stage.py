@@ -27,10 +27,10 @@ from support.stages import (
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.layers.models.transformer import LayerSpec
+from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError, NumericsError
 from elaswave.lab.bench.workload import Whole
-from elaswave.models.transformer import LayerSpec
-from elaswave.pipeline.stage import Stage
 
 ALL = ((0, LAYERS),)
 DTYPES = [torch.float32, torch.bfloat16]

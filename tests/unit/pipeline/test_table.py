@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.pipeline.table import Slot, tabulate
+from elaswave.engines.layers.pipeline.table import Slot, tabulate
 
 EMBED = (Slot("token.weight", (6, 2), "token"), Slot("position.weight", (3, 2), "lonely"))
 NORM = (Slot("weight", (2,)), Slot("bias", (2,)))

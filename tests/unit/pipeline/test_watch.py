@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.nn import functional
 
+from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, Watch, unchanged
 from elaswave.errors import ConfigError
-from elaswave.pipeline.copies import SMALL_BYTES, Watch, unchanged
 
 Write = Callable[[nn.Module], None]
 

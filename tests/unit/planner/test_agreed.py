@@ -9,9 +9,18 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
-from elaswave.coordination.protocol.codec import from_json, to_json
-from elaswave.planner.cost_model import Agreed, Report, Rules, fold, freeze, has_news, message_of, slowdowns
-from elaswave.planner.scheduler import make_plan, step_time
+from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.engines.layers.planner.cost_model import (
+    Agreed,
+    Report,
+    Rules,
+    fold,
+    freeze,
+    has_news,
+    message_of,
+    slowdowns,
+)
+from elaswave.engines.layers.planner.scheduler import make_plan, step_time
 
 RULES = Rules(slow=1.5, cleared=1.2, steps=3)
 LAYERS = 4

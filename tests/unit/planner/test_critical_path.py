@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
 from elaswave.config import Schedule
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import ends_of, plan_timetable, timetable
 from elaswave.lab.simulator.pipeline import Machine, step_time
-from elaswave.planner.dataflow import retask
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import ends_of, plan_timetable, timetable
 
 
 @settings(max_examples=100, deadline=None)

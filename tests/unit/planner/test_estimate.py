@@ -4,7 +4,17 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.planner.estimate import Cost, Job, after_loss, ddp, fits, fsdp, sharded, whole, workers_needed
+from elaswave.engines.layers.planner.estimate import (
+    Cost,
+    Job,
+    after_loss,
+    ddp,
+    fits,
+    fsdp,
+    sharded,
+    whole,
+    workers_needed,
+)
 
 SMALL = Job(model_parameters=1e9)
 FAST_HOST = {"host_reads": 25e9, "pcie": 1e30, "copies": 1}

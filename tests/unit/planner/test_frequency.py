@@ -5,9 +5,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, settle
 
-from elaswave.planner.frequency import ClockProfile, Clocks, choose, recost
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import ends_of, timetable
+from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose, recost
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import ends_of, timetable
 
 MANY = settings(max_examples=200, deadline=None)
 RANGE = tuple(range(500, 1201, 10))

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.lazy import Lazy
 
+from elaswave.engines.layers.planner.plan import cut, fluid
 from elaswave.errors import ConfigError
-from elaswave.planner.plan import cut, fluid
 
 optimize = Lazy("scipy.optimize")
 COSTS = st.lists(st.integers(1, 9), min_size=1, max_size=7)

@@ -4,9 +4,9 @@ import pytest
 from hypothesis import given, settings
 from support.planning import jobs
 
-from elaswave.kernels.library import SCHEDULING, load
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import Pipeline, legs_of, rules_of, simulate, ticks_of
+from elaswave.base.kernels.library import SCHEDULING, load
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import Pipeline, legs_of, rules_of, simulate, ticks_of
 
 
 @pytest.mark.skipif(load(SCHEDULING) is None, reason="the package was installed without a compiler")

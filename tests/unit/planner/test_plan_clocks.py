@@ -4,8 +4,8 @@ import pytest
 from support.planning import plan_of
 
 from elaswave.config import Dvfs, Parallelism
-from elaswave.planner.frequency import Offer, clocks_of, common
-from elaswave.planner.timetable import plan_timetable
+from elaswave.engines.layers.planner.frequency import Offer, clocks_of, common
+from elaswave.engines.layers.planner.timetable import plan_timetable
 
 RANGE = tuple(range(500, 1201, 10))
 OFFER = Offer(nominal_mhz=1000, range_mhz=RANGE)

@@ -8,9 +8,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, jobs, model_of, plan_of, view_of
 
+from elaswave.engines.layers.planner.plan import BYTES, Task, cut, room_of
+from elaswave.engines.layers.planner.scheduler import changes, make_plan, step_time
 from elaswave.errors import ConfigError
-from elaswave.planner.plan import BYTES, Task, cut, room_of
-from elaswave.planner.scheduler import changes, make_plan, step_time
 
 MANY = settings(max_examples=200, deadline=None)
 

@@ -10,10 +10,10 @@ from hypothesis import strategies as st
 from support.planning import jobs, plan_of, replay, wanted
 
 from elaswave.config import Schedule
-from elaswave.planner.dataflow import retask
-from elaswave.planner.plan import Plan, Task
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import Op, Timetable, plan_timetable
+from elaswave.engines.layers.planner.dataflow import retask
+from elaswave.engines.layers.planner.plan import Plan, Task
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import Op, Timetable, plan_timetable
 
 
 def table(plan: Plan, schedule: Schedule, costs=None, tasks=None, virtual_stages=1) -> Timetable:

@@ -1,6 +1,6 @@
 """How workers share a model."""
 
-from elaswave.sharded.grid import ALL, ALONG, Grid, complete, fitted
+from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
 
 
 def test_a_dimension_of_a_mesh_tells_what_it_stands_for():

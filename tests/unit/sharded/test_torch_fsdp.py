@@ -11,11 +11,11 @@ from torch.distributed.fsdp import fully_shard
 from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.errors import ConfigError
-from elaswave.loop.states import Leaf
-from elaswave.sharded import torch_fsdp
-from elaswave.sharded.grid import Grid
-from elaswave.sharded.process_group import JobGroup
+from elaswave.state.states import Leaf
 
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}

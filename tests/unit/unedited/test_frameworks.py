@@ -7,10 +7,10 @@ from types import ModuleType
 import pytest
 from support.lazy import Lazy
 
-from elaswave.coordination.launcher import started_script
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.unedited import frameworks
+from elaswave.launch.launcher import started_script
+from elaswave.launch.unedited import frameworks
 
 elastic_lightning, lightning = Lazy("elaswave.integrations.lightning"), Lazy("lightning")
 
@@ -63,7 +63,7 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     ids=["lightning brings accelerate with it", "others have only looked for it", "a module that imports another"],
 )
 def test_a_framework_is_replaced_when_it_is_imported(text: str):
-    subprocess.run([sys.executable, "-c", f"from elaswave.unedited import frameworks; {text}"], check=True)
+    subprocess.run([sys.executable, "-c", f"from elaswave.launch.unedited import frameworks; {text}"], check=True)
 
 
 @pytest.mark.parametrize("name", ["accelerate", "transformers"])

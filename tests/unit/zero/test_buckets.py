@@ -10,10 +10,10 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from support.cuts import SIZES, any_layout, elements, layouts, square_sum_limbs
 
+from elaswave.base.encoding import Ranges, count, intersect, join
 from elaswave.config import ZeroLayout
-from elaswave.encoding import Ranges, count, intersect, join
-from elaswave.numerics.norm import norm_from_limbs
-from elaswave.zero.layout import Layout, cut
+from elaswave.state.numerics.norm import norm_from_limbs
+from elaswave.state.zero.layout import Layout, cut
 
 
 def ranges_of(layout: Layout, bucket: int) -> Ranges:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from elaswave.errors import ConfigError
-from elaswave.zero.schema import by_choice, by_decay, marks
+from elaswave.state.zero.schema import by_choice, by_decay, marks
 
 
 @dataclass

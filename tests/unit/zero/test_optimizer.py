@@ -9,12 +9,12 @@ import torch
 from support.rules import decaying
 from torch import nn
 
-from elaswave.device import Slot
+from elaswave.base.device import Slot
 from elaswave.errors import ConfigError
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.layout import cut
-from elaswave.zero.optimizer import ShardedOptimizer, runs
-from elaswave.zero.schema import FRESH, MASTER, Rule, discover
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.layout import cut
+from elaswave.state.zero.optimizer import ShardedOptimizer, runs
+from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover
 
 LAYERS = (700, 515)
 SIZE = sum(LAYERS)

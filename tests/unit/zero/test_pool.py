@@ -8,12 +8,12 @@ from support.fake_group import FakeNetwork
 from support.rules import decaying
 
 from elaswave.errors import PeerLost
-from elaswave.numerics.digests import combine, digest
-from elaswave.optim.adamw import AdamW
-from elaswave.zero.layout import cut
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.pool import Copy, Pool
-from elaswave.zero.ring import Decision, Holding, choose, holders
+from elaswave.state.numerics.digests import combine, digest
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.layout import cut
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.ring import Decision, Holding, choose, holders
 
 LAYOUT = cut([1000, 300, 2], 3, chunk=64)
 SIZE = LAYOUT.num_elements

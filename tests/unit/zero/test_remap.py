@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.fake_group import FakeNetwork
 
-from elaswave.encoding import Ranges, count
+from elaswave.base.encoding import Ranges, count
 from elaswave.errors import PeerLost
-from elaswave.zero.layout import Layout, addends, cut, route, supply
-from elaswave.zero.remap import NOTHING, Part, Remap
+from elaswave.state.zero.layout import Layout, addends, cut, route, supply
+from elaswave.state.zero.remap import NOTHING, Part, Remap
 
 KINDS = {"master": torch.float32, "steps": torch.int64, "low": torch.bfloat16, "flag": torch.uint8}
 

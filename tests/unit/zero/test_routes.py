@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cuts import CHUNKS, KINDS, SIZES, any_layout, elements, layouts
 
-from elaswave.encoding import Ranges, count, intersect, join
-from elaswave.zero.layout import Layout, Transfer, addends, cut, diff, route, supply
+from elaswave.base.encoding import Ranges, count, intersect, join
+from elaswave.state.zero.layout import Layout, Transfer, addends, cut, diff, route, supply
 
 NAMES = [f"w{i}" for i in range(10)]
 

@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from elaswave.encoding import Ranges
+from elaswave.base.encoding import Ranges
 from elaswave.errors import ConfigError
-from elaswave.zero.schema import FRESH, Groups, fitted, marks
+from elaswave.state.zero.schema import FRESH, Groups, fitted, marks
 
 HEAD, BODY, BIAS = ((0, 4),), ((4, 9),), ((9, 10),)
 DEFAULT = Groups(options=({}, {}), spans=(((0, 9),), BIAS))

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.kernels import loops
-from elaswave.numerics.digests import BLOCK, combine, digest, digest_of_all
+from elaswave.base.kernels import loops
+from elaswave.state.numerics.digests import BLOCK, combine, digest, digest_of_all
 
 WHOLE = 3 * BLOCK + 1000
 ORIGIN = 5 * BLOCK - 333

@@ -6,11 +6,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.events import Phase, StepPart
 from elaswave.faults.fault import Fault
 from elaswave.faults.kinds import Hold, Kill, Stop
 from elaswave.faults.scenario import load, scenario_toml
 from elaswave.lab.bench.campaign import Schedule, random_faults
+from elaswave.run.events import Phase, StepPart
 
 SEEDS = st.integers(0, 10**9)
 WORKERS = st.integers(2, 12)

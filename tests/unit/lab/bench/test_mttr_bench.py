@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.errors import BenchError
-from elaswave.event_files import JsonlSink
 from elaswave.lab.bench.jobs import Outcome, Processes
 from elaswave.lab.cli.bench import run
+from elaswave.run.event_files import JsonlSink
 
 RIVAL = "torchrun restart"
 FOUND = {

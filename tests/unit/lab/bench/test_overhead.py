@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from elaswave.errors import BenchError, ConfigError
-from elaswave.numerics import threads
+from elaswave.state.numerics import threads
 
 EXACT, FAST, DDP, ZERO = "elaswave exact", "elaswave fast", "torch DDP", "torch DDP + ZeRO optimizer"
 STEP_MS = {EXACT: 105.0, FAST: 97.0, ZERO: 101.0, f"tuned {DDP}": 99.0, f"{EXACT}, stages": 90.0}

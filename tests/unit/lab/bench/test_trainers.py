@@ -7,9 +7,9 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.config import Config
-from elaswave.events import Phase, StepPart
 from elaswave.lab.bench import trainers
 from elaswave.lab.bench.trainers import BACKWARD, FORWARD, PARTS, REDUCE, Parts, counter, settings
+from elaswave.run.events import Phase, StepPart
 
 MIB = 1 << 20
 

@@ -11,8 +11,8 @@ from support.rules import decaying
 from torch import nn
 
 from elaswave.lab.continual.classp import CLASSP
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.schema import MASTER
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import MASTER
 
 STEPS = 12
 

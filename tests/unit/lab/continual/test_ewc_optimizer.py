@@ -9,8 +9,8 @@ from support.rules import decaying
 from torch import nn
 
 from elaswave.lab.continual.ewc import EWC, ElasticSGD, estimated_steps
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.schema import MASTER
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import MASTER
 
 ENDS = (4, 9)
 OPTIONS = {"lr": 0.1, "strength": 2.0, "task_ends": ENDS, "fisher_steps": 3}

@@ -8,8 +8,8 @@ from support.optimizing import fresh, gradients, train
 from support.rules import decaying
 
 from elaswave.lab.continual.binary import FieldAdam, beta_at, divergence
-from elaswave.zero.optimizer import ShardedOptimizer
-from elaswave.zero.schema import MASTER
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.schema import MASTER
 
 OPTIONS = {"lr": 0.05, "strength": 0.3, "anneal_steps": 12}
 

@@ -6,7 +6,7 @@ import torch
 from support.payloads import FOLDER
 
 from elaswave.config import load
-from elaswave.data.dataset import build_dataset, span_of
+from elaswave.engines.layers.data.dataset import build_dataset, span_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import gem_protocol
 from elaswave.lab.continual import mnist

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from elaswave.config import Schedule
-from elaswave.coordination.detector import Timeouts
+from elaswave.control.detector import Timeouts
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Kind, World, detected_s, failures, moments
 from elaswave.lab.simulator.goodput import Job, live

@@ -5,9 +5,9 @@ from hypothesis import given, settings
 from support.planning import jobs, model_of, plan_of
 
 from elaswave.config import Parallelism, Schedule
+from elaswave.engines.layers.planner.scheduler import make_plan
+from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Machine, compare, step_time
-from elaswave.planner.scheduler import make_plan
-from elaswave.planner.timetable import plan_timetable
 
 
 @settings(max_examples=100, deadline=None)

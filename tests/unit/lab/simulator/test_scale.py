@@ -6,6 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
+from elaswave.engines.layers.planner.frequency import ClockProfile
+from elaswave.engines.layers.planner.plan import fluid
+from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.workload import (
     ClockOptions,
@@ -16,9 +19,6 @@ from elaswave.lab.simulator.workload import (
     plan_at_scale,
     reversed_place,
 )
-from elaswave.planner.frequency import ClockProfile
-from elaswave.planner.plan import fluid
-from elaswave.planner.scheduler import make_plan
 
 MANY = settings(max_examples=150, deadline=None)
 

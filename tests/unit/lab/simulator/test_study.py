@@ -5,12 +5,12 @@ import json
 import pytest
 
 from elaswave.config import Schedule
-from elaswave.coordination.detector import Timeouts
+from elaswave.control.detector import Timeouts
+from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Kind
 from elaswave.lab.simulator.goodput import COSTS, Account, Job, Study, live, report_of, summary
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.lab.simulator.workload import Workload
-from elaswave.planner.frequency import ClockProfile
 
 GRID = Grid(replicas=8, stages=4, layers=16, micro_batches=256)
 CLUSTER = Cluster(ranks=32, per_node=4, nodes_per_rack=2, mtbf_h=100.0, rack_mtbf_h=500.0, slow_mtbf_h=200.0)

@@ -1,0 +1,453 @@
+"""The device that a worker computes on, memory on it and on the host, and copies between the two."""
+
+import contextlib
+import ctypes
+import mmap
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, TypedDict
+
+import torch
+from torch.utils._pytree import tree_map_only
+
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.errors import ConfigError
+
+HUGE_PAGE_BYTES = 2 << 20
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""Options of `mallopt`, https://man7.org/linux/man-pages/man3/mallopt.3.html"""
+MMAP_BYTES = 32 << 20
+"""The largest threshold that glibc accepts: larger pieces are always returned to the kernel when they are freed."""
+
+
+def allocate(
+    num_elements: int, dtype: torch.dtype, spare: int = 0, mapping: type[mmap.mmap] = mmap.mmap
+) -> torch.Tensor:
+    """A zeroed flat tensor on its own mapping, which lives as long as the tensor.
+
+    Huge pages are allocated and freed much faster, so a dead worker's sockets close sooner; `spare` elements, which may
+    never be used, are not on such pages.
+    """
+    used_bytes, num_elements = num_elements * dtype.itemsize, num_elements + spare
+    num_bytes = num_elements * dtype.itemsize
+    if num_bytes == 0:
+        return torch.empty(0, dtype=dtype)
+    if num_bytes < HUGE_PAGE_BYTES and mapping is mmap.mmap:
+        return torch.zeros(num_elements, dtype=dtype)
+    memory = mapping(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    if hasattr(mmap, "MADV_HUGEPAGE"):
+        try:
+            memory.madvise(mmap.MADV_HUGEPAGE, 0, -(-used_bytes // mmap.PAGESIZE) * mmap.PAGESIZE)
+        except OSError:
+            pass  # the kernel lacks transparent huge pages; small ones work as well
+    return torch.frombuffer(memory, dtype=dtype, count=num_elements)
+
+
+def scratch(num_elements: int) -> torch.Tensor:
+    """An uninitialized flat float32 tensor for a single step; large ones are on huge pages, which are faster to get."""
+    large = num_elements * torch.float32.itemsize >= MMAP_BYTES
+    return allocate(num_elements, torch.float32) if large else torch.empty(num_elements, dtype=torch.float32)
+
+
+def touch(memory: torch.Tensor) -> None:
+    """Make the kernel allocate all pages of a flat uint8 tensor now; overwrites its content."""
+    memory[:: mmap.PAGESIZE].zero_()
+
+
+def give_back() -> None:
+    """Return freed memory to the kernel; takes a few ms, and slows down the next allocations."""
+    if _TRIM is not None:
+        _TRIM(0)
+
+
+@cache
+def keep_freed() -> None:
+    """Make the allocator keep the memory that a step frees, as the next step needs the same amount.
+
+    Otherwise new pages take up to a tenth of a small model's step. Call this after the first step, which needed more.
+    """
+    given = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
+    if _OPTION is not None and not any(name in given for name in ("trim_threshold", "mmap_threshold")):
+        give_back()
+        _OPTION(M_TRIM_THRESHOLD, -1)
+        _OPTION(M_MMAP_THRESHOLD, MMAP_BYTES)
+
+
+_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+_OPTION = getattr(ctypes.CDLL(None), "mallopt", None)
+
+
+Scalars = Mapping[str, float | int | bool | None]  # JSON-able values by name
+SCALES = "scale."  # name prefix of scalars that belong to the sums of gradients, not to an optimizer
+
+ALIGNMENT = 64  # in bytes; every tensor begins at a multiple of this, which keeps vector loads aligned
+
+
+class Block:
+    """Named flat tensors in one buffer, `raw`; blocks of the same kinds and length have the same memory layout."""
+
+    def __init__(
+        self, kinds: Mapping[str, torch.dtype], num_elements: int, allocate: Callable[..., torch.Tensor] = allocate
+    ) -> None:
+        self.kinds = dict(kinds)
+        self.num_elements = num_elements
+        starts, size = [], 0
+        for dtype in self.kinds.values():
+            starts.append(size)
+            size += -(-num_elements * dtype.itemsize // ALIGNMENT) * ALIGNMENT
+        self.raw = allocate(size, torch.uint8)
+        self.tensors: dict[str, torch.Tensor] = {
+            name: self.raw[start : start + num_elements * dtype.itemsize].view(dtype)
+            for start, (name, dtype) in zip(starts, self.kinds.items(), strict=True)
+        }
+
+
+class Slot(Block):
+    """A block with one version of a shard."""
+
+    def __init__(
+        self, kinds: Mapping[str, torch.dtype], num_elements: int, allocate: Callable[..., torch.Tensor] = allocate
+    ) -> None:
+        super().__init__(kinds, num_elements, allocate)
+        self.version: int | None = None
+        self.scalars: Scalars = {}  # not per element, such as step counters; equal on every shard of a version
+
+
+CPU = torch.device("cpu")
+AUTO = "auto"
+DRIVER = Path("/dev/nvidia0")  # exists where NVIDIA's driver has found a GPU
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+WORKSPACE, REPRODUCIBLE = "CUBLAS_WORKSPACE_CONFIG", (":4096:8", ":16:8")  # with others, products differ in their bits
+FREED_S = 10.0  # timeout for the driver to free the memory of a dead process
+LOOK_S = 0.1  # interval at which the free memory is checked
+LOOKS = 5  # after so many checks without a change, all memory is taken to be free
+FAST = "training.numerics = 'fast' if results may depend on which workers compute"
+_SILENT = set[str]()  # kinds of devices that don't report their utilization
+
+
+def choose(wanted: str, local_rank: int) -> torch.device:
+    """A worker's device, shared if there are too few; "auto" is the host's accelerator, or else the CPU."""
+    if wanted == CPU.type:
+        return CPU
+    found = torch.accelerator.current_accelerator(check_available=True)
+    if found is not None and wanted in (AUTO, found.type):
+        return torch.device(found.type, local_rank % torch.accelerator.device_count())
+    unseen = why_unseen() if found is None else ""
+    if wanted == AUTO and not unseen:
+        return CPU
+    seen = f"only {found.type!r}" if found is not None else f"no accelerator{unseen and f' ({unseen})'}"
+    remedy = f"use 'cpu', or set {VISIBLE}= to hide the GPU" if unseen else "use 'auto' or 'cpu'"
+    problem = f"torch {torch.__version__} finds {seen} here; see `elaswave doctor`, or {remedy}"
+    raise ConfigError("training.device", wanted, problem)
+
+
+def own_name(visible: str, count: int, local_rank: int) -> str:
+    """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
+    names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]
+    return names[local_rank % len(names)]
+
+
+def why_unseen() -> str:
+    """Torch's reason for not finding this host's GPU; empty if there is none, or `CUDA_VISIBLE_DEVICES` hides it."""
+    if not DRIVER.exists() or os.environ.get(VISIBLE, "0").strip() in ("", "-1"):
+        return ""
+    try:
+        torch.cuda.init()
+    except (AssertionError, RuntimeError) as error:
+        return str(error).strip().partition("\n")[0].rstrip(".")
+    return "it gives no reason"
+
+
+def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False) -> None:
+    """Make a device the current one; if this process `replaces` a dead one, wait until that one's memory is free.
+
+    `exactly`: it must give the same bits as the devices of other workers.
+    """
+    if device == CPU:
+        return
+    torch.accelerator.set_device_index(device.index)
+    if exactly:
+        torch.backends.cudnn.benchmark = False  # kernels must not be chosen by their speed
+        if device.type == "cuda" and (given := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE:
+            why = f"matrix products have other bits each time; leave it out, use {REPRODUCIBLE[0]!r}, or {FAST}"
+            raise ConfigError(WORKSPACE, given, why)
+    if replaces:
+        wait_until_freed(lambda: memory(device)[0])
+
+
+def wait_until_freed(
+    free: Callable[[], int], clock: Clock = SYSTEM, pause: Callable[[float], None] = time.sleep
+) -> None:
+    """Wait until the free memory stops growing: the driver frees a dead process's memory only after its end."""
+    begin, most, same = clock.monotonic(), free(), 0
+    while same < LOOKS and clock.monotonic() - begin < FREED_S:
+        pause(LOOK_S)
+        now = free()
+        most, same = max(now, most), 0 if now > most else same + 1
+
+
+def _found() -> list[torch.device]:
+    found = torch.accelerator.current_accelerator(check_available=True)
+    if found is None:
+        return []
+    return [torch.device(found.type, index) for index in range(torch.accelerator.device_count())]
+
+
+def every() -> list[tuple[str, int]]:
+    """Kind and memory size of each accelerator that this process finds."""
+    return [(kind(one), memory(one)[1]) for one in _found()]
+
+
+def loads() -> list[tuple[int, int | None]]:
+    """Free memory of each accelerator that this process finds, and its utilization as in `busy`."""
+    return [(memory(one)[0], busy(one)) for one in _found()]
+
+
+def memory(device: torch.device) -> tuple[int, int]:
+    """Free and total memory of a device in bytes; zeros where torch doesn't report them."""
+    if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
+        return 0, 0
+    return torch.accelerator.get_memory_info(device)
+
+
+def most_used(device: torch.device) -> int:
+    """Peak memory of this process on a device in bytes; 0 where torch doesn't report it."""
+    if device == CPU or not hasattr(torch.accelerator, "max_memory_allocated"):
+        return 0
+    return torch.accelerator.max_memory_allocated(device)
+
+
+def unused(device: torch.device) -> int:
+    """Bytes of a device that this process has never needed, and no other one uses; 0 where torch doesn't report it."""
+    if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
+        return 0
+    return max(0, memory(device)[0] + torch.accelerator.memory_reserved(device) - most_used(device))
+
+
+def busy(device: torch.device) -> int | None:
+    """Recent utilization of a device in percent; None where it isn't reported."""
+    tell = None if device == CPU else getattr(torch.get_device_module(device), "utilization", None)
+    if tell is None or device.type in _SILENT:
+        return None
+    try:
+        return int(tell(device))
+    except Exception:  # for CUDA, it needs an extra package, a working driver and a permission
+        _SILENT.add(device.type)
+        return None
+
+
+class Usage(TypedDict, total=False):
+    """A worker's use of its device, as fields of the event of a step."""
+
+    device: str
+    device_bytes: int
+    device_total: int
+    device_busy: int
+
+
+def usage(device: torch.device, *, exactly: bool = True) -> Usage:
+    if device == CPU:
+        return {}
+    if exactly and torch.backends.cudnn.benchmark:
+        told = f"kernels chosen by their speed give other bits on each worker; remove it, or use {FAST}"
+        raise ConfigError("torch.backends.cudnn.benchmark", True, told)
+    found: Usage = {"device": str(device), "device_bytes": most_used(device), "device_total": memory(device)[1]}
+    return found if (percent := busy(device)) is None else {**found, "device_busy": percent}
+
+
+def explain(error: BaseException, device: torch.device, remedy: str) -> None:
+    """Add a note to a device's error that says what it means for this worker; `remedy` is against too little memory."""
+    if isinstance(error, torch.OutOfMemoryError):
+        error.add_note(f"elaswave: {device} has too little memory for this worker: {remedy}")
+    elif isinstance(error, getattr(torch, "AcceleratorError", ())):
+        error.add_note(
+            f"elaswave: {device} has failed, and this process can't use it any more; a new process replaces this one"
+        )
+    elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # a setting of ours
+        instead = "import elaswave before the first product" if "CuBLAS" in str(error) else "replace it"
+        error.add_note(f"elaswave: this operation has other bits each time on {device}; {instead}, or use {FAST}")
+
+
+def kind(device: torch.device) -> str:
+    """Describes a device's kind, which must be equal on all workers of a job, as other kinds give other bits."""
+    if device == CPU:
+        return CPU.type
+    module = torch.get_device_module(device)
+    parts = [module.get_device_name(device)] if hasattr(module, "get_device_name") else []
+    if device.type == "cuda":
+        found = torch.cuda.get_device_properties(device)
+        parts += [f"{found.multi_processor_count} multiprocessors", f"CUDA {torch.version.cuda or torch.version.hip}"]
+        parts += [f"{name} in TF32" for name, is_coarse in _coarse().items() if is_coarse]
+    return ", ".join([device.type, *parts])
+
+
+def serial(device: torch.device) -> str:
+    """Tells a GPU from all others, also on other hosts; empty where torch doesn't know."""
+    return str(getattr(torch.cuda.get_device_properties(device), "uuid", "")) if device.type == "cuda" else ""
+
+
+def _coarse() -> dict[str, bool | str]:
+    """What rounds float32 to TF32 on a GPU; scripts choose it, and so does a variable that nodes may differ in."""
+    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+    if os.environ.get("NVIDIA_TF32_OVERRIDE") == "0":
+        return {}
+    if not hasattr(cudnn, "conv"):  # before torch 2.9
+        return {"products": matmul.allow_tf32, "convolutions": cudnn.allow_tf32}
+    return {"products": matmul.fp32_precision == "tf32", "convolutions": cudnn.conv.fp32_precision == "tf32"}
+
+
+def generators(device: torch.device) -> list[torch.Generator]:
+    own = [] if device == CPU else getattr(torch.get_device_module(device), "default_generators", ())
+    return [torch.default_generator, *own[device.index : device.index + 1]] if own else [torch.default_generator]
+
+
+def seed(key: int) -> None:
+    """Seed the generators of all accelerators that this process uses."""
+    found = torch.accelerator.current_accelerator()
+    if found is not None and (module := torch.get_device_module(found)).is_initialized():
+        for generator in getattr(module, "default_generators", ()):
+            generator.manual_seed(key)
+
+
+Read = Callable[[Sequence[torch.Tensor]], list[torch.Tensor]]
+"""Copies tensors to the host, and waits for all of them together."""
+Wait = Callable[[torch.Event], None]
+Owed = tuple[torch.Tensor, Callable[[torch.Tensor], object]]
+"""A tensor that may be on a device, and the function that takes its copy on the host."""
+
+
+class _Registered(mmap.mmap):
+    """A mapping registered with CUDA, which devices can access by DMA as long as it exists."""
+
+    def __init__(self, *_: object, **__: object) -> None:
+        with contextlib.suppress(OSError, AttributeError):  # before registration, which locks the pages
+            self.madvise(mmap.MADV_HUGEPAGE)
+        address, driver = ctypes.addressof(ctypes.c_char.from_buffer(self)), _driver()
+        self._address = address if int(driver.cudaHostRegister(address, len(self), 0)) == 0 else 0
+        if not self._address:  # the next kernel raises CUDA's last error, whoever has caused it
+            with contextlib.suppress(RuntimeError):
+                torch.zeros(1, device="cuda")
+
+    def __del__(self) -> None:
+        if self._address:
+            with contextlib.suppress(Exception):  # at the end of the process the driver may have been unloaded
+                _driver().cudaHostUnregister(self._address)
+
+
+def _driver() -> Any:
+    return torch.cuda.cudart()
+
+
+def pinned(num_elements: int, dtype: torch.dtype, spare: int = 0, *, device: torch.device) -> torch.Tensor:
+    """As `allocate`, but pinned; for CUDA, plain memory is registered: other workers can't always read CUDA's own."""
+    if device.type == "cuda":
+        return allocate(num_elements, dtype, spare, _Registered)
+    return torch.zeros(num_elements + spare, dtype=dtype, pin_memory=num_elements > 0)
+
+
+def bring(value: Any, device: torch.device) -> Any:
+    """Copy all tensors of a value to a device. The host doesn't wait, and may overwrite its tensors at once."""
+    if device == CPU:
+        return value
+    return tree_map_only(torch.Tensor, lambda x: _pinned(x).to(device, non_blocking=True), value)
+
+
+def _pinned(x: torch.Tensor) -> torch.Tensor:
+    """A copy in pinned memory, which the device can read asynchronously; copies from other memory block the host."""
+    return x.pin_memory() if x.is_cpu and x.numel() else x
+
+
+def fetch(value: Any) -> Any:
+    return tree_map_only(torch.Tensor, lambda x: x.detach().cpu(), value)
+
+
+def mark(device: torch.device) -> torch.Event:
+    """An event that completes when the device has completed all operations submitted so far."""
+    event = torch.Event(device)
+    event.record()
+    return event
+
+
+ASLEEP_S = 2e-4  # interval at which a thread looks whether a device has finished
+
+
+class DeviceNotifier:
+    """Makes the completion of device events visible to an epoll loop."""
+
+    def __init__(self) -> None:
+        self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._asked: queue.SimpleQueue[tuple[torch.Event, threading.Event] | None] = queue.SimpleQueue()
+        threading.Thread(target=self._listen, name="elaswave-device", daemon=True).start()
+
+    def _listen(self) -> None:
+        while (asked := self._asked.get()) is not None:
+            event, done = asked
+            with contextlib.suppress(RuntimeError):  # the next use of the device raises the error again
+                torch.accelerator.set_device_index(event.device.index)  # a new thread would begin to use device 0
+                while not event.query():  # `synchronize` would keep a core busy
+                    time.sleep(ASLEEP_S)
+            done.set()
+            os.eventfd_write(self.fd, 1)
+        os.close(self.fd)
+
+    def watch(self, event: torch.Event) -> Callable[[], bool]:
+        """Signal `fd` when an event completes; returns a function that says whether it has."""
+        done = threading.Event()
+        self._asked.put((event, done))
+        return done.is_set
+
+    def clear(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            os.eventfd_read(self.fd)
+
+    def close(self) -> None:
+        self._asked.put(None)
+
+
+def begin_to_fetch(tensor: torch.Tensor) -> torch.Tensor:
+    """Start to copy a tensor to the host; the result is complete after an event that is recorded next."""
+    if tensor.is_cpu:
+        return tensor
+    return torch.empty_like(tensor, device=CPU, pin_memory=True).copy_(tensor, non_blocking=True)
+
+
+def fetch_all(tensors: Sequence[torch.Tensor], wait: Wait = torch.Event.synchronize) -> list[torch.Tensor]:
+    found = [begin_to_fetch(one) for one in tensors]
+    for device in {one.device for one in tensors if not one.is_cpu}:
+        wait(mark(device))
+    return found
+
+
+def settle(owed: Sequence[Owed], read: Read = fetch_all, *others: torch.Tensor) -> list[torch.Tensor]:
+    """Read what is owed to several receivers, all together; returns copies of `others` on the host."""
+    found = read([*(one for one, _ in owed), *others])
+    for (_, take), values in zip(owed, found, strict=False):
+        take(values)
+    return found[len(owed) :]
+
+
+class HostCopies:
+    """Copies tensors to the host on a separate stream, so that the device can compute at the same time."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device, self._stream = device, torch.Stream(device)
+
+    def begin(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> torch.Event:
+        """Begin to copy tensors to pinned memory, given as (memory, tensor); returns the event of completion."""
+        self._stream.wait_stream(torch.accelerator.current_stream())
+        arrived = torch.Event(self._device)
+        with self._stream:
+            for memory, tensor in pairs:
+                memory.copy_(tensor, non_blocking=True)
+                tensor.record_stream(self._stream)
+            arrived.record(self._stream)
+        return arrived
+
+    def join(self) -> None:
+        """Order later work on the device after the copies, as it may change what they read."""
+        torch.accelerator.current_stream().wait_stream(self._stream)

@@ -1,0 +1,221 @@
+"""The loops of `loops.c` as torch operations, for tensors on any device: the same bits, slower.
+
+Each line is one operation: a compiler that fused several of them might round once where C rounds twice. On GPUs
+Triton's kernels add up and digest instead, if they have the same bits there, which a process checks at first use.
+"""
+
+import ctypes
+import struct
+from collections.abc import Sequence
+from functools import cache
+from types import ModuleType, SimpleNamespace
+
+import numpy as np
+import torch
+
+FRACTION_BITS = 44  # fractional bits of fixed-point sums, at a scale of 1
+Tensors = Sequence[torch.Tensor]
+Before = Sequence[torch.Tensor | None]  # sums to which others are added; None where they are the first
+LANES = 8  # squares are added in so many lanes in turn; at the end halves of the lanes are added
+
+
+def resolution(exponent: int) -> float:
+    """The value of one unit in sums of values that were multiplied by 2**exponent."""
+    return 2.0 ** -(FRACTION_BITS + exponent)
+
+
+def magic(exponent: int) -> float:
+    """Added to a float64, it rounds the value to whole units, and moves them into the lowest bits."""
+    return 1.5 * 2.0**52 * resolution(exponent)
+
+
+def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is_first: bool = False) -> torch.Tensor:
+    """See `loops.add_fixed`; returns the largest magnitude as a tensor, so that the host needn't wait."""
+    return add_all([values], [None if is_first else sums], [sums], [exponent])[0]
+
+
+def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int]) -> torch.Tensor:
+    """Write to `sums` those `before`, if any, with the values of one dtype added; returns the largest magnitudes."""
+    return _kernels(values[0].device).add_fixed(values, before, sums, exponents)
+
+
+def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int]) -> torch.Tensor:
+    largest = list[torch.Tensor]()
+    for one, old, place, exponent in zip(values, before, sums, exponents, strict=True):
+        fixed = _fixed(wide := one.float(), magic(exponent))
+        place.copy_(fixed if old is None else fixed.add_(old))
+        low, high = torch.aminmax(wide) if len(wide) else (wide.new_zeros(()),) * 2
+        largest.append(torch.maximum(-low, high))
+    return torch.stack(largest)
+
+
+def _fixed(values: torch.Tensor, shift: float) -> torch.Tensor:
+    return values.double().add_(shift).view(torch.int64).sub_(struct.unpack("q", struct.pack("d", shift))[0])
+
+
+def to_float(sums: torch.Tensor, exponent: int = 0) -> torch.Tensor:
+    return (sums.double() * resolution(exponent)).float()
+
+
+def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    """As `to_float`, for many tensors."""
+    if sums:
+        _kernels(sums[0].device).to_float(sums, out, exponents)
+
+
+def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    for one, place, exponent in zip(sums, out, exponents, strict=True):
+        place.copy_(to_float(one, exponent))
+
+
+def mean(pieces: np.ndarray, weight: float) -> None:
+    divisor, scales = torch.tensor(weight, dtype=torch.float32), pieces[:, 1:3].copy().view(np.float64).tolist()
+    for (size, _, _, place, *sources), (shift, unit) in zip(pieces.tolist(), scales, strict=True):
+        pairs = zip(sources[::2], sources[1::2], strict=True)
+        parts = [_there(address, width, size) for address, width in pairs if address]
+        if shift:
+            total = torch.zeros(size, dtype=torch.int64)
+            for part in parts:
+                total += part if part.dtype is torch.int64 else _fixed(part, shift)
+            found = (total.double() * unit).float() / divisor
+        else:
+            found = torch.zeros(size, dtype=torch.float32)
+            for part in parts:
+                found += part * (1 / divisor)
+        _there(place, 4, size).copy_(found)
+
+
+def _there(address: int, width: int, size: int) -> torch.Tensor:
+    dtype = torch.int64 if width == torch.int64.itemsize else torch.float32
+    return torch.frombuffer((ctypes.c_char * (width * size)).from_address(address), dtype=dtype)
+
+
+def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
+    """See `loops.adamw`; `factors` are in its order. Computes no digests."""
+    # as tensors: some devices divide by a number by multiplying with its reciprocal
+    near = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
+    there = near.to(before[0].device, non_blocking=True)
+    scale, decay, first_weight, second_decay, second_weight, root, eps, rate = there.unbind()
+    for start, stop in stretches.tolist():
+        weights, first, second, gradient = (one[start:stop] for one in before)
+        if gradient.dtype is torch.int64:
+            gradient = to_float(gradient)
+        gradient = gradient * scale
+        first = first + (gradient - first) * first_weight
+        second = second * second_decay + (gradient * gradient) * second_weight
+        deviation = second.double().sqrt().float()  # some libraries don't round float32 roots correctly
+        new = weights * decay - first * rate / (deviation / root + eps)
+        for one, value in zip(after, (new, first, second, gradient), strict=False):  # the gradient may have no output
+            one[start:stop].copy_(value)
+
+
+def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
+    """For each tensor the sum of words times weights: part of a digest, in int64; overflows wrap around.
+
+    `table` has the weight of each word in a block; only the first ones are used if a word holds several elements.
+    `blocks` has for each tensor the weights of its blocks, beginning with that of its position in `starts`.
+    """
+    return _kernels(table.device).weigh(values, starts, table, blocks)
+
+
+def _weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
+    return torch.stack([_weigh_one(one, at, table, own) for one, at, own in zip(values, starts, blocks, strict=True)])
+
+
+def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
+    low, size, whole = start % len(table), values.numel(), 8  # elements that fill words, whatever their dtype
+    skipped = low // whole * whole if len(blocks) == 1 else 0
+    behind = -(low + size) % (whole if len(blocks) == 1 else len(table))
+    words = torch.nn.functional.pad(values, (low - skipped, behind)).view(torch.int64).view(len(blocks), -1)
+    at = skipped * values.itemsize // 8
+    return ((words * table[at : at + words.shape[1]]).sum(1) * blocks).sum()
+
+
+def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
+    """See `loops.square_sums`; the result is on the device, so that the host needn't wait."""
+    if values.dtype is torch.int64:
+        values = to_float(values)
+    lengths = np.diff(starts.numpy(), append=len(values))
+    found, at = [torch.empty(0, dtype=torch.float64, device=values.device)], 0
+    edges = np.flatnonzero(np.diff(lengths, prepend=-1))
+    for first, last in zip(edges.tolist(), [*edges[1:].tolist(), len(lengths)], strict=True):
+        size = int(lengths[first])  # neighbouring chunks of the same length
+        found.append(_rows(values[at : at + size * (last - first)].view(last - first, size)))
+        at += size * (last - first)
+    return torch.cat(found)
+
+
+def _rows(values: torch.Tensor) -> torch.Tensor:
+    padded = torch.nn.functional.pad(values, (0, -values.shape[1] % LANES))
+    squares = padded.view(len(values), -1, LANES).double().square()
+    lanes = torch.zeros_like(squares[:, 0])
+    for index in range(squares.shape[1]):
+        lanes += squares[:, index]
+    while lanes.shape[1] > 1:
+        half = lanes.shape[1] // 2
+        lanes = lanes[:, :half] + lanes[:, half:]
+    return lanes[:, 0]
+
+
+KINDS = ("cuda", "xpu")  # device types that Triton supports
+TRIED = 70_001  # elements in a comparison: not a multiple of a vector, and more than one block of positions
+PLAIN = SimpleNamespace(add_fixed=_add_fixed, to_float=_to_float, weigh=_weigh)
+
+
+def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
+    return PLAIN if device.type not in KINDS or why_not(device) else _in_triton()
+
+
+def _in_triton() -> ModuleType:
+    from elaswave.base.kernels import in_triton
+
+    return in_triton
+
+
+@cache
+def why_not(device: torch.device) -> str:
+    """The reason why a device doesn't use Triton's kernels; empty if it does."""
+    try:
+        found = _in_triton()
+    except ImportError as error:
+        return f"there is no Triton ({error})"
+    try:
+        return differs(found, device)
+    except Exception as error:  # a compiler can raise anything
+        return f"Triton fails: {type(error).__name__}: {error}"
+
+
+def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
+    """Name a kernel whose bits differ from those of the torch operations; empty if none does."""
+    random = torch.Generator().manual_seed(1)
+    sizes = torch.logspace(-12, 1.5, TRIED, dtype=torch.float32)
+    values = (torch.randn(TRIED, dtype=torch.float32, generator=random) * sizes).to(device)
+    table, blocks = (torch.randint(-(1 << 62), 1 << 62, (size,), generator=random).to(device) for size in (1 << 12, 19))
+
+    # gradients of stacked or summed parameters have gaps
+    tried = [values, values[3:], values[:0], values[::2], values[:1].expand(TRIED // 2)]
+    exponents = [-5, 0, 1, 3, 0]
+
+    def added(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        found = list[torch.Tensor]()
+        for dtype, coarser in ((torch.int64, 0), (torch.int32, 30)):
+            scales = [exponent - coarser for exponent in exponents]
+            sums = [torch.zeros(len(one), dtype=dtype, device=device) for one in tried]
+            found += [by.add_fixed(tried, [None] * len(tried), sums, scales), *(one.clone() for one in sums)]
+            found += [by.add_fixed(tried, [*sums[:-1], None], sums, scales), *sums]
+        return found
+
+    def converted(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        out = [torch.zeros(len(one), dtype=torch.float32, device=device) for one in (table, blocks, table)]
+        by.to_float([table, blocks], out[:2], exponents[:2])
+        by.to_float([table.int()], out[2:], exponents[:1])
+        return out
+
+    def weighed(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        some = [values, values.bfloat16(), values[::2], values[:0]]
+        return [by.weigh(some, [4099] * 4, table, [blocks[: -(-(3 + one.numel()) // 4096)] for one in some])]
+
+    for name, trial in (("sums", added), ("means", converted), ("digests", weighed)):
+        if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
+            return f"Triton's kernel for {name} gives other bits there than torch"
+    return ""

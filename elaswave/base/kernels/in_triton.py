@@ -1,0 +1,125 @@
+"""Triton kernels for passes over tensors: each reads memory once, where torch operations read it several times.
+
+One launch does all tensors: each program works on a part of one, whose addresses are in a row of a table. All sums are
+integer sums, so the order of additions doesn't change the bits. Import this only if Triton is installed.
+"""
+
+import struct
+from collections.abc import Sequence
+from functools import lru_cache
+from typing import Any
+
+import numpy as np
+import torch
+import triton
+import triton.language as tl
+
+from elaswave.base.kernels.in_torch import Before, Tensors, magic, resolution
+
+SIZE = 1024  # elements per program
+OPTIONS: dict[str, Any] = {"enable_fp_fusion": False}  # round every operation, as on the host
+KINDS = {getattr(torch, name): getattr(tl, name) for name in ("float16", "bfloat16", "float32", "float64")}
+WORDS = {1: tl.int8, 2: tl.int16, 4: tl.int32, 8: tl.int64}  # integer types by size in bytes
+
+
+@lru_cache(maxsize=256)
+def _owners(counts: tuple[int, ...], device: torch.device) -> torch.Tensor:
+    """Per program the number of its tensor and its own number there, (programs, 2) int32."""
+    owners = np.repeat(np.arange(len(counts)), counts)
+    return torch.from_numpy(np.stack([owners, np.concatenate(list(map(np.arange, counts)))], 1).astype(np.int32)).to(
+        device
+    )
+
+
+def _run(kernel: Any, rows: Sequence[tuple[int, ...]], counts: Sequence[int], *others: Any, **sizes: Any) -> None:
+    """Run a kernel with a row of numbers for each tensor, of which so many programs do a part."""
+    device = others[0].device
+    if sum(counts):
+        table = torch.tensor(rows, dtype=torch.int64, pin_memory=device.type != "cpu")
+        kernel[(sum(counts),)](
+            table.to(device, non_blocking=True), _owners(tuple(counts), device), *others, **sizes, SIZE=SIZE, **OPTIONS
+        )
+
+
+def _known(before: torch.Tensor | None) -> tuple[int, int]:
+    return (0, 0) if before is None else (before.data_ptr(), before.numel())
+
+
+def _bits(value: float) -> int:
+    return struct.unpack("q", struct.pack("d", value))[0]
+
+
+@triton.jit
+def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZE: tl.constexpr):
+    owner = tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    row = rows + 6 * owner
+    inside = at < tl.load(row)
+    value = tl.load(tl.load(row + 1).to(tl.pointer_type(KIND)) + at, mask=inside, other=0.0).to(tl.float32)
+    bits = tl.load(row + 2)
+    fixed = (value.to(tl.float64) + bits.to(tl.float64, bitcast=True)).to(tl.int64, bitcast=True) - bits
+    before = tl.load(row + 3).to(tl.pointer_type(SUM))
+    fixed += tl.load(before + at, mask=at < tl.load(row + 4), other=0).to(tl.int64)
+    tl.store(tl.load(row + 5).to(tl.pointer_type(SUM)) + at, fixed.to(SUM), mask=inside)
+    magnitude = value.to(tl.int32, bitcast=True) & 0x7FFFFFFF  # ordered as the floats are, with nan above all
+    tl.atomic_max(largest + owner, tl.max(magnitude, 0))
+
+
+def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int]) -> torch.Tensor:
+    largest = torch.zeros(len(values), dtype=torch.int32, device=values[0].device)
+    values = [one.contiguous() for one in values]
+    rows = [
+        (one.numel(), one.data_ptr(), _bits(magic(exponent)), *_known(old), place.data_ptr())
+        for one, old, place, exponent in zip(values, before, sums, exponents, strict=True)
+    ]
+    kinds = {"KIND": KINDS[values[0].dtype], "SUM": WORDS[sums[0].itemsize]}
+    _run(_add_fixed, rows, [triton.cdiv(one.numel(), SIZE) for one in values], largest, **kinds)
+    return largest.view(torch.float32)
+
+
+@triton.jit
+def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
+    at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)
+    row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    inside = at < tl.load(row)
+    value = tl.load(tl.load(row + 1).to(tl.pointer_type(SUM)) + at, mask=inside, other=0).to(tl.float64)
+    found = (value * tl.load(row + 3).to(tl.float64, bitcast=True)).to(tl.float32)
+    tl.store(tl.load(row + 2).to(tl.pointer_type(tl.float32)) + at, found, mask=inside)
+
+
+def to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    rows = [
+        (one.numel(), one.data_ptr(), place.data_ptr(), _bits(resolution(exponent)))
+        for one, place, exponent in zip(sums, out, exponents, strict=True)
+    ]
+    _run(_to_float, rows, [triton.cdiv(one.numel(), SIZE) for one in sums], sums[0], SUM=WORDS[sums[0].itemsize])
+
+
+@triton.jit
+def _weigh(
+    rows, owners, totals, table, WORD: tl.constexpr, PER_WORD: tl.constexpr, BLOCK: tl.constexpr, SIZE: tl.constexpr
+):
+    row = rows + 5 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    start = tl.load(row + 2)
+    first = start // SIZE * SIZE + tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE
+    position = first + tl.arange(0, SIZE)  # all elements of a program are in one block
+    inside = (position >= start) & (position < start + tl.load(row))
+    value = tl.load(tl.load(row + 1).to(tl.pointer_type(WORD)) + position - start, mask=inside, other=0).to(tl.int64)
+    if PER_WORD > 1:
+        width: tl.constexpr = 64 // PER_WORD
+        value = (value & ((1 << width) - 1)) << (position % PER_WORD * width)
+    weight = tl.load(table + position % BLOCK // PER_WORD)
+    block = tl.load(tl.load(row + 3).to(tl.pointer_type(tl.int64)) + first // BLOCK - start // BLOCK)
+    tl.atomic_add(totals + tl.load(row + 4), tl.sum(value * weight, 0) * block)
+
+
+def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
+    totals = torch.zeros(len(values), dtype=torch.int64, device=table.device)
+    values = [one.contiguous() for one in values]
+    for width in {one.itemsize for one in values}:
+        some = [number for number, one in enumerate(values) if one.itemsize == width]
+        rows = [(values[i].numel(), values[i].data_ptr(), starts[i], blocks[i].data_ptr(), i) for i in some]
+        counts = [triton.cdiv(start % SIZE + size, SIZE) if size else 0 for size, _, start, *_ in rows]
+        sizes = {"WORD": WORDS[width], "PER_WORD": 8 // width, "BLOCK": len(table)}
+        _run(_weigh, rows, counts, totals, table, **sizes)
+    return totals

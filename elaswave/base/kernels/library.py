@@ -1,0 +1,103 @@
+"""Find and load the C libraries that were compiled when the package was installed."""
+
+import ctypes
+import importlib.machinery
+import importlib.util
+from array import array
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+_POINTER, _SIZE, _FLAG = ctypes.c_void_p, ctypes.c_int64, ctypes.c_int32
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class Library:
+    """Compiled functions in a module beside this one, which is never imported: it has no Python interface.
+
+    `version` is that of arguments and results, which `tells_version` returns; others aren't used.
+    """
+
+    name: str
+    version: int
+    tells_version: str
+    signatures: Mapping[str, tuple[Any, list[Any]]]
+
+
+LOOPS = Library(
+    name="elaswave.base.kernels._loops",
+    version=8,
+    tells_version="elaswave_version",
+    signatures={
+        "elaswave_add_fixed": (ctypes.c_uint32, [_POINTER, _POINTER, _SIZE, ctypes.c_double]),
+        "elaswave_begin_fixed": (ctypes.c_uint32, [_POINTER, _POINTER, _SIZE, ctypes.c_double]),
+        "elaswave_largest": (None, [_POINTER, _POINTER, _SIZE, _POINTER]),
+        "elaswave_mean": (None, [_POINTER, _SIZE, _SIZE, ctypes.c_float]),
+        "elaswave_to_float": (None, [_POINTER, _POINTER, _SIZE, ctypes.c_double]),
+        "elaswave_square_sums": (None, [_POINTER, _FLAG, _SIZE, _POINTER, _SIZE, _POINTER]),
+        "elaswave_weigh": (_FLAG, [_POINTER, _SIZE, _POINTER, _SIZE, _POINTER, _SIZE, _POINTER]),
+        "elaswave_adamw": (_FLAG, [_POINTER, _POINTER, _FLAG, _SIZE, _POINTER, _SIZE, _POINTER]),
+    },
+)
+
+SCHEDULING = Library(
+    name="elaswave.base.kernels._scheduling",
+    version=2,
+    tells_version="elaswave_scheduling_version",
+    signatures={"elaswave_simulate": (_SIZE, [_SIZE, _SIZE, *7 * [_POINTER], _FLAG, _FLAG, _POINTER, _POINTER])},
+)
+
+
+def path(library: Library) -> Path | None:
+    spec = importlib.util.find_spec(library.name)
+    if spec is None or not isinstance(spec.loader, importlib.machinery.ExtensionFileLoader):
+        return None
+    return Path(str(spec.origin))
+
+
+@cache
+def load(library: Library) -> ctypes.CDLL | None:
+    """The compiled functions; None if there are none, or only those of another version."""
+    found = path(library)
+    if found is None:
+        return None
+    try:
+        loaded = ctypes.CDLL(str(found))
+        if getattr(loaded, library.tells_version)() != library.version:
+            return None
+        for name, (result, arguments) in library.signatures.items():
+            function = getattr(loaded, name)
+            function.restype, function.argtypes = result, arguments
+    except (OSError, AttributeError):
+        return None
+    return loaded
+
+
+Columns = tuple[Sequence[int], Sequence[tuple[int, int, int]], Sequence[bool], Sequence[int], Sequence[int]]
+
+
+def simulate(
+    columns: Columns,
+    num_members: int,
+    caps: tuple[Sequence[int] | None, Sequence[int] | None],
+    split: bool,
+    in_order: bool,
+) -> tuple[int, list[int]] | None:
+    """As the planner's `timetable.simulate`, with its arguments' attributes; None without the C library.
+
+    `columns` of the legs: member, times, is_first, forward, backward. `caps`: per member, most legs waiting, and held.
+    """
+    compiled = load(SCHEDULING)
+    if compiled is None:
+        return None
+    member, times, is_first, forward, backward = columns
+    rows = [array("q", member), array("q", chain.from_iterable(times)), array("B", is_first)]
+    rows += [array("q", forward), array("q", backward), *(None if cap is None else array("q", cap) for cap in caps)]
+    addresses = [None if row is None else row.buffer_info()[0] for row in rows]
+    began, num_began = array("q", bytes(24 * len(member))), ctypes.c_int64()
+    found = began.buffer_info()[0], ctypes.byref(num_began)
+    end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *found)
+    return None if end < 0 else (end, began[: num_began.value].tolist())

@@ -1,0 +1,216 @@
+"""Inner loops in one pass: in C if it could be compiled when the package was installed, else as torch operations.
+
+Both give the same bits, so members of one job may differ in which they use. All tensors are flat and contiguous, and on
+CPU unless stated otherwise.
+"""
+
+import ctypes
+import struct
+from collections.abc import Sequence
+from itertools import pairwise
+
+import numpy as np
+import torch
+
+from elaswave.base.kernels import in_torch
+from elaswave.base.kernels.library import LOOPS, load
+
+MASK = (1 << 64) - 1
+WORD_BYTES = 8
+STATE = 3  # tensors of the state that `adamw` steps: weights, first and second moment
+BLOCK = 1 << 15  # elements at a time without C: copies of them as float64 fit in the second-level cache
+CHUNKS = 128  # the same for sums of squares, as a number of chunks
+
+
+def _address(tensor: torch.Tensor, dtype: torch.dtype, length: int) -> int:
+    """The address of a tensor, for C to read or write. Raises ValueError: it has another type, length or layout."""
+    if tensor.dtype is not dtype or tensor.numel() != length or not tensor.is_cpu or not tensor.is_contiguous():
+        found = f"{tuple(tensor.shape)} {tensor.dtype} on {tensor.device}, strides {tensor.stride()}"
+        raise ValueError(f"needs {length} elements of {dtype} on CPU without gaps, not {found}")
+    return tensor.data_ptr()
+
+
+def _numbers(values: torch.Tensor, length: int) -> tuple[int, bool]:
+    are_sums = values.dtype is torch.int64
+    return _address(values, torch.int64 if are_sums else torch.float32, length), are_sums
+
+
+def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is_first: bool = False) -> float:
+    """Add float32 values, times 2**exponent, to int64 fixed-point sums with 44 fractional bits.
+
+    Returns the largest magnitude, nan if one is NaN; the sums are right only if it is below 128 * 2**-exponent.
+    `is_first`: overwrite the sums.
+    """
+    n, compiled = values.numel(), load(LOOPS)
+    if compiled is None:
+        parts = zip(values.split(BLOCK), sums.split(BLOCK), strict=True)
+        return float(torch.stack([in_torch.add_fixed(*part, exponent, is_first=is_first) for part in parts]).max())
+    addresses = _address(values, torch.float32, n), _address(sums, torch.int64, n)
+    add = compiled.elaswave_begin_fixed if is_first else compiled.elaswave_add_fixed
+    bits = add(*addresses, n, in_torch.magic(exponent))
+    return struct.unpack("f", struct.pack("I", bits))[0]
+
+
+def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
+    """Convert fixed-point sums, rounded to float64 and then to float32; `out` may begin at the same address."""
+    if not sums.is_cpu:
+        out.copy_(in_torch.to_float(sums, exponent))
+        return
+    n, compiled = len(sums), load(LOOPS)
+    if compiled is None:
+        for part, place in zip(sums.split(BLOCK), out.split(BLOCK), strict=True):
+            place.copy_(in_torch.to_float(part, exponent))
+    else:
+        addresses = _address(sums, torch.int64, n), _address(out, torch.float32, n)
+        compiled.elaswave_to_float(*addresses, n, in_torch.resolution(exponent))
+
+
+def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
+    """The largest magnitude in each of some float32 tensors; nan if it contains NaN."""
+    found, compiled = np.zeros(len(tensors), np.float32), load(LOOPS)
+    if compiled is None:
+        return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
+    sizes = np.array([tensor.numel() for tensor in tensors], np.int64)
+    addresses = np.array([_address(tensor, torch.float32, tensor.numel()) for tensor in tensors], np.int64)
+    compiled.elaswave_largest(addresses.ctypes.data, sizes.ctypes.data, len(tensors), found.ctypes.data)
+    return found.tolist()
+
+
+def mean(pieces: np.ndarray, weight: float) -> None:
+    """Compute weighted means: add up the elements of several workers, and divide by a weight.
+
+    `pieces` is (p, 4 + 2 * workers) int64. Per piece: number of elements; the bits of the float64 results of
+    `in_torch.magic` and `in_torch.resolution` for its scale, or zeros to add in float32; address of the output; then
+    per worker the address of its elements (0: none) and their size in bytes, 4 for float32 or 8 for fixed-point sums.
+    """
+    compiled = load(LOOPS)
+    if compiled is None:
+        in_torch.mean(pieces, weight)
+    else:
+        num_pieces, num_columns = pieces.shape
+        compiled.elaswave_mean(pieces.ctypes.data, num_pieces, (num_columns - 4) // 2, weight)
+
+
+def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
+    """Sum of the squares of every chunk, (chunks,) float64; the order of additions depends only on a chunk's length.
+
+    `values` are float32, or fixed-point sums, which are converted as by `to_float`; on any device. `starts`, ascending
+    from 0, has the first element of each chunk.
+    """
+    if not values.is_cpu:
+        return in_torch.square_sums(values, starts).cpu().numpy()
+    compiled = load(LOOPS)
+    if compiled is None:
+        firsts = [*starts[::CHUNKS].tolist(), len(values)]
+        parts = zip(starts.split(CHUNKS), pairwise(firsts), strict=False)  # none if there are no chunks
+        found = [in_torch.square_sums(values[first:last], part - first) for part, (first, last) in parts]
+        return np.concatenate([np.empty(0), *found])
+    n, chunks, found = len(values), len(starts), torch.empty(len(starts), dtype=torch.float64)
+    compiled.elaswave_square_sums(
+        *_numbers(values, n), n, _address(starts, torch.int64, chunks), chunks, found.data_ptr()
+    )
+    return found.numpy()
+
+
+def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> int:
+    """Sum of words times weights, modulo 2**64: the core of a digest.
+
+    The bytes of the values, of any dtype, form the words, little-endian. `pieces` is (p, 4) int64. Per piece: a factor
+    for its sum; the byte in the weighted words where it begins; its first byte in the values, and the byte after its
+    last. A partly covered word is filled with 0.
+    """
+    if load(LOOPS) is None:
+        return _weigh(values.detach().view(torch.uint8).numpy(), pieces, weights)
+    return _weigh_in_c(_address(values, values.dtype, values.numel()), values.nbytes, pieces.numpy(), weights)
+
+
+def _weigh_in_c(first: int, num_bytes: int, pieces: np.ndarray, weights: torch.Tensor) -> int:
+    compiled, found, pieces = load(LOOPS), ctypes.c_uint64(), np.ascontiguousarray(pieces)
+    assert compiled is not None
+    words = _address(weights, torch.int64, weights.numel()), weights.numel()
+    if not compiled.elaswave_weigh(first, num_bytes, *words, pieces.ctypes.data, len(pieces), ctypes.byref(found)):
+        raise _outside(num_bytes, weights)
+    return found.value
+
+
+def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
+    total = 0
+    for factor, low, first, last in pieces.tolist():
+        if not (0 <= first <= last <= len(values) and 0 <= low <= weights.nbytes - (last - first)):
+            raise _outside(len(values), weights)
+        inside = low % WORD_BYTES
+        words = np.zeros(-(-(inside + last - first) // WORD_BYTES), np.int64)
+        words.view(np.uint8)[inside : inside + last - first] = values[first:last]
+        total += factor * int(np.dot(words, weights.numpy()[low // WORD_BYTES :][: len(words)]))
+    return total & MASK
+
+
+def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.ndarray, weights: torch.Tensor) -> int:
+    """The result of `weigh` for many tensors, summed modulo 2**64; `owners` has the index of each piece's tensor."""
+    if load(LOOPS) is None:
+        some = (torch.from_numpy(pieces[owners == number]) for number in range(len(tensors)))
+        return sum(weigh(one, own, weights) for one, own in zip(tensors, some, strict=True)) & MASK
+    places, moved = np.array([_address(one, one.dtype, one.numel()) for one in tensors], np.int64), pieces.copy()
+    moved[:, 2:] += (places - places.min())[owners, None]
+    return _weigh_in_c(int(places.min()), int(moved[:, 3].max(initial=0)), moved, weights)
+
+
+def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:
+    return ValueError(f"a piece reaches outside of {num_bytes} bytes and {weights.numel()} weights")
+
+
+def adamw(
+    before: Sequence[torch.Tensor],
+    after: Sequence[torch.Tensor],
+    stretches: torch.Tensor,
+    *,
+    scale: float,
+    decay: float,
+    first_weight: float,
+    second_decay: float,
+    second_weight: float,
+    root: float,
+    eps: float,
+    rate: float,
+) -> None:
+    """One AdamW update, element by element; every factor and every operation is rounded to float32.
+
+        gradient *= scale
+        first += (gradient - first) * first_weight
+        second = second * second_decay + (gradient * gradient) * second_weight
+        weights = weights * decay - rate * first / (sqrt(second) / root + eps)
+
+    Args:
+        before: weights, first and second moment, and gradient, all float32; the gradient may also be fixed-point sums.
+            All, with the outputs, may be on another device.
+        after: the same as outputs; each is the same tensor as its input, or shares no memory with any other. Without
+            the last one, the scaled gradient isn't stored.
+        stretches: (s, 2) int64: begin and end of the elements to update; they must not overlap.
+    """
+    factors = (scale, decay, first_weight, second_decay, second_weight, root, eps, rate)
+    if not before[0].is_cpu:
+        in_torch.adamw(before, after, stretches, factors)
+        return
+    n, compiled = before[0].numel(), load(LOOPS)
+    if compiled is None:
+        bounds = stretches.tolist()
+        if any(not 0 <= first <= last <= n for first, last in bounds):
+            raise _outside_of(n)
+        old, new = ([one.detach().view(-1) for one in tensors] for tensors in (before, after))
+        blocks = [(at, min(at + BLOCK, last)) for first, last in bounds for at in range(first, last, BLOCK)]
+        in_torch.adamw(old, new, torch.tensor(blocks), factors)
+        return
+    gradient, are_sums = _numbers(before[STATE], n)
+    sources = _Four(*(_address(x, torch.float32, n) for x in before[:STATE]), gradient)
+    targets = _Four(*(_address(x, torch.float32, n) for x in after))
+    places = _address(stretches, torch.int64, 2 * len(stretches)), len(stretches)
+    if not compiled.elaswave_adamw(sources, targets, are_sums, n, *places, _Factors(*factors)):
+        raise _outside_of(n)
+
+
+_Four = ctypes.c_void_p * 4
+_Factors = ctypes.c_float * 8
+
+
+def _outside_of(num_elements: int) -> ValueError:
+    return ValueError(f"a stretch reaches outside of {num_elements} elements")

@@ -1,0 +1,380 @@
+"""A node's state machine: looks after its workers, finds the primary, and becomes it at a failover. Does no I/O.
+
+Inputs are method calls with the time; the resulting actions are appended to `actions`. `service/node.py` carries them
+out with sockets and processes, tests and the simulator without.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from elaswave.base.topology import View
+from elaswave.control.detector import Timeouts
+from elaswave.control.node import failover
+from elaswave.control.node.failover import Failover
+from elaswave.control.node.workers import NodeWorkers, ToPrimary, WorkerAction
+from elaswave.control.primary import membership as primary
+from elaswave.control.primary.coordinator import Coordinator
+from elaswave.control.primary.membership import Policy
+from elaswave.control.protocol import messages as msg
+from elaswave.errors import ElasWaveError, LaunchError, ProtocolError
+from elaswave.run.event_fields import Error
+
+
+@dataclass(frozen=True, slots=True)
+class ToPeer:
+    """Send to a node that connected to this one."""
+
+    peer: int
+    message: msg.Message
+
+
+@dataclass(frozen=True, slots=True)
+class ClosePeer:
+    peer: int
+
+
+@dataclass(frozen=True, slots=True)
+class CloseLink:
+    """Close the connection to the primary, or cancel the attempt to connect."""
+
+
+@dataclass(frozen=True, slots=True)
+class WatchNode:
+    """Watch the process of another node on this host, and report its end."""
+
+    entry: msg.NodeEntry
+
+
+Action = WorkerAction | failover.Dial | ToPeer | ClosePeer | CloseLink | WatchNode | primary.Published
+
+
+@dataclass(slots=True)
+class NodeCore:
+    now: float
+    entry: msg.NodeEntry  # of this node
+    policy: Policy
+    timeouts: Timeouts
+    workers: NodeWorkers
+    failover: Failover
+    lineage: str  # a new random name for the job, used if this node forms it
+    witness: Callable[[str], bool | None]  # see `Coordinator`
+    reserve_run: Callable[[], msg.Terms] | None = None  # chooses start time and run folder, if this node founds the job
+    actions: list[Action] = field(default_factory=list)
+    coordinator: Coordinator | None = None  # of the whole job; None while this node isn't the primary
+    view: View | None = None
+    started: str = ""  # UTC start time of the job, once this node is in one
+    index: int | None = None
+    error: ElasWaveError | None = None
+    is_told_to_stop: bool = False  # by a node that stops the whole job
+    _linked: msg.Address | None = None
+    _heard_at: float = 0.0
+    _beat_at: float = 0.0
+    _ticked_at: float = 0.0
+    _watched: set[str] = field(default_factory=set)
+    _peers: dict[int, str] = field(default_factory=dict)  # the nodes that connected to this one as the primary
+    _redirected: set[int] = field(default_factory=set)
+
+    def __post_init__(self) -> None:
+        self._ticked_at = self._beat_at = self.now
+
+    @property
+    def waits_for(self) -> str:
+        """Why this node is in no job yet, or what its job lacks to begin, which only the primary knows."""
+        if self.index is None:
+            return self.failover.waits_for
+        return "" if self.coordinator is None else self.coordinator.waits_for
+
+    @property
+    def finished(self) -> bool:
+        return self.view is not None and self.view.finished and not self.view.members
+
+    def next_deadline(self) -> float | None:
+        return self.coordinator.next_deadline() if self.coordinator is not None else None
+
+    def tick(self, now: float) -> None:
+        """Check all timeouts; call this several times per heartbeat, and after every batch of inputs."""
+        self._check_suspended(now)
+        self.workers.tick(now)
+        if self._linked is not None and self.coordinator is None and now - self._heard_at > self.timeouts.suspicion_s:
+            self._lose_link(now)
+        if self.coordinator is not None:
+            self._coordinate(now, Coordinator.tick)
+        if now >= self._beat_at:
+            self._beat_at = now + self.timeouts.heartbeat_s
+            if self.coordinator is not None:
+                self._tell_peers(msg.Pulse())
+            elif self._linked is not None:
+                self.actions.append(ToPrimary(msg.Pulse(epoch=self.view.epoch if self.view is not None else -1)))
+        self.settle(now)
+
+    def _check_suspended(self, now: float) -> None:
+        suspended_s, self._ticked_at = now - self._ticked_at, now
+        if suspended_s <= self.timeouts.suspicion_s / 2:
+            return
+        self._heard_at = now
+        self.failover.resumed(now, suspended_s)
+        self.workers.resumed(now)
+        if self.coordinator is not None:
+            self._coordinate(now, Coordinator.resumed)
+
+    def settle(self, now: float) -> None:
+        self._pass_on_worker_actions(now)
+        reachable = self.coordinator is not None or self._linked is not None
+        if self.workers.changed and reachable and self.error is None:
+            self.workers.changed = False
+            self._to_primary(now, self.workers.report())
+            self._pass_on_worker_actions(now)
+        if self.error is None and not self.finished:
+            self._search(now)
+
+    def _pass_on_worker_actions(self, now: float) -> None:
+        while self.workers.actions:
+            action = self.workers.actions.pop(0)
+            if isinstance(action, ToPrimary):
+                self._to_primary(now, action.message)
+            else:
+                self.actions.append(action)
+
+    def _to_primary(self, now: float, message: msg.Message) -> None:
+        if self.coordinator is not None:
+            self._coordinate(now, Coordinator.said, self.entry.node_id, message)
+        elif self._linked is not None:
+            self.actions.append(ToPrimary(message))
+
+    def _search(self, now: float) -> None:
+        match self.failover.tick(now):
+            case failover.Dial() as dial:
+                self.actions.append(dial)
+            case failover.Promote():
+                self._promote(now)
+            case ElasWaveError() as error:
+                self._end(now, error)
+
+    def _promote(self, now: float) -> None:
+        self.failover.found_primary()
+        self._linked = self.failover.own
+        if self.index is None and self.reserve_run is not None:
+            self.policy = replace(self.policy, terms=self.reserve_run())
+            self.started = self.policy.terms.started
+        self.coordinator = Coordinator(
+            node_id=self.entry.node_id,
+            now=now,
+            policy=self.policy,
+            timeouts=self.timeouts,
+            witness=self.witness,
+            lineage=self.lineage,
+            started=self.started,
+            view=self.view,
+            roster=self.failover.roster,
+        )
+        for node_id in list(self.failover.gone):
+            self._coordinate(now, Coordinator.gone, node_id)
+        self.workers.changed = False
+        self._coordinate(now, Coordinator.connected, self.hello(), self.failover.own[0])
+        self.settle(now)
+
+    def stop_job(self, now: float) -> None:
+        self._to_primary(now, msg.StopJob())
+
+    def hello(self) -> msg.NodeHello:
+        return msg.NodeHello(
+            version=msg.VERSION,
+            node=self.entry,
+            report=self.workers.report(),
+            roster=self.failover.roster,
+            view=self.view,
+            max_nodes=self.policy.terms.max_nodes,
+        )
+
+    def dial_connected(self, now: float) -> None:
+        self._heard_at = now
+        self.workers.changed = False
+        self.actions.append(ToPrimary(self.hello()))
+
+    def dial_failed(self, now: float, error: ElasWaveError | OSError) -> None:
+        if (verdict := self.failover.failed(error)) is not None:
+            self._end(now, verdict)
+        self.settle(now)
+
+    def link_closed(self, now: float) -> None:
+        if self.failover.dialling is not None:
+            self.dial_failed(now, ConnectionResetError("the peer closed the connection"))
+        elif self._linked is not None and self.coordinator is None:
+            self._linked = None
+            self.failover.lost_primary(now)
+            self.settle(now)
+
+    def _lose_link(self, now: float) -> None:
+        self.actions.append(CloseLink())
+        self._linked = None
+        self.failover.lost_primary(now)
+
+    def node_gone(self, now: float, node_id: str) -> None:
+        self.failover.gone.add(node_id)
+        roster = self.failover.roster
+        if self.coordinator is not None:
+            self._coordinate(now, Coordinator.gone, node_id)
+        elif roster is not None and node_id == roster.primary and self._linked is not None:
+            self._lose_link(now)
+        self.settle(now)
+
+    def on_primary_message(self, now: float, message: msg.Message) -> None:
+        self._heard_at = now
+        if isinstance(message, msg.Redirect) and self.failover.dialling is not None:
+            self.actions.append(CloseLink())
+            self.failover.redirected(message.hint)
+        elif isinstance(message, msg.Bye):
+            if self.failover.roster is not None:
+                self.failover.gone.add(self.failover.roster.primary)
+            self._lose_link(now)
+        else:
+            self._handle_from_primary(now, message)
+        self.settle(now)
+
+    def _handle_from_primary(self, now: float, message: msg.Message) -> None:
+        known = -1 if self.view is None else self.view.epoch
+        match message:
+            case msg.NodeWelcome(index=index):
+                self.index, self.started = index, message.started
+                if self.coordinator is None and self.failover.dialling is not None:
+                    self._linked = self.failover.dialling
+                    self.failover.found_primary()
+            case msg.Roster():
+                self.failover.roster = message
+                for entry in message.nodes:
+                    same_host = entry.host_id == self.entry.host_id and entry.node_id != self.entry.node_id
+                    if same_host and entry.pid and entry.node_id not in self._watched:
+                        self._watched.add(entry.node_id)
+                        self.actions.append(WatchNode(entry))
+            case msg.NewView(base_epoch=base) if base in (None, known):
+                self._take_view(now, msg.apply_delta(self.view, message), message)
+            case msg.NewView():
+                if known < message.view.epoch:
+                    self._to_primary(now, msg.Resend())
+            case msg.StopJob():
+                self.is_told_to_stop = True
+            case msg.Suspect(worker_id=worker_id):
+                self.workers.suspected(worker_id)
+            case msg.Await(worker_id=worker_id):
+                self.workers.awaited(now, worker_id)
+            case msg.Turned(turn=turn, worker_id="", reason=reason):
+                self._end(now, msg.ERRORS[turn](reason))
+            case msg.Turned(turn=msg.Turn.FENCED) if self.view and self.view.member(message.worker_id):
+                self.workers.evict(now, message.worker_id, message.reason)
+            case msg.Turned():
+                self.workers.turn_away(now, message)
+            case _:
+                pass
+
+    def _take_view(self, now: float, view: View, delta: msg.NewView) -> None:
+        if self.view is not None and view.epoch <= self.view.epoch:
+            return
+        self.view = view
+        self.workers.view_arrived(now, view, delta)
+
+    def _end(self, now: float, error: ElasWaveError) -> None:
+        if self.error is not None:
+            return
+        self.error = error
+        self.coordinator = None
+        self.failover.searching = False
+        turn = next((turn for turn, kind in msg.ERRORS.items() if isinstance(error, kind)), msg.Turn.ENDED)
+        self.workers.turn_away(now, msg.Turned(turn=turn, reason=str(error)))
+        self._pass_on_worker_actions(now)
+        self.actions.append(primary.Record(Error, message=str(error), ended=True))
+
+    def _coordinate(self, now: float, event: Callable[..., list[primary.Action]], *about: object) -> None:
+        """Tell the coordinator, if this node has it, of an event, which is one of its methods."""
+        self._check_suspended(now)
+        coordinator = self.coordinator
+        for action in () if coordinator is None or coordinator.ended else event(coordinator, now, *about):
+            match action:
+                case primary.Send(node_id, message) if node_id == self.entry.node_id:
+                    self._handle_from_primary(now, message)
+                case primary.Send(node_id, message):
+                    self.actions += [ToPeer(peer, message) for peer, owner in self._peers.items() if owner == node_id]
+                case primary.Drop(node_id):
+                    self._close_peers(node_id)
+                case primary.Published() | primary.Record():
+                    self.actions.append(action)
+        self._pass_on_worker_actions(now)
+
+    def on_peer_message(self, now: float, peer: int, host: str, message: msg.Message) -> None:
+        """Handle a message from a node at `host`, which connected to this one; after a ProtocolError, hang up on it."""
+        self._check_suspended(now)
+        if isinstance(message, msg.Claim):
+            self._on_claim(now, message)
+        elif isinstance(message, msg.NodeHello):
+            self._on_hello(now, peer, host, message)
+        elif peer not in self._peers:
+            raise ProtocolError(f"the peer sent a {type(message).__name__} before its NodeHello")
+        elif isinstance(message, msg.Bye):
+            node_id = self._peers[peer]
+            self._close_peers(node_id)
+            self._coordinate(now, Coordinator.gone, node_id)
+        else:
+            self._coordinate(now, Coordinator.said, self._peers[peer], message)
+        self.settle(now)
+
+    def _on_hello(self, now: float, peer: int, host: str, hello: msg.NodeHello) -> None:
+        node_id = hello.node.node_id
+        if problem := msg.other_version(hello.version, f"node {node_id}"):
+            self.actions += [ToPeer(peer, msg.Turned(turn=msg.Turn.REFUSED, reason=problem)), ClosePeer(peer)]
+            return
+        if peer in self._redirected:  # it will disconnect, even if this node has become the primary since
+            return
+        if self.coordinator is None:
+            self._redirected.add(peer)
+            self.actions.append(ToPeer(peer, msg.Redirect(hint=self._linked)))
+            return
+        self._close_peers(node_id)
+        self._peers[peer] = node_id
+        self.failover.gone.discard(node_id)
+        self._coordinate(now, Coordinator.connected, hello, host)
+
+    def _close_peers(self, node_id: str | None = None) -> None:
+        for peer in [peer for peer, owner in self._peers.items() if node_id in (None, owner)]:
+            del self._peers[peer]
+            self.actions.append(ClosePeer(peer))
+
+    def _tell_peers(self, message: msg.Message) -> None:
+        self.actions += [ToPeer(peer, message) for peer in self._peers]
+
+    def peer_closed(self, now: float, peer: int) -> None:
+        self._redirected.discard(peer)
+        if (node_id := self._peers.pop(peer, None)) is not None:
+            self._coordinate(now, Coordinator.disconnected, node_id)
+            self.settle(now)
+
+    def _on_claim(self, now: float, claim: msg.Claim) -> None:
+        if self.coordinator is None:
+            if self._linked is None and claim.node_id != self.entry.node_id:
+                self.failover.claimed(now, claim.address)
+            return
+        ours = self.coordinator.claim(self.failover.own)
+        if claim.lineage and ours.lineage and claim.lineage != ours.lineage:
+            if (claim.epoch, claim.lineage) > (ours.epoch, ours.lineage):
+                where = f"{claim.address[0]}:{claim.address[1]}"
+                reason = f"another job of this name already runs, with its primary at {where}"
+                self._end(now, LaunchError(f"{reason}; stop it, or use another --rdzv-id"))
+        elif (claim.epoch, claim.node_id) > (ours.epoch, ours.node_id):  # it has a later view of this job
+            self._linked = self.coordinator = None
+            self._close_peers()  # so that all nodes search for the other primary
+            self.failover.lost_primary(now)
+            self.failover.claimed(now, claim.address)
+
+    def claims(self) -> list[tuple[msg.Address, msg.Claim]]:
+        """With what to tell the seeds that are no nodes of the job who leads it."""
+        coordinator, own = self.coordinator, self.failover.own
+        return [] if coordinator is None else coordinator.claims(self.failover.seeds, own)
+
+    def goodbye(self, now: float) -> None:
+        """Stop this node in an orderly way: fence its workers, and sign off from the other nodes."""
+        self.workers.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason="its node stops"))
+        self._pass_on_worker_actions(now)
+        if self.coordinator is not None:
+            self._tell_peers(msg.Bye())
+        elif self._linked is not None:
+            self.actions.append(ToPrimary(msg.Bye()))
+        self.coordinator = None
+        self.failover.searching = False

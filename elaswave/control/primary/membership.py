@@ -1,0 +1,428 @@
+"""What the primary knows about nodes and workers, and the next view: who is a member, with which rank, and why.
+
+Pure functions of the time and of the nodes' reports. After `quorum_compute` in torchft's lighthouse: the decision takes
+the clock as an argument and returns its reason.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from enum import IntEnum, StrEnum
+from typing import Any, ParamSpec
+
+from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, Member, View, is_loopback
+from elaswave.control.detector import Standing
+from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
+from elaswave.run.events import Described
+
+P = ParamSpec("P")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeState:
+    entry: NodeEntry
+    standing: Standing  # whether it is alive
+    report: Report  # its last one
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class State:
+    view: View | None  # the newest view; None while the job forms
+    nodes: Mapping[str, NodeState]  # by node id
+    vacancies: tuple[Vacancy, ...] = ()  # ranks without a worker
+    min_nodes: int = 1
+    min_workers: int = 1
+    next_epoch: int = 1
+    term: int = 0
+    # earliest time of a view that reports a loss, or any other change; changes until then share it
+    loss_due: float = 0.0
+    join_due: float = 0.0
+    waiting: frozenset[str] = frozenset()  # ids of newcomers that must wait, because their places are crash-looping
+    unreachable: frozenset[str] = frozenset()  # live members to which others have lost their connections
+    evicted: frozenset[str] = frozenset()  # those of them that others still cannot reach after reconnecting
+    # ids of workers that also count for the quorum, until enough of them have seen the newest view; empty: its members
+    # alone decide
+    electorate: frozenset[str] = frozenset()
+
+
+class Status(StrEnum):
+    ALIVE = "alive"
+    LOST = "lost"
+    DEPARTED = "departed"
+    FINISHED = "finished"
+    UNKNOWN = "unknown"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Changes:
+    statuses: Mapping[str, Status]  # of its members, by worker id
+    joiners: tuple[tuple[NodeState, WorkerRecord], ...]  # workers that will become members, with their nodes
+    # statuses of `State.electorate`; empty: the members alone decide
+    electors: Mapping[str, Status] = field(default_factory=dict)
+    unreachable: frozenset[str] = frozenset()  # members that must reconnect
+    addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
+
+    @property
+    def lost(self) -> bool:
+        return any(status in (Status.LOST, Status.UNKNOWN) for status in self.statuses.values())
+
+    @property
+    def any(self) -> bool:
+        return bool(self.joiners or self.unreachable or self.addresses) or any(
+            status is not Status.ALIVE for status in self.statuses.values()
+        )
+
+    def count(self, status: Status) -> int:
+        return sum(s is status for s in self.statuses.values())
+
+
+def changes(state: State) -> Changes:
+    view = state.view
+    if view is None:
+        return Changes(statuses={}, joiners=())
+    statuses = {member.worker_id: status_of(member, state) for member in view.members}
+    finished = view.finished or Status.FINISHED in statuses.values()
+    joiners = (
+        ()
+        if finished
+        else tuple(
+            (node, worker)
+            for node, worker in _ready(state)
+            if not (worker.member or worker.worker_id in statuses or worker.worker_id in state.waiting)
+        )
+    )
+    electors = {worker: statuses.get(worker, Status.UNKNOWN) for worker in state.electorate}
+    unreachable = frozenset(
+        worker for worker in state.unreachable if statuses.get(worker) is Status.ALIVE and not finished
+    )
+    addresses = {} if finished else _new_addresses(view, state)
+    return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable, addresses=addresses)
+
+
+def _new_addresses(view: View, state: State) -> dict[str, Mapping[str, object]]:
+    """A worker's never changes; a node that is a member itself tells the others its state by it."""
+    known = {member.worker_id: member.address for member in view.members}
+    reported = {worker.worker_id: worker.join.address for node in _live(state) for worker in node.report.workers}
+    return {worker_id: address for worker_id, address in reported.items() if known.get(worker_id, address) != address}
+
+
+def _live(state: State) -> list[NodeState]:
+    """Nodes that are alive, in the order that determines the first ranks."""
+    return sorted((n for n in state.nodes.values() if n.standing is Standing.LIVE), key=lambda n: n.entry.index)
+
+
+def _ready(state: State) -> list[tuple[NodeState, WorkerRecord]]:
+    return [(node, w) for node in _live(state) for w in sorted(node.report.workers, key=lambda w: w.local_rank)]
+
+
+def lacks_processes(state: State) -> bool:
+    """Whether a job that has too few workers waits for processes that don't exist, not just for some to get ready."""
+    reports = [node.report for node in _live(state) if node.report.expected_workers]
+    if state.view is not None:
+        return len(state.view.members) + sum(report.coming for report in reports) < state.min_workers
+    return len(reports) < state.min_nodes or any(len(r.workers) + r.coming < r.expected_workers for r in reports)
+
+
+def status_of(member: Member, state: State) -> Status:
+    node = state.nodes.get(member.node_id)
+    if node is None:
+        return Status.UNKNOWN
+    fate = node.report.fates.get(member.worker_id)
+    if fate is not None:
+        return Status(str(fate))
+    if member.worker_id in state.evicted:
+        return Status.LOST
+    match node.standing:
+        case Standing.GONE:
+            return Status.LOST
+        case Standing.UNKNOWN:
+            return Status.UNKNOWN
+        case Standing.PENDING:
+            return Status.ALIVE
+        case Standing.LIVE:
+            there = any(worker.worker_id == member.worker_id for worker in node.report.workers)
+            return Status.ALIVE if there else Status.LOST
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """How many nodes the job needs to form, and workers to run; and the terms it gets if this node forms it."""
+
+    min_nodes: int = 1
+    min_workers: int = 1
+    terms: Terms = field(default_factory=Terms)
+
+
+@dataclass(frozen=True, slots=True)
+class Send:
+    node_id: str
+    message: Message
+
+
+@dataclass(frozen=True, slots=True)
+class Drop:
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True)
+class Published:
+    """Record a published view. `follows` is the epoch of the previous one, 0 for the first."""
+
+    view: View
+    follows: int
+
+
+class Record:
+    """Record an event; takes what `Recorder.emit` takes."""
+
+    __match_args__ = "kind", "fields"
+
+    def __init__(self, kind: Callable[P, Described], *_: P.args, **fields: P.kwargs) -> None:
+        self.kind: Any = kind
+        self.fields: Mapping[str, Any] = fields
+
+
+Event = Published | Record
+Action = Send | Drop | Event
+
+
+def view_compute(now: float, state: State) -> tuple[View | None, str]:
+    """The next view and its reason; or None, and what the job waits for."""
+    if state.view is None:
+        return _form(state)
+    found = changes(state)
+    if not found.any:
+        return None, "nothing has changed"
+    if now < (state.loss_due if found.lost else state.join_due):
+        return None, "waiting for changes that may share the view"
+    view = _succeed(state.view, state, found)
+    return view, view.reason
+
+
+def missing_to_form(state: State) -> str | None:
+    """What a job waits for before its first view; None if it can start."""
+    live = [node for node in _live(state) if node.report.expected_workers]
+    ready = sum(len(node.report.workers) for node in live)
+    expected = sum(node.report.expected_workers for node in live)
+    if len(live) < state.min_nodes:
+        hint = f" ({LOOPBACK_ONLY})" if live and all(is_loopback(node.entry.address[0]) for node in live) else ""
+        return f"{len(live)} of {state.min_nodes} nodes and {ready} of their {expected} workers are here{hint}"
+    short = [node for node in live if len(node.report.workers) < node.report.expected_workers]
+    if short or not ready:
+        names = ", ".join(_progress_of(node) for node in short)
+        hint = "" if ready else "; a worker is here when its script has reached the training"
+        return f"{ready} of {expected} workers are here ({names}){hint}"
+    return None
+
+
+def _progress_of(node: NodeState) -> str:
+    report = node.report
+    coming = f", {report.coming} starting" if report.coming else ""
+    return f"node {node.entry.node_id}: {len(report.workers)} of {report.expected_workers}{coming}"
+
+
+def _form(state: State) -> tuple[View | None, str]:
+    missing = missing_to_form(state)
+    if missing is not None:
+        return None, missing
+    members = tuple(_member(rank, node, worker) for rank, (node, worker) in enumerate(_ready(state)))
+    reason = f"formed with {counted(len(members), 'worker')} on {counted(len(_live(state)), 'node')}"
+    view = View(
+        epoch=state.next_epoch, members=members, reason=reason, paused=len(members) < state.min_workers, term=state.term
+    )
+    return view, reason
+
+
+def _succeed(old: View, state: State, found: Changes) -> View:
+    staying = [m for m in old.members if found.statuses[m.worker_id] is Status.ALIVE]
+    staying = [
+        replace(m, address=found.addresses[m.worker_id]) if m.worker_id in found.addresses else m for m in staying
+    ]
+    free = vacancies_after(state, staying)
+    ranks = assign_ranks(found.joiners, free, staying)
+    joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in found.joiners]
+    left = {w for w, status in found.statuses.items() if status in (Status.DEPARTED, Status.FINISHED)}
+    finished = old.finished or Status.FINISHED in found.statuses.values()
+    members = tuple(sorted([*staying, *joined], key=lambda m: m.rank))
+    return replace(
+        old,
+        epoch=state.next_epoch,
+        members=members,
+        reason=reason_for(old, state, found, joined),
+        departed=old.departed | left,
+        paused=len(members) < state.min_workers and not finished,
+        finished=finished,
+        term=state.term,
+        coming=() if finished else coming_ranks(state, [v for v in free if v.rank not in ranks.values()]),
+        relinks=old.relinks + bool(found.unreachable),
+    )
+
+
+def _member(rank: int, node: NodeState, worker: WorkerRecord) -> Member:
+    return Member(
+        rank=rank,
+        worker_id=worker.worker_id,
+        node_id=node.entry.node_id,
+        host_id=node.entry.host_id,
+        pid=worker.pid,
+        address=worker.join.address,
+    )
+
+
+def vacancies_after(state: State, staying: Sequence[Member]) -> tuple[Vacancy, ...]:
+    there = {m.rank for m in staying}
+    free = {v.rank: v for v in state.vacancies if v.rank not in there}
+    for member in state.view.members if state.view else ():
+        if member.rank not in there:
+            free[member.rank] = Vacancy(rank=member.rank, worker_id=member.worker_id, node_id=member.node_id)
+    return tuple([free[rank] for rank in sorted(free)])
+
+
+def assign_ranks(
+    joiners: Sequence[tuple[NodeState, WorkerRecord]], free: Sequence[Vacancy], staying: Sequence[Member]
+) -> dict[str, int]:
+    """A rank for each joiner: its predecessor's, or the lowest lost on its own node, the lowest free one, a new one."""
+    vacancies = list(free)
+    ranks: dict[str, int] = {}
+
+    def take(chosen: Vacancy, worker: WorkerRecord) -> None:
+        vacancies.remove(chosen)
+        ranks[worker.worker_id] = chosen.rank
+
+    for _, worker in joiners:
+        for vacancy in vacancies:
+            if worker.replaces and vacancy.worker_id == worker.replaces:
+                take(vacancy, worker)
+                break
+    for node, worker in joiners:
+        own = [v for v in vacancies if v.node_id == node.entry.node_id]
+        if worker.worker_id not in ranks and own:
+            take(own[0], worker)
+    top = max([m.rank for m in staying] + [v.rank for v in free], default=-1)
+    for _, worker in joiners:
+        if worker.worker_id in ranks:
+            continue
+        if vacancies:
+            take(vacancies[0], worker)
+        else:
+            top += 1
+            ranks[worker.worker_id] = top
+    return ranks
+
+
+def coming_ranks(state: State, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
+    """Free ranks that will be filled: the node of the last worker runs fewer workers than it should."""
+    if not vacancies:
+        return ()
+    short = {n.entry.node_id: n.report.expected_workers - len(n.report.workers) for n in _live(state)}
+    coming = []
+    for vacancy in vacancies:
+        if short.get(vacancy.node_id, 0) > 0:
+            short[vacancy.node_id] -= 1
+            coming.append(vacancy.rank)
+    return tuple(coming)
+
+
+def reason_for(old: View, state: State, found: Changes, joined: Sequence[Member]) -> str:
+    parts: list[str] = []
+    missing = [m for m in old.members if found.statuses[m.worker_id] is not Status.ALIVE]
+    for status, verb in (
+        (Status.LOST, "lost"),
+        (Status.UNKNOWN, CUT_OFF),
+        (Status.DEPARTED, "left"),
+        (Status.FINISHED, "finished"),
+    ):
+        gone = [m for m in missing if found.statuses[m.worker_id] is status]
+        parts += [f"{verb} rank {m.rank}{_because(m, state)}" for m in gone]
+    parts += [f"joined rank {m.rank}" for m in joined]
+    parts += [f"connections to rank {m.rank} broke" for m in old.members if m.worker_id in found.unreachable]
+    parts += [f"news of rank {m.rank}" for m in old.members if m.worker_id in found.addresses]
+    shown = parts[:8] + ([f"and {len(parts) - 8} more"] if len(parts) > 8 else [])
+    return "; ".join(shown)
+
+
+def _because(member: Member, state: State) -> str:
+    node = state.nodes.get(member.node_id)
+    if member.worker_id in state.evicted:
+        return ": others cannot reach it"
+    if node is not None and (evidence := node.report.evidence.get(member.worker_id)):
+        return f": {evidence}"
+    if node is None or node.standing is Standing.UNKNOWN:
+        return f": node {member.node_id} does not respond"
+    return f": node {member.node_id} has ended" if node.standing is Standing.GONE else ""
+
+
+def lowest_free(taken: Collection[int]) -> int:
+    return next(number for number in range(len(taken) + 1) if number not in taken)
+
+
+def counted(number: int, noun: str) -> str:
+    return f"{number} {noun}{'s' * (number != 1)}"
+
+
+# -- whether the reachable members may go on without the others ----------------------------------------------------
+
+
+class Quorum(IntEnum):
+    """Whether the reachable members may continue without the unreachable ones."""
+
+    GO = 0
+    WITNESS = 1  # exactly half are reachable: only if this side takes the witness file
+    STOP = 2
+
+
+def quorum(found: Changes) -> Quorum:
+    """More than half of the members must be reachable; known deaths don't count, unreachable members do.
+
+    While members of older views may not know the newest view, more than half of them must be reachable, too: otherwise
+    newcomers could outvote older members that are about to continue on the other side.
+    """
+    return max(_majority(found.statuses), _majority(found.electors))
+
+
+def _majority(statuses: Mapping[str, Status]) -> Quorum:
+    alive, unknown = (sum(s is status for s in statuses.values()) for status in (Status.ALIVE, Status.UNKNOWN))
+    if alive > unknown or unknown == 0:
+        return Quorum.GO
+    return Quorum.WITNESS if alive == unknown else Quorum.STOP
+
+
+def electorate_after(state: State, view: View) -> frozenset[str]:
+    """Earlier live members that also count for the quorum until enough have `view`; empty if they are its members."""
+    if state.view is None:
+        return frozenset()
+    statuses = changes(state).statuses
+    before = state.electorate or frozenset(state.view.worker_ids())
+    gone = (Status.LOST, Status.DEPARTED, Status.FINISHED)
+    left = frozenset(worker for worker in before if statuses.get(worker) not in gone)
+    return frozenset() if left == set(view.worker_ids()) else left
+
+
+def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
+    """Whether every majority of the electorate contains one of the workers that have `seen` the newest view."""
+    return 2 * len(electorate & set(seen)) > len(electorate)
+
+
+def decide_split(found: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
+    """Prevent split brain: only one side of a network partition may continue.
+
+    A majority takes the witness, too, where there is one: the other side may count the members of an older view.
+    Returns why this side may not, empty if it may, and whether it has taken the witness. `take_witness` returns True:
+    taken now, False: the other side has it, None: there is no witness.
+    """
+    alive, unknown = found.count(Status.ALIVE), found.count(Status.UNKNOWN)
+    if not unknown:
+        return "", False
+    verdict = quorum(found)
+    if verdict is Quorum.STOP:
+        why = f"it reaches {alive} workers, and {unknown} unreachable ones may continue without it"
+        if alive > unknown:
+            why = "too few members of the previous view are reachable, and the others may not know the newest view and "
+            why += "continue without this side"
+        return f"this side has no quorum: {why}", False
+    taken = take_witness()
+    if taken is False:
+        return "the unreachable workers have taken the witness file and continue without this side", False
+    if taken is None and verdict is Quorum.WITNESS:
+        why = f"only half of the workers ({alive}) are reachable and there is no witness file to decide"
+        return f"{why}; put the run folder on storage that all nodes share, or use an odd number of nodes", False
+    return "", taken is True

@@ -1,0 +1,384 @@
+"""All messages of the control plane, and the validation of received ones.
+
+worker --> node      WorkerHello, Standby, Join, Pulse, Suspect, Await, Depart, Failed, Bye
+node   --> worker    WorkerWelcome, Activate, Spares, NewView, LeaveSoon, Turned
+node   --> primary   NodeHello, Report, Pulse, Suspect, Await, Failed, Resend, StopJob, Bye
+primary --> node     NodeWelcome, Redirect, Roster, NewView, Turned, Pulse, StopJob
+primary --> seed     Claim
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+from typing import Any
+
+from elaswave.base.topology import Member, View
+from elaswave.control.protocol.codec import from_json, to_json
+from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
+
+VERSION = 6  # both ends of a connection must have the same version
+
+_ID = re.compile(r"[0-9a-f]{12}")
+
+Address = tuple[str, int]  # host and port
+
+
+def is_id(text: str) -> bool:
+    """Whether `text` has the form of a worker or node id: 12 hexadecimal digits."""
+    return _ID.fullmatch(text) is not None
+
+
+def other_version(version: int, peer: str) -> str:
+    """What is wrong when the peer has another version of this protocol; empty when it has this one."""
+    if version == VERSION:
+        return ""
+    text = f"{peer} has version {version} of the control protocol, this node version {VERSION}"
+    return f"{text}; install the same elaswave on all hosts"
+
+
+class Message:
+    __slots__ = ()
+
+    def __init_subclass__(cls) -> None:
+        KINDS[cls.__name__] = cls
+
+
+KINDS: dict[str, type[Message]] = {}
+"""All kinds of messages, by name."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Pulse(Message):
+    """Heartbeat, in both directions. Nodes add the epoch of their newest view, workers their progress."""
+
+    # the last point that the worker has reached
+    step: int = -1
+    stage: str = ""
+    epoch: int = -1
+    points: int = 0  # how many points it has reached; doesn't change while it makes no progress
+    patience_s: float = 0.0  # how long it may stay at this point before it counts as hung; 0: no limit
+    waiting: bool = False  # it waits for others, and so doesn't count as hung itself
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suspect(Message):
+    """A worker reports that `worker_id` doesn't respond."""
+
+    worker_id: str
+    why: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Await(Message):
+    """A worker reports that `worker_id` blocks it; sent every second while that lasts."""
+
+    worker_id: str
+    why: str  # the operation in which it waits
+    waited_s: float  # time since the last message between the two
+    by: str = ""  # the waiting worker, filled in by its node
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bye(Message):
+    """The sender closes the connection on purpose."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NewView(Message):
+    """The whole view; or the difference that turns the view `base_epoch` into it."""
+
+    view: View  # with a difference, it has no members, and only the `departed` that are not in the older one
+    base_epoch: int | None = None
+    gone: tuple[str, ...] = ()
+    new: tuple[Member, ...] = ()
+
+
+class Turn(StrEnum):
+    REFUSED = "refused"  # it isn't compatible with this job: restarting it would not help
+    DISMISSED = "dismissed"  # the job is finished and needs no more workers
+    ENDED = "ended"  # the job has failed
+    FENCED = "fenced"  # it is no longer a member, and must stop; another one may take its place
+
+
+ERRORS: dict[Turn, type[ElasWaveError]] = {
+    Turn.REFUSED: RefusedError,
+    Turn.DISMISSED: Dismissed,
+    Turn.ENDED: LaunchError,
+    Turn.FENCED: Fenced,
+}
+"""With which error those who are turned away end."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Turned(Message):
+    """Turns a worker away for good, or the whole node if `worker_id` is empty."""
+
+    turn: Turn
+    reason: str
+    worker_id: str = ""
+
+
+NODES_MAX = 1_000_000  # the limit of a job that sets none
+
+
+class Fate(StrEnum):
+    """How a worker ended, as seen by its node."""
+
+    LOST = "lost"
+    DEPARTED = "departed"
+    FINISHED = "finished"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Join(Message):
+    """The worker is ready to become a member; a spare, to take over a rank."""
+
+    address: Mapping[str, object] = field(default_factory=dict)
+    config_digest: str = ""
+    versions: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerRecord:
+    """A worker that is alive and ready, as reported by its node."""
+
+    worker_id: str
+    pid: int
+    local_rank: int
+    join: Join
+    replaces: str = ""  # worker id of the local worker that it replaces, or empty
+    member: bool = False  # a view has contained it; once a later view doesn't, it must not rejoin
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report(Message):
+    """The state of a node's workers; replaces its previous report."""
+
+    workers: tuple[WorkerRecord, ...] = ()  # alive and ready to be members
+    # by worker id, how workers ended that the newest view still contains, and one line on each of those deaths
+    fates: Mapping[str, Fate] = field(default_factory=dict)
+    evidence: Mapping[str, str] = field(default_factory=dict)
+    expected_workers: int = 0  # how many workers the node is configured to run; 0 once it is leaving
+    coming: int = 0  # how many processes live that are not ready yet, and may load data or a model for long
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeEntry:
+    node_id: str
+    host_id: str
+    # its process and that process's start time (field 22 of /proc/PID/stat), by which other nodes on the same host can
+    # watch it; 0: not known yet, nor what follows
+    pid: int = 0
+    started_ticks: int = 0
+    address: Address = ("", 0)  # of its listener
+    index: int = 0  # orders the nodes of the job
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Vacancy:
+    """A rank without a worker, and the last worker that held it."""
+
+    rank: int
+    worker_id: str
+    node_id: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Terms:
+    """Settings of a job's first node, which hold for the whole job, also after a failover."""
+
+    max_nodes: int = NODES_MAX  # the upper end of its `--nnodes`; the job never has more nodes
+    started: str = ""  # UTC start time of the job, in the form in which run folders are named
+    folder: str = ""  # path of the run folder, for messages
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Roster(Message):
+    """The state that a standby needs, besides the view, to become the primary."""
+
+    lineage: str  # random name of this job, chosen when it formed
+    primary: str = ""  # node id of the sender
+    nodes: tuple[NodeEntry, ...] = ()  # in the order in which they take over
+    claims: int = 0  # how many witness files this job has taken
+    vacancies: tuple[Vacancy, ...] = ()  # ranks that wait for a replacement
+    term: int = 0  # how often the primary has changed
+    # workers that also count for the quorum after a partition, see `primary.membership.State`
+    electorate: frozenset[str] = frozenset()
+    terms: Terms = Terms()  # of the job
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeHello(Message):
+    """First message of a node to a possible primary."""
+
+    version: int
+    node: NodeEntry  # if its listener has no host: the address from which this connection comes
+    report: Report = field(default_factory=Report)
+    roster: Roster | None = None  # the newest that it has; a node never follows a primary of another lineage
+    view: View | None = None  # the newest that it has
+    # the upper end of its own `--nnodes`; it doesn't join a job that already has as many nodes
+    max_nodes: int = NODES_MAX
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeWelcome(Message):
+    """The primary admits the node. `index` orders the nodes of the job, `started` is the job's UTC start time."""
+
+    index: int
+    started: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Redirect(Message):
+    """The sender isn't the primary, whose address may be `hint`; or it is, but can't admit the node yet: ask again."""
+
+    hint: Address | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Resend(Message):
+    """Asks for the full view."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopJob(Message):
+    """A node has got notice, and all nodes shall leave with it; the primary passes this on to them."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Claim(Message):
+    """A primary announces itself to a seed."""
+
+    node_id: str
+    address: Address
+    lineage: str
+    epoch: int
+
+
+RESTS = "rest"  # stage of a worker whose script is behind a training: it has no step to finish
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerHello(Message):
+    """First message of a worker. The file descriptor of its life mutex is attached."""
+
+    version: int
+    worker_id: str
+    local_rank: int | None
+    spare: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerWelcome(Message):
+    node_id: str
+    host_id: str
+    heartbeat_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standby(Message):
+    """A spare waits for its activation before it joins, because its next actions depend on the rank."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Activate(Message):
+    """A spare replaces the local worker that died or left."""
+
+    local_rank: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Spares(Message):
+    ready: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LeaveSoon(Message):
+    """Leave at the next step boundary."""
+
+    is_interrupt: bool = False  # somebody has pressed Ctrl-C
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Depart(Message):
+    """The worker leaves as planned, or because the last step is done."""
+
+    fate: Fate = Fate.DEPARTED
+    replace: bool = False  # a spare shall take over the rank at once
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Failed(Message):
+    """A worker's process has failed; or is about to; sent by the worker and by its node."""
+
+    worker_id: str
+    error: str  # its error message; empty when it was killed
+    step: int = -1  # the last committed step that it knew; -1 if unknown
+    epoch: int = -1  # of its view; -1 if unknown
+    lasting: bool = False  # a restarted worker would fail with the same error
+
+
+TEXT_MAX = 4096
+ADDRESS_KEYS_MAX = 32
+
+
+def encode(message: Message) -> dict[str, Any]:
+    """A JSON object with the message's kind and fields."""
+    return {"kind": type(message).__name__, **to_json(message)}
+
+
+def decode(payload: object) -> Message:
+    """The inverse of `encode`; a ProtocolError names what is wrong."""
+    if not isinstance(payload, dict) or not isinstance(payload.get("kind"), str):
+        raise ProtocolError("a message must be an object with a kind")
+    kind = KINDS.get(payload["kind"])
+    if kind is None:
+        raise ProtocolError(f"unknown message kind {payload['kind'][:40]!r}")
+    message = from_json(kind, {key: value for key, value in payload.items() if key != "kind"})
+    _check(message)
+    return message
+
+
+def _check(message: Message) -> None:
+    match message:
+        case WorkerHello() | NodeHello():
+            identity = message.worker_id if isinstance(message, WorkerHello) else message.node.node_id
+            if not is_id(identity):
+                raise ProtocolError(f"{type(message).__name__}: {identity[:40]!r} is not an id of 12 hex digits")
+        case Join():
+            if len(message.address) > ADDRESS_KEYS_MAX or len(str(message.address)) > TEXT_MAX:
+                raise ProtocolError(f"Join.address: larger than {TEXT_MAX} characters")
+        case Suspect(why=text) | Await(why=text) | Turned(reason=text) | Failed(error=text):
+            if len(text) > TEXT_MAX:
+                raise ProtocolError(f"{type(message).__name__}: text longer than {TEXT_MAX} characters")
+        case _:
+            pass
+
+
+def delta_between(old: View, new: View) -> NewView:
+    before, after = {m.worker_id: m for m in old.members}, {m.worker_id: m for m in new.members}
+    moved = {w for w in before.keys() & after.keys() if (before[w], before[w].address) != (after[w], after[w].address)}
+    return NewView(
+        base_epoch=old.epoch,
+        gone=tuple(sorted((before.keys() - after.keys()) | moved)),
+        new=tuple([m for m in new.members if m.worker_id not in before or m.worker_id in moved]),
+        view=replace(new, members=(), departed=new.departed - old.departed),
+    )
+
+
+def news_for(known_epoch: int, view: View, delta: NewView | None) -> NewView:
+    """The message that brings a peer from the view `known_epoch` to `view`: `delta` if it fits, else the full view."""
+    return delta if delta is not None and delta.base_epoch == known_epoch else NewView(view=view)
+
+
+def apply_delta(old: View | None, delta: NewView) -> View:
+    view, gone = delta.view, set(delta.gone)
+    if delta.base_epoch is None:
+        return view
+    if old is None or delta.base_epoch != old.epoch or view.epoch <= old.epoch:
+        known = "none" if old is None else f"view {old.epoch}"
+        raise ProtocolError(f"a delta from view {delta.base_epoch} to {view.epoch} does not apply to {known}")
+    members = [m for m in old.members if m.worker_id not in gone] + list(delta.new)
+    members.sort(key=lambda member: member.rank)
+    return replace(view, members=tuple(members), departed=old.departed | view.departed)

@@ -1,0 +1,239 @@
+"""Framing of the control protocol: after mutual authentication, each frame is a length, an HMAC and a JSON object."""
+
+import hashlib
+import hmac
+import json
+import os
+import socket
+import struct
+from typing import NoReturn
+
+from elaswave.control.protocol.handshake import MAGIC, Handshake, Tunnel, speaks_tls
+from elaswave.control.protocol.messages import Message, decode, encode
+from elaswave.errors import AuthenticationError, ProtocolError, TlsError
+
+FRAME_BYTES_MAX = 1 << 20
+OUTGOING_BYTES_MAX = 16 << 20  # limit of the send queue: a peer that leaves this much unread counts as dead
+
+_LENGTH_BYTES = 4
+_TAG_BYTES = 16
+_HEAD_BYTES = _LENGTH_BYTES + _TAG_BYTES
+
+
+def pack(message: Message) -> bytes:
+    body = json.dumps(encode(message), separators=(",", ":"), allow_nan=False).encode()
+    if len(body) > FRAME_BYTES_MAX:
+        raise ProtocolError(f"a {type(message).__name__} of {len(body)} bytes is larger than {FRAME_BYTES_MAX}")
+    return body
+
+
+def unpack(body: bytes) -> Message:
+    try:
+        payload = json.loads(body, parse_constant=_no_constant)
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError(f"the peer sent a frame that is not JSON: {type(error).__name__}") from None
+    return decode(payload)
+
+
+def _no_constant(name: str) -> NoReturn:
+    raise ValueError(f"{name} is not JSON")
+
+
+class FrameTags:
+    """The authentication tags of the frames in one direction. They cover a counter, which detects replay and loss."""
+
+    def __init__(self, key: bytes) -> None:
+        self._key, self._count = key, 0
+
+    def next(self, body: bytes) -> bytes:
+        count = self._count.to_bytes(8, "big")
+        self._count += 1
+        return hmac.digest(self._key, count + body, hashlib.sha256)[:_TAG_BYTES]
+
+
+class Channel:
+    """One side of a connection without its socket: turns received bytes into messages, and messages into bytes to send.
+
+    `tunnel` encrypts everything, including the authentication, which then covers its certificate.
+    """
+
+    def __init__(self, secret: bytes, *, initiator: bool, context: bytes, tunnel: Tunnel | None = None) -> None:
+        self._secret, self._initiator, self._context, self._tunnel = secret, initiator, context, tunnel
+        self._handshake: Handshake | None = None
+        self._own: FrameTags | None = None
+        self._peers: FrameTags | None = None
+        self._buffer = bytearray()
+        self._waiting: list[Message] = []
+        self._magic_seen = False
+        self.outgoing = bytearray()
+        if tunnel is None:
+            self._begin(context)
+        else:
+            self.outgoing += tunnel.outgoing()
+
+    def _begin(self, context: bytes) -> None:
+        self._handshake = Handshake(self._secret, initiator=self._initiator, context=context)
+        self._put(self._handshake.hello())
+
+    @property
+    def ready(self) -> bool:
+        return self._own is not None
+
+    def send(self, message: Message) -> None:
+        """Queue a message; it is sent only after the peer has authenticated itself."""
+        if not self.ready:
+            self._waiting.append(message)
+            return
+        if len(self.outgoing) > OUTGOING_BYTES_MAX:
+            raise ProtocolError(f"the peer has left more than {OUTGOING_BYTES_MAX} bytes unread")
+        self._put(self.frame(message))
+
+    def frame(self, message: Message) -> bytes:
+        """The next frame, for a caller that sends it at once by itself; allowed only once `ready`."""
+        assert self._own is not None
+        body = pack(message)
+        return len(body).to_bytes(_LENGTH_BYTES, "big") + self._own.next(body) + body
+
+    def _put(self, data: bytes) -> None:
+        if self._tunnel is None:
+            self.outgoing += data
+        else:
+            self._tunnel.send(data)
+            self.outgoing += self._tunnel.outgoing()
+
+    def receive(self, data: bytes) -> list[Message]:
+        self._buffer += data if self._tunnel is None else self._decrypt(self._tunnel, data)
+        if self._handshake is not None and not self.ready:
+            self._shake_hands(self._handshake)
+        return self._frames(self._peers) if self._peers is not None else []
+
+    def _decrypt(self, tunnel: Tunnel, data: bytes) -> bytes:
+        try:
+            plain = tunnel.receive(data)
+        finally:
+            self.outgoing += tunnel.outgoing()  # after an error, the TLS alert
+        if tunnel.up and self._handshake is None:
+            self._begin(self._context + b" over TLS " + tunnel.binding)
+        return plain
+
+    def _shake_hands(self, handshake: Handshake) -> None:
+        if not self._magic_seen and not self._check_magic():
+            return
+        while self._buffer and not handshake.done:
+            part = bytes(self._buffer[: handshake.wanted_bytes])
+            del self._buffer[: len(part)]
+            answer = handshake.receive(part)
+            if answer is not None:
+                self._put(answer)
+        if handshake.done:
+            self._own, self._peers = FrameTags(handshake.key(own=True)), FrameTags(handshake.key(own=False))
+            waiting, self._waiting = self._waiting, []
+            for message in waiting:
+                self.send(message)
+
+    def _check_magic(self) -> bool:
+        head = bytes(self._buffer[: len(MAGIC)])
+        if speaks_tls(head):
+            raise TlsError("the peer uses TLS; set elasticity.tls_certificate on all nodes, or on none")
+        if not MAGIC.startswith(head):
+            raise ProtocolError(f"the peer does not speak the ElasWave protocol (it sent {head!r})")
+        self._magic_seen = len(head) == len(MAGIC)
+        return self._magic_seen
+
+    def _frames(self, tags: FrameTags) -> list[Message]:
+        messages: list[Message] = []
+        start = 0
+        while len(self._buffer) - start >= _LENGTH_BYTES:
+            size = int.from_bytes(self._buffer[start : start + _LENGTH_BYTES], "big")
+            if size > FRAME_BYTES_MAX:
+                raise ProtocolError(f"a frame of {size} bytes is larger than {FRAME_BYTES_MAX}")
+            end = start + _HEAD_BYTES + size
+            if len(self._buffer) < end:
+                break
+            tag, body = bytes(self._buffer[start + _LENGTH_BYTES : start + _HEAD_BYTES]), start + _HEAD_BYTES
+            text = bytes(self._buffer[body:end])
+            if not hmac.compare_digest(tag, tags.next(text)):
+                raise AuthenticationError("frame authentication failed: it was altered, replayed or out of order")
+            messages.append(unpack(text))
+            start = end
+        del self._buffer[:start]
+        return messages
+
+
+RECEIVE_BYTES = 1 << 16
+TCP_USER_TIMEOUT = 18  # Linux's socket option: closes the connection when data stays unacknowledged for this long
+
+
+class Closed(Exception):
+    """The peer closed the connection, or it broke."""
+
+
+class Stream:
+    """A connection that owns its non-blocking socket; `takes_descriptors`: collects received ones in `descriptors`."""
+
+    def __init__(self, sock: socket.socket, channel: Channel, *, takes_descriptors: bool = False) -> None:
+        sock.setblocking(False)
+        self.socket, self.channel = sock, channel
+        self.descriptors: list[int] = []
+        self._takes_descriptors = takes_descriptors
+
+    def fileno(self) -> int:
+        return self.socket.fileno()
+
+    @property
+    def unsent(self) -> bool:
+        return bool(self.channel.outgoing)
+
+    def receive(self) -> list[Message]:
+        """The messages that have arrived, up to a limit, so that one peer can't occupy this thread."""
+        try:
+            data = self._read()
+        except (BlockingIOError, InterruptedError):
+            return []
+        except OSError as error:
+            raise Closed(error.strerror or str(error)) from None
+        if not data:
+            raise Closed("the peer closed the connection")
+        return self.channel.receive(data)
+
+    def _read(self) -> bytes:
+        if not self._takes_descriptors:
+            return self.socket.recv(RECEIVE_BYTES)
+        data, descriptors, _, _ = socket.recv_fds(self.socket, RECEIVE_BYTES, 4, socket.MSG_CMSG_CLOEXEC)
+        self.descriptors += descriptors
+        while len(self.descriptors) > 1:
+            os.close(self.descriptors.pop())
+        return data
+
+    def send(self, message: Message) -> None:
+        self.channel.send(message)
+        self.flush()
+
+    def flush(self) -> None:
+        outgoing = self.channel.outgoing
+        while outgoing:
+            try:
+                sent = self.socket.send(outgoing, socket.MSG_NOSIGNAL)
+            except (BlockingIOError, InterruptedError):
+                return
+            except OSError as error:
+                raise Closed(error.strerror or str(error)) from None
+            del outgoing[:sent]
+
+    def close(self) -> None:
+        for descriptor in self.descriptors:
+            os.close(descriptor)
+        self.descriptors.clear()
+        self.socket.close()
+
+
+def tune_tcp(sock: socket.socket, timeout_s: float) -> None:
+    """Send small messages without delay, and close the connection when the peer stops acknowledging."""
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_USER_TIMEOUT, max(1, int(timeout_s * 1000)))
+
+
+def credentials(sock: socket.socket) -> tuple[int, int]:
+    """Process and user id of the peer."""
+    pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i")))
+    return pid, uid

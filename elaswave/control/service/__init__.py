@@ -1,0 +1,4 @@
+"""A node's control thread with its sockets and processes.
+
+`node` runs it; it carries out what `coordination.node` decides.
+"""

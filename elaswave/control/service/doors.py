@@ -1,0 +1,373 @@
+"""The connections of a node: to its workers, whose processes and life mutexes it watches, and to other nodes."""
+
+import contextlib
+import os
+import secrets
+import socket
+import threading
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from elaswave.base import processes
+from elaswave.base.processes import Watch
+from elaswave.control.detector import Evidence
+from elaswave.control.node.core import NodeCore
+from elaswave.control.node.failover import Silent
+from elaswave.control.node.workers import already_connected
+from elaswave.control.protocol import messages as msg
+from elaswave.control.protocol.handshake import WORKER_CONTEXT
+from elaswave.control.protocol.wire import Channel, Stream, credentials, tune_tcp
+from elaswave.control.service import reactor as dialing
+from elaswave.control.service.reactor import BACKLOG, Reactor
+from elaswave.errors import ElasWaveError, ProtocolError
+from elaswave.run.event_fields import Error
+
+if TYPE_CHECKING:
+    from elaswave.control.service.node import NodeService
+
+PROOF_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
+STRANGERS_MAX = 256  # limit of connections that have not sent a hello
+
+
+@dataclass(slots=True, eq=False)
+class _Worker:
+    stream: Stream
+    pid: int
+    since: float
+    worker_id: str = ""
+    process: int | None = None
+    watch: Watch | None = None
+
+
+class WorkerDoor:
+    """All connections of workers. `address` is abstract (leading @), so that a killed process leaves no file behind."""
+
+    def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
+        self._service, self._core, self._reactor, self._now = service, core, reactor, service.clock.monotonic
+        self._workers: dict[str, _Worker] = {}
+        self._strangers: set[_Worker] = set()
+        name = f"elaswave-{secrets.token_hex(12)}"
+        self.address = "@" + name
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
+        self._listener.bind("\0" + name)
+        self._listener.listen(BACKLOG)
+        self._listener.setblocking(False)
+        self._reactor.listen(self._listener, self._accept)
+
+    def _accept(self, sock: socket.socket) -> None:
+        pid, uid = credentials(sock)
+        if uid not in (os.getuid(), 0) or len(self._strangers) >= STRANGERS_MAX:
+            sock.close()
+            return
+        stream = Stream(
+            sock, Channel(self._service.secret, initiator=False, context=WORKER_CONTEXT), takes_descriptors=True
+        )
+        worker = _Worker(stream, pid, self._now())
+        self._strangers.add(worker)
+        self._reactor.add(stream, lambda: self._read(worker))
+
+    def close_strangers(self, now: float) -> None:
+        for worker in [w for w in self._strangers if now - w.since > PROOF_TIMEOUT_S]:
+            self._close(worker)
+
+    def close(self) -> None:
+        for worker in [*self._workers.values(), *self._strangers]:
+            self._close(worker)
+        self._reactor.unwatch(self._listener.fileno())
+        self._listener.close()
+
+    def _close(self, worker: _Worker) -> None:
+        self._strangers.discard(worker)
+        self._workers.pop(worker.worker_id, None)
+        if worker.watch is not None:
+            worker.watch.cancel()
+            worker.watch = None  # it refers to the worker: a cycle would stay until the next garbage collection
+        if worker.process is not None:
+            self._reactor.unwatch(worker.process)
+            os.close(worker.process)
+            worker.process = None
+        self._reactor.close_stream(worker.stream)
+
+    def _read(self, worker: _Worker) -> None:
+        if worker.stream.fileno() < 0:
+            return
+        error = self._reactor.receive(worker.stream, lambda message: self._on_message(worker, message))
+        if error is None:
+            return
+        worker_id = worker.worker_id
+        if isinstance(error, ProtocolError):
+            self._service.recorder.emit(Error, message=f"worker {worker_id or worker.pid}: {error}")
+        self._close(worker)
+        if worker_id:
+            self._death_sign(worker_id, Evidence.HANGUP)
+
+    def _on_message(self, worker: _Worker, message: msg.Message) -> None:
+        now = self._now()
+        if worker.worker_id:
+            self._core.workers.on_message(now, worker.worker_id, message)
+            self._core.settle(now)
+        elif isinstance(message, msg.WorkerHello):
+            self._on_hello(now, worker, message)
+        else:
+            raise ProtocolError(f"the worker sent a {type(message).__name__} before its WorkerHello")
+
+    def _on_hello(self, now: float, worker: _Worker, hello: msg.WorkerHello) -> None:
+        if not worker.stream.descriptors:
+            raise ProtocolError("the worker sent no life mutex with its WorkerHello")
+        descriptor = worker.stream.descriptors.pop()
+        worker.watch = Watch(descriptor, lambda: self._reactor.notify(lambda: self._owner_died(worker)))
+        reason = self._register(now, worker, hello)
+        if reason is not None:
+            self._reactor.send(worker.stream, msg.Turned(turn=msg.Turn.REFUSED, reason=reason))
+            self._close(worker)
+            return
+        worker.worker_id = hello.worker_id
+        self._strangers.discard(worker)
+        self._workers[hello.worker_id] = worker
+        worker.process = processes.open_process(worker.pid)
+        if worker.process is not None:
+            self._reactor.watch(worker.process, lambda: self._exited(worker))
+        welcome = msg.WorkerWelcome(
+            node_id=self._core.entry.node_id,
+            host_id=self._core.entry.host_id,
+            heartbeat_s=self._service.timeouts.heartbeat_s,
+        )
+        self._reactor.send(worker.stream, welcome)
+
+    def _register(self, now: float, worker: _Worker, hello: msg.WorkerHello) -> str | None:
+        if problem := msg.other_version(hello.version, f"worker {hello.worker_id}"):
+            return problem
+        if worker.pid <= 0:
+            return (
+                f"worker {hello.worker_id} runs in another PID namespace than its node, which could not kill it; start "
+                "both in one container"
+            )
+        if hello.worker_id in self._workers:
+            return already_connected(hello.worker_id)
+        return self._core.workers.connected(now, hello, worker.pid)
+
+    def send(self, worker_id: str, message: msg.Message) -> None:
+        """Send a message; a worker that doesn't read its messages counts as disconnected."""
+        worker = self._workers.get(worker_id)
+        if worker is not None and not self._reactor.send(worker.stream, message):
+            self._read(worker)  # its last message may be that it has finished
+            self._close(worker)
+            self._death_sign(worker_id, Evidence.HANGUP)
+
+    def _owner_died(self, worker: _Worker) -> None:
+        if worker.worker_id and worker.stream.fileno() >= 0:
+            self._read(worker)  # messages that it sent before count
+            self._death_sign(worker.worker_id, Evidence.MUTEX)
+
+    def _exited(self, worker: _Worker) -> None:
+        self._read(worker)
+        self._close(worker)
+        self._death_sign(worker.worker_id, Evidence.EXIT)
+
+    def _death_sign(self, worker_id: str, evidence: Evidence) -> None:
+        now = self._now()
+        self._core.workers.death_sign(now, worker_id, evidence)
+        self._core.settle(now)
+
+
+PEERS_MAX = 16_384
+
+
+@dataclass(slots=True, eq=False)
+class _Peer:
+    key: int
+    stream: Stream
+    host: str
+    since: float
+    introduced: bool = False
+
+
+@dataclass(slots=True, eq=False)
+class _Link:
+    address: msg.Address
+    since: float
+    stream: Stream | None = None
+    answered: bool = False
+
+
+class NodeDoor:
+    def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
+        self._service, self._core, self._reactor, self._now = service, core, reactor, service.clock.monotonic
+        self._listeners: list[socket.socket] = []
+        self._peers: dict[int, _Peer] = {}
+        self._next_peer = 0
+        self._link: _Link | None = None
+        self._processes: set[int] = set()
+        self._seeds_held: set[msg.Address] = set()
+        self._claim_at = 0.0
+        self._claiming = threading.Lock()
+        self._dial_timeout_s = max(0.5, service.timeouts.suspicion_s / 2)
+        self._listen(listener)
+
+    def close(self) -> None:
+        for peer in list(self._peers.values()):
+            self._reactor.close_stream(peer.stream)
+        self._peers.clear()
+        self.drop_link()
+        for process in self._processes:
+            self._reactor.unwatch(process)
+            os.close(process)
+        self._processes.clear()
+        for listener in self._listeners:
+            self._reactor.unwatch(listener.fileno())
+            listener.close()
+
+    def tick(self, now: float) -> None:
+        for peer in [p for p in self._peers.values() if not p.introduced and now - p.since > PROOF_TIMEOUT_S]:
+            self.close_peer(peer.key)
+        link = self._link
+        if link is not None and not link.answered and now - link.since > 2 * self._dial_timeout_s:
+            silent = Silent("the peer accepts connections but does not answer")
+            self._dial_failed(link, TimeoutError("timed out") if link.stream is None else silent)
+        if now >= self._claim_at:
+            self._claim_at = now + self._service.timeouts.claim_s
+            self._claim_seeds()
+
+    def _listen(self, listener: socket.socket) -> None:
+        self._listeners.append(listener)
+        self._reactor.listen(listener, self._accept)
+
+    def _accept(self, sock: socket.socket) -> None:
+        strangers = sum(not peer.introduced for peer in self._peers.values())
+        try:
+            tune_tcp(sock, self._service.timeouts.suspicion_s)
+            host = sock.getpeername()[0]
+        except OSError:
+            host = ""
+        if not host or strangers >= STRANGERS_MAX or len(self._peers) >= PEERS_MAX:
+            sock.close()
+            return
+        self._next_peer += 1
+        peer = _Peer(self._next_peer, self._stream(sock, initiator=False), host, self._now())
+        self._peers[peer.key] = peer
+        self._reactor.add(peer.stream, lambda: self._read_peer(peer))
+
+    def _stream(self, sock: socket.socket, *, initiator: bool) -> Stream:
+        return Stream(sock, dialing.channel_between_nodes(self._service.secret, self._service.tls, initiator=initiator))
+
+    def _read_peer(self, peer: _Peer) -> None:
+        def handle(message: msg.Message) -> None:
+            self._core.on_peer_message(self._now(), peer.key, peer.host, message)
+            peer.introduced = True
+
+        error = self._reactor.receive(peer.stream, handle)
+        if isinstance(error, ProtocolError):
+            self._service.recorder.emit(Error, message=f"{peer.host}: {error}")
+        if error is not None:
+            self.close_peer(peer.key)
+
+    def send_to_peer(self, key: int, message: msg.Message) -> None:
+        peer = self._peers.get(key)
+        if peer is not None and not self._reactor.send(peer.stream, message):
+            self._read_peer(peer)  # its last messages may say why it closed
+            self.close_peer(key)
+
+    def close_peer(self, key: int) -> None:
+        peer = self._peers.pop(key, None)
+        if peer is not None:
+            self._reactor.close_stream(peer.stream)
+            self._core.peer_closed(self._now(), key)
+
+    def dial(self, address: msg.Address) -> None:
+        """Connect in a separate thread, as resolving a name may take long."""
+        link = self._link = _Link(address, self._now())
+
+        def connect() -> None:
+            try:
+                sock = dialing.dial(address, self._dial_timeout_s)
+            except OSError as error:
+                found = error
+                self._reactor.notify(lambda: self._dial_failed(link, found))
+            else:
+                self._reactor.notify(lambda: self._dial_connected(link, sock))
+
+        threading.Thread(target=connect, name="elaswave-dial", daemon=True).start()
+
+    def _dial_connected(self, link: _Link, sock: socket.socket) -> None:
+        if link is not self._link or self._reactor.closed:
+            sock.close()
+            return
+        link.stream = self._stream(sock, initiator=True)
+        self._reactor.add(link.stream, lambda: self._read_link(link))
+        self._core.dial_connected(self._now())  # what it sends waits until both have authenticated
+
+    def _dial_failed(self, link: _Link, error: ElasWaveError | OSError) -> None:
+        if link is self._link:
+            self.drop_link()
+            # only for the final error of a new node: the search is slow on hosts with many processes
+            is_strange = self._core.index is None and isinstance(error, ProtocolError | Silent)
+            if is_strange and (holder := dialing.holder_of(link.address)):
+                error.add_note(holder)
+            self._core.dial_failed(self._now(), error)
+
+    def _read_link(self, link: _Link) -> None:
+        if link.stream is None or link is not self._link:
+            return
+        now = self._now()
+
+        def handle(message: msg.Message) -> None:
+            link.answered = True
+            self._core.on_primary_message(now, message)
+
+        error = self._reactor.receive(link.stream, handle)
+        if error is None or link is not self._link:
+            return
+        if isinstance(error, ProtocolError) and not link.answered:
+            self._dial_failed(link, error)
+        else:
+            self.drop_link()
+            self._core.link_closed(now)
+
+    def send_to_primary(self, message: msg.Message) -> None:
+        if self._link is not None and self._link.stream is not None:
+            self._reactor.send(self._link.stream, message)
+
+    def drop_link(self) -> None:
+        if self._link is not None and self._link.stream is not None:
+            self._reactor.close_stream(self._link.stream)
+        self._link = None
+
+    def watch_node(self, entry: msg.NodeEntry) -> None:
+        process = processes.open_process(entry.pid, entry.started_ticks)
+        if process is None:
+            return
+
+        def ended() -> None:
+            self._processes.discard(process)
+            self._reactor.unwatch(process)
+            os.close(process)
+            self._core.node_gone(self._now(), entry.node_id)
+
+        self._processes.add(process)
+        self._reactor.watch(process, ended)
+
+    def _claim_seeds(self) -> None:
+        """As the primary, listen on every free seed of this host, and announce this node to the other seeds."""
+        claims = [(seed, claim) for seed, claim in self._core.claims() if seed not in self._seeds_held]
+        if claims and self._claiming.acquire(blocking=False):
+            threading.Thread(target=self._claim, args=(claims,), name="elaswave-claim", daemon=True).start()
+
+    def _claim(self, claims: list[tuple[msg.Address, msg.Claim]]) -> None:
+        """Runs in a separate thread."""
+        try:
+            for seed, claim in claims:
+                with contextlib.suppress(OSError, ProtocolError):
+                    listener = dialing.listen_on_seed(seed)
+                    if listener is None:
+                        dialing.deliver(seed, self._service.secret, self._service.tls, claim, self._dial_timeout_s)
+                    else:
+                        self._reactor.notify(lambda seed=seed, listener=listener: self._hold_seed(seed, listener))
+        finally:
+            self._claiming.release()
+
+    def _hold_seed(self, seed: msg.Address, listener: socket.socket) -> None:
+        if self._reactor.closed:
+            listener.close()
+            return
+        self._seeds_held.add(seed)
+        self._listen(listener)

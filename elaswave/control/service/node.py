@@ -1,0 +1,384 @@
+"""The service of a node: a thread with the sockets and processes that carries out the decisions of `NodeCore`."""
+
+import collections
+import contextlib
+import os
+import secrets
+import threading
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+from elaswave.base import processes
+from elaswave.base.clock import SYSTEM, Clock, Deadline
+from elaswave.base.topology import View
+from elaswave.control.detector import Evidence, Timeouts
+from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
+from elaswave.control.node.failover import Dial, Failover
+from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
+from elaswave.control.primary.membership import Policy, Published, Record
+from elaswave.control.protocol.handshake import Tls
+from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
+from elaswave.control.service import reactor
+from elaswave.control.service.doors import NodeDoor, WorkerDoor
+from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
+from elaswave.run import run_folder as run_folders
+from elaswave.run.event_fields import Node, ViewChange
+from elaswave.run.events import Recorder
+
+TICKS_PER_HEARTBEAT = 4
+FOLDER = "witness"
+
+
+def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | None]:
+    """A function that takes the witness of a given name: only one side of a network partition can, and may continue.
+
+    It returns True when this call created the file, False when another node had created it, None when there is no
+    shared storage. Creating a file exclusively is atomic on local file systems and on NFS from version 3 on.
+
+    Names are LINEAGE-NUMBER. Number 0 is created when the job forms; a node that doesn't see it has other storage, and
+    no witness.
+    """
+
+    def take(name: str) -> bool | None:
+        if run_folder is None:
+            return None
+        path = run_folder / FOLDER / name
+        lineage, _, number = name.rpartition("-")
+        if number != "0" and not path.with_name(f"{lineage}-0").exists():
+            return None
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        except FileExistsError:
+            return False
+        except OSError:
+            return None
+        with os.fdopen(descriptor, "w") as file:
+            file.write(owner + "\n")
+        return True
+
+    return take
+
+
+STOP_TIMEOUT_S = 5.0
+INDEX_MARGIN_S = 5.0
+"""Added to the timeout, so that the search for the primary ends first: its error says more than a timeout."""
+COMMANDS_MAX = 1024
+
+T = TypeVar("T")
+
+
+@dataclass(kw_only=True, eq=False, repr=False)  # a representation would tell the secret
+class NodeService:
+    """The control plane's thread in one agent: supervises the local workers, and runs the primary after a failover."""
+
+    run_id: str
+    secret: bytes  # of the job
+    # where nodes find each other: a node listens on the first free one on its host; port 0 makes a single-node job
+    seeds: Sequence[tuple[str, int]]
+    bind: str  # address to listen on when no seed is on this host
+    expected_workers: int
+    min_nodes: int  # how many the job needs to form
+    run_folder: Path | None  # for the witness file; None when there is no storage that all nodes share
+    timeouts: Timeouts
+    recorder: Recorder  # is called from the service's thread
+    min_workers: int = 1  # the job pauses with fewer
+    max_nodes: int = NODES_MAX  # the job never has more; this node doesn't join one that already has as many
+    folder_of: Callable[[str], Path] | None = None  # the run folder for the job's UTC start time
+    former_peers: Sequence[tuple[str, int]] = ()  # `peers` of the service before, if this node was cut off
+    tls: Tls | None = None
+    clock: Clock = SYSTEM
+
+    def __post_init__(self) -> None:
+        if not self.seeds:
+            raise LaunchError("no seed given: set --rdzv-endpoint to at least one host:port")
+        self.node_id, self.host_id = secrets.token_hex(6), processes.host_id()
+        self.address = ("", 0)  # of this node's listener
+        self._core: NodeCore | None = None  # None before the start
+        self._tick_at = 0.0
+        self._commands: collections.deque[Callable[[NodeCore, float], object]] = collections.deque()
+        self._changed = threading.Condition()
+        self.view: View | None = None  # the newest one
+        self.error: ElasWaveError | None = None  # why this node has left the job; LaunchError and others
+        self.finished = self._left = False
+        self._index: int | None = None
+        self._stopping = self._stopped = False
+
+    def start(self) -> None:
+        listener, self.address, seed_index = reactor.open_listener(self.seeds, self.bind)
+        core = self._core = self._make_core(seed_index)
+        self.recorder.emit(
+            Node,
+            node_id=self.node_id,
+            address=self.address,
+            pid=core.entry.pid,
+            host=self.host_id,
+            started_ticks=core.entry.started_ticks,
+            listeners=[os.fstat(listener.fileno()).st_ino],
+        )
+        self._reactor = reactor.Reactor()
+        self._nodes = NodeDoor(self, core, self._reactor, listener)
+        self._workers = WorkerDoor(self, core, self._reactor)
+        self._thread = threading.Thread(target=self._run, args=(core,), name="elaswave-node", daemon=True)
+        self._thread.start()
+
+    def _make_core(self, seed_index: int | None) -> NodeCore:
+        now, timeouts = self.clock.monotonic(), self.timeouts
+        seeds = tuple((seed, int(port)) for seed, port in self.seeds)
+        return NodeCore(
+            now=now,
+            entry=NodeEntry(
+                node_id=self.node_id,
+                host_id=self.host_id,
+                pid=os.getpid(),
+                started_ticks=processes.started_ticks(os.getpid()),
+                address=self.address,
+            ),
+            policy=Policy(
+                min_nodes=self.min_nodes, min_workers=self.min_workers, terms=Terms(max_nodes=self.max_nodes)
+            ),
+            timeouts=timeouts,
+            workers=NodeWorkers(
+                expected_workers=self.expected_workers, timeouts=timeouts, is_stopped=processes.is_stopped
+            ),
+            failover=Failover(
+                now=now,
+                node_id=self.node_id,
+                own=self.address,
+                seeds=seeds,
+                seed_index=seed_index,
+                timeouts=timeouts,
+                former_peers=tuple(self.former_peers),
+            ),
+            lineage=secrets.token_hex(6),
+            witness=file_witness(self.run_folder, self.node_id),
+            reserve_run=self._reserve_run,
+        )
+
+    def _reserve_run(self) -> Terms:
+        if self.folder_of is None:
+            return Terms(max_nodes=self.max_nodes, started=run_folders.stamp(self.clock.wall()))
+        started = run_folders.reserve_start(self.clock.wall(), self.folder_of)
+        return Terms(max_nodes=self.max_nodes, started=started, folder=str(self.folder_of(started)))
+
+    def stop(self) -> None:
+        """Sign off from the job and end the thread. Fences connected workers. May be called again."""
+        if self._core is not None:
+            self._stopping = True
+            self._reactor.wake()
+            self._thread.join(STOP_TIMEOUT_S)
+
+    def _run(self, core: NodeCore) -> None:
+        try:
+            while not self._stopping:
+                self._wait_for_events(core)
+                while self._commands:
+                    now = self.clock.monotonic()
+                    self._commands.popleft()(core, now)
+                    core.settle(now)
+                self._carry_out(core)
+                left = core.workers.left
+                self._publish(view=core.view, error=core.error, finished=core.finished, _index=core.index, _left=left)
+        except BaseException as error:
+            self._publish(error=LaunchError(f"the node's service failed: {error!r}"))
+            raise
+        finally:
+            core.goodbye(self.clock.monotonic())
+            self._carry_out(core)
+            self._workers.close()
+            self._nodes.close()
+            self._reactor.close()
+            with self._changed:
+                self._stopped = True
+                self._changed.notify_all()
+
+    def _wait_for_events(self, core: NodeCore) -> None:
+        def due() -> float:
+            deadline = core.next_deadline()
+            return self._tick_at if deadline is None else min(deadline, self._tick_at)
+
+        self._reactor.poll(max(0.0, due() - self.clock.monotonic()))
+        now = self.clock.monotonic()
+        if now >= due():
+            self._tick_at = now + self.timeouts.heartbeat_s / TICKS_PER_HEARTBEAT
+            self._workers.close_strangers(now)
+            self._nodes.tick(now)
+            core.tick(now)
+        self._carry_out(core)
+
+    def _publish(self, **seen: object) -> None:
+        if any(getattr(self, name) is not value for name, value in seen.items()):
+            with self._changed:
+                vars(self).update(seen)
+                self._changed.notify_all()
+
+    def _carry_out(self, core: NodeCore) -> None:
+        while core.actions:
+            self._do(core.actions.pop(0))
+
+    def _do(self, action: Action) -> None:
+        match action:
+            case ToWorker(worker_id, message):
+                self._workers.send(worker_id, message)
+            case ToPeer(key, message):
+                self._nodes.send_to_peer(key, message)
+            case ClosePeer(key):
+                self._nodes.close_peer(key)
+            case ToPrimary(message):
+                self._nodes.send_to_primary(message)
+            case CloseLink():
+                self._nodes.drop_link()
+            case Dial(address):
+                self._nodes.dial(address)
+            case WatchNode(entry):
+                self._nodes.watch_node(entry)
+            case Kill(pid):
+                processes.kill_session(pid)
+            case Record(kind, fields):
+                self.recorder.emit(kind, **fields)
+            case Published(view, follows):
+                members = [(m.rank, m.worker_id, m.pid) for m in view.members]
+                self.recorder.emit(
+                    ViewChange,
+                    node_id=self.node_id,
+                    term=view.term,
+                    epoch=view.epoch,
+                    follows=follows,
+                    members=members,
+                    reason=view.reason,
+                    paused=view.paused,
+                )
+
+    @property
+    def node_index(self) -> int:
+        """Index of this node in the job; waits until the primary has assigned it, and raises why it never will."""
+        patience_s = self.timeouts.wait_for_workers_s + INDEX_MARGIN_S
+        self.wait(lambda: self._index is not None, Deadline(patience_s), "find the primary")
+        assert self._index is not None
+        return self._index
+
+    def wait_admitted(self, deadline: Deadline) -> bool:
+        """Whether a primary has admitted this node by the deadline; raises why none will."""
+        with contextlib.suppress(DeadlineExceeded):
+            self.wait(lambda: self._index is not None, deadline, "find the primary")
+        return self._index is not None
+
+    @property
+    def peers(self) -> list[tuple[str, int]]:
+        """The seeds, and all nodes that the job had when this node last heard of it."""
+        roster = self._core.failover.roster if self._core is not None else None
+        entries = roster.nodes if roster is not None else ()
+        return [*self.seeds, *(entry.address for entry in entries if entry.pid)]
+
+    @property
+    def job_started(self) -> str:
+        """UTC start time of the job, the same on all its nodes; waits and raises like `node_index`."""
+        _ = self.node_index
+        assert self._core is not None
+        return self._core.started
+
+    def worker_env(self) -> dict[str, str]:
+        return {
+            "ELASWAVE_NODE_SOCKET": self._workers.address,
+            "ELASWAVE_RUN_ID": self.run_id,
+            "ELASWAVE_NODE_ID": self.node_id,
+            "ELASWAVE_BIND": self.bind,
+        }
+
+    def wait(self, done: Callable[[], bool], deadline: Deadline, what: str) -> None:
+        """Wait until `done`; raises why this node has left the job, or that it could not do `what` in time."""
+        with self._changed:
+            self._changed.wait_for(lambda: done() or self.error is not None or self._stopped, deadline.left_s())
+            if done():
+                return
+            if self.error is not None:
+                raise self.error
+        if self._stopped:
+            raise LaunchError(f"the node's service stopped before it could {what}")
+        raise DeadlineExceeded(f"could not {what} within {deadline.timeout_s:g} s")
+
+    def wait_empty(self, deadline: Deadline) -> View | None:
+        """The newest view, as soon as it has no members or the deadline has passed."""
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._stopped or self.view is None or not self.view.members, deadline.left_s()
+            )
+        return self.view
+
+    def _command(self, run: Callable[[NodeCore, float], object]) -> None:
+        if self._core is None or self._stopped:
+            return
+        if len(self._commands) >= COMMANDS_MAX:
+            raise LaunchError(f"the node's service is overloaded: {COMMANDS_MAX} commands are pending")
+        self._commands.append(run)
+        self._reactor.wake()
+
+    def _ask(self, run: Callable[[NodeCore, float], T]) -> T | None:
+        """Call `run(core, now)` in the service's thread and return its result; None when the thread doesn't run."""
+        answer: list[T] = []
+
+        def answer_it(core: NodeCore, now: float) -> None:
+            found = run(core, now)
+            with self._changed:
+                answer.append(found)
+                self._changed.notify_all()
+
+        self._command(answer_it)
+        with self._changed:
+            self._changed.wait_for(lambda: bool(answer) or self._stopped, STOP_TIMEOUT_S)
+        return answer[0] if answer else None
+
+    def expect(self, worker_id: str, pid: int) -> None:
+        """Expect a started process to connect; it is killed when it takes too long, or is stopped."""
+        self._command(lambda core, now: core.workers.expect(now, worker_id, pid))
+
+    def forget(self, worker_id: str) -> None:
+        """Report that a process has ended; the caller is its parent, and has reaped it."""
+        self._command(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))
+
+    def announce(self, member_id: str, address: Mapping[str, object]) -> None:
+        """Make this node one member, in place of workers; every node finds its newest `address` in the view."""
+        member = WorkerRecord(worker_id=member_id, pid=os.getpid(), local_rank=0, join=Join(address=address))
+        self._command(lambda core, now: core.workers.announce(member))
+
+    def withdraw(self, fate: Fate) -> None:
+        self._command(lambda core, now: core.workers.withdraw(fate))
+
+    def stop_job(self) -> None:
+        """Tell all nodes to leave."""
+        self._command(lambda core, now: core.stop_job(now))
+
+    @property
+    def is_told_to_stop(self) -> bool:
+        return self._core is not None and self._core.is_told_to_stop
+
+    def failed(self, failed: Failed) -> None:
+        self._command(lambda core, now: core.workers.failed(failed))
+
+    def waits_for(self) -> str:
+        """Why this node is in no job yet, or what its job lacks to begin; empty where another node is the primary."""
+        return self._ask(lambda core, now: core.waits_for) or ""
+
+    def at_rest(self) -> bool:
+        """Whether the training of a local worker has ended, while its script goes on."""
+        return bool(self._ask(lambda core, now: core.workers.at_rest))
+
+    def why_killed(self, worker_id: str) -> str:
+        return self._ask(lambda core, now: core.workers.why_killed(worker_id)) or ""
+
+    def has_finished(self, worker_id: str) -> bool:
+        return bool(self._ask(lambda core, now: core.workers.has_finished(worker_id)))
+
+    def spare_pid_for(self, local_rank: int) -> tuple[int, str] | None:
+        """The spare that replaces a process that died, as (pid, worker id); activates one if needed. Call it once."""
+        return self._ask(lambda core, now: core.workers.spare_for(now, local_rank))
+
+    def leave(self, deadline: Deadline, *, is_interrupt: bool = False) -> None:
+        """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest."""
+        self._ask(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt))
+        with contextlib.suppress(ElasWaveError):
+            self.wait(lambda: self._left, deadline, "leave")
+            return
+        self._command(lambda core, now: core.workers.kill_rest())

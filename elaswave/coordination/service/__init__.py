@@ -1,6 +1,0 @@
-"""A node's control thread with its sockets and processes.
-
-`node` runs it; it carries out what `coordination.node` decides.
-"""
-
-__all__ = ["node", "reactor"]

@@ -1,0 +1,234 @@
+"""Transport of gradients and weights: ElasWave's links, or a process group of torch while the members stay the same.
+
+A process group is formed in the background. All members switch to it in the same step, once everyone's is ready. If a
+member is lost or an operation fails, the current step continues over the links at once.
+"""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate, pairwise
+from typing import Any, TypeVar
+
+import torch
+
+from elaswave.base.clock import Deadline
+from elaswave.base.device import serial
+from elaswave.config import Collectives
+from elaswave.errors import DeadlineExceeded, PeerLost, ProtocolError
+from elaswave.links.group import Group
+from elaswave.links.mesh import Mesh
+from elaswave.links.torch_group import FORMING_MAX, DeviceGroup, TorchGroup, Ways, check, resolve, why_slow
+from elaswave.run.event_fields import CommitFields, Error
+from elaswave.run.events import Recorder
+
+ROW_BYTES_MAX = 1 << 20
+TOGETHER_BYTES_MAX = 32 << 10  # total size of the rows sent in the first round; longer rows need a second round
+SIZE_BYTES = 8
+
+
+def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
+    """Every member's row of signed 64-bit values, in order of member; all rows have the same length."""
+    mine = torch.tensor(list(row), dtype=torch.int64)
+    table = torch.empty(group.size * len(row), dtype=torch.int64)
+    group.all_gather(mine, table)
+    return table.reshape(group.size, len(row)).tolist()
+
+
+def gather_json(group: Group, value: Any) -> list[Any]:
+    """Every member's JSON value, in order of member; sizes may differ."""
+    data = json.dumps(value, separators=(",", ":")).encode()
+    room = max(0, TOGETHER_BYTES_MAX // group.size - SIZE_BYTES)
+    row = len(data).to_bytes(SIZE_BYTES, "little") + data[:room].ljust(room)
+    table = torch.empty(group.size * len(row), dtype=torch.uint8)
+    group.all_gather(_bytes(row), table)
+    raw = table.numpy().tobytes()
+    rows = [raw[start : start + len(row)] for start in range(0, len(raw), len(row))]
+    sizes = [int.from_bytes(one[:SIZE_BYTES], "little") for one in rows]
+    if max(sizes) > ROW_BYTES_MAX:
+        raise ProtocolError(f"a member sent a row of {max(sizes)} bytes; the bound is {ROW_BYTES_MAX}")
+    heads = [one[SIZE_BYTES : SIZE_BYTES + size] for one, size in zip(rows, sizes, strict=True)]
+    tails = _tails(group, data[room:], [max(0, size - room) for size in sizes])
+    return [read_row(head + tail) for head, tail in zip(heads, tails, strict=True)]
+
+
+def read_row(data: bytes) -> Any:
+    try:
+        return json.loads(data)
+    except (ValueError, RecursionError) as error:
+        raise ProtocolError(f"a member sent invalid JSON: {type(error).__name__}") from None
+
+
+def _tails(group: Group, data: bytes, sizes: Sequence[int]) -> list[bytes]:
+    if not any(sizes):
+        return [b""] * len(sizes)
+    bounds = list(accumulate(sizes, initial=0))
+    table = torch.empty(bounds[-1], dtype=torch.uint8)
+    group.all_gather(_bytes(data), table, spans=[(bound,) for bound in pairwise(bounds)])
+    raw = table.numpy().tobytes()
+    return [raw[start:stop] for start, stop in pairwise(bounds)]
+
+
+def _bytes(data: bytes) -> torch.Tensor:
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(0, dtype=torch.uint8)
+
+
+def signed(value: int) -> int:
+    """The int64 with the same 64 bits as an unsigned value."""
+    return value - (1 << 64) if value >= 1 << 63 else value
+
+
+def unsigned(value: int) -> int:
+    return value & ((1 << 64) - 1)
+
+
+Result = TypeVar("Result")
+Carrying = Group | TorchGroup | DeviceGroup
+Via = Callable[[Group], Carrying]  # group -> what transports its tensors
+
+TRIES = 3  # failed process groups after which members stay with the links, until a worker joins or leaves
+TRUSTED = 100  # successful operations in a row after which earlier failures are forgotten
+CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
+LOOPBACK = "127.0.0.1"
+
+
+class Carrier:
+    """Chooses the transport of gradients and weights in a job; `used` is that of the last step."""
+
+    def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
+        self._kind, self._mesh, self._recorder = kind, mesh, recorder
+        self._is_wanted = kind is not Collectives.AUTO
+        self.used = Collectives.LINKS
+        self._groups: dict[tuple[str, ...], TorchGroup] | None = None
+        self._ending: list[TorchGroup] = []
+        self._ways: Ways | None = None
+        self._agreed, self._failures, self._carried, self._edits = False, 0, 0, -1
+
+    def carry(
+        self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
+    ) -> Result:
+        """Run a reduction over the best available transport; all members call this at the same point of the step.
+
+        `work` does it, given a function from group to transport. It is called again after a process group failed, so it
+        must start from the beginning.
+        """
+        if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
+            self._recorder.emit(Error, message=why)
+        self.used, self._kind = Collectives.LINKS, resolve(self._kind, device)
+        if self._kind is not Collectives.LINKS and everyone.size > 1:
+            self._meet(everyone, groups, device)
+            if self._agreed and (found := self._carry(everyone, device, work)):
+                return found[0]
+        return work(lambda group: self._over(group, device))
+
+    def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
+        """The same for the new weights of a step, over the transport of its gradients."""
+        if self.is_on and (found := self._carry(everyone, device, work)):
+            return found[0]
+        return work(lambda group: self._over(group, device))
+
+    def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
+        """What is going to carry the tensors of this step, as far as that is known already."""
+        found = (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edits else None
+        return group if found is None or found.device != device else found
+
+    @property
+    def is_on(self) -> bool:
+        """Whether process groups have carried the gradients of this step, and the members are still the same."""
+        return self.used is not Collectives.LINKS and self._edits == self._mesh.edits
+
+    def _over(self, group: Group | TorchGroup, device: torch.device) -> Carrying:
+        """A group for tensors on this device, through one that may be limited to host memory."""
+        if group.device == device:
+            return group
+        if self._ways is None:
+            self._ways = Ways(device, self._mesh)
+        return DeviceGroup(group, self._ways)
+
+    def _carry(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> tuple[Result] | None:
+        everyone.barrier()  # the links, unlike a process group, tell which member is late
+        found, why = self._try(device, work)
+        if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
+            self._fail(why)
+            return None
+        self.used, self._carried = self._kind, self._carried + 1
+        if self._carried >= TRUSTED:
+            self._failures = 0
+        return found
+
+    def _try(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
+        groups = self._groups or {}
+        try:
+            found = work(lambda group: self._over(groups.get(group.members, group), device))
+            for one in groups.values():
+                one.finish()
+        except PeerLost:
+            self.end()
+            raise
+        except (RuntimeError, DeadlineExceeded) as error:
+            if isinstance(error, getattr(torch, "AcceleratorError", ())):
+                raise
+            self.end()  # frees members that wait for this worker in the process group
+            return None, f"{type(error).__name__}: {error}"
+        return (found,), ""
+
+    def _meet(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
+        """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
+        if self._edits != self._mesh.edits:
+            self.end()
+            self._edits, self._failures = self._mesh.edits, 0
+            gpus = gather_json(everyone, serial(device)) if self._kind is Collectives.NCCL else []
+            if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
+                self._failures = TRIES
+                self._fail("two workers share a GPU" if self._is_wanted else "")
+        if self._agreed or self._failures >= TRIES:
+            return
+        if self._groups is None:
+            self._begin(groups, device)
+        mine = {",".join(members): group for members, group in (self._groups or {}).items()}
+        states = [group.state for group in mine.values()] if self._groups is not None else [""]
+        row = {"news": {name: group.news() for name, group in mine.items()}, "states": sorted(set(states))}
+        rows: list[Mapping[str, Any]] = gather_json(everyone, row)
+        for member, report in enumerate(rows):
+            for name, news in report["news"].items():
+                if member != everyone.rank and name in mine:
+                    mine[name].hear(news)
+        found = {state for report in rows for state in report["states"]}
+        if found - {"", TorchGroup.READY}:
+            self._fail("; ".join(sorted(set(states) - {"", TorchGroup.READY})))
+        self._agreed = self._groups is not None and found <= {TorchGroup.READY}
+
+    def _begin(self, groups: Sequence[Group], device: torch.device) -> None:
+        """Start to form process groups, unless too many failed ones still have running threads."""
+        self._ending = [one for one in self._ending if one.thread.is_alive()]
+        if len(self._ending) >= FORMING_MAX:
+            return
+        check(self._kind, device)
+        tcp = self._mesh.address.get("tcp")
+        host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
+        wanted = {group.members: group for group in groups if group.size > 1}
+        self._groups = {members: TorchGroup(one, self._kind, device, host) for members, one in wanted.items()}
+
+    def _fail(self, why: str) -> None:
+        self.end()
+        self.used = Collectives.LINKS
+        self._failures, self._carried = self._failures + 1, 0
+        if why:
+            then = "tries again" if self._failures < TRIES else "stays with them until a worker comes or goes"
+            fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
+            self._recorder.emit(Error, message=f"{fails}. The job goes on over its links, and {then}")
+
+    def event_fields(self) -> CommitFields:
+        return {} if self.used is Collectives.LINKS else {"collectives": str(self.used)}
+
+    def end(self) -> None:
+        """Abandon all process groups, without waiting."""
+        for one in (self._groups or {}).values():
+            one.end()
+            self._ending.append(one)
+        self._groups, self._agreed = None, False
+
+    def close(self) -> None:
+        self.end()
+        deadline = Deadline(CLOSE_S)
+        for one in self._ending:
+            one.thread.join(deadline.left_s())

@@ -1,0 +1,246 @@
+"""What must be equal on every worker of a job, compared when a worker joins: a digest, and readable settings.
+
+The digest decides. The settings only tell people what differs, and are few enough for a message.
+"""
+
+import ast
+import contextlib
+import hashlib
+import json
+import os
+import platform
+import re
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from elaswave.base.device import choose
+from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
+from elaswave.control.primary.admission import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
+from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launcher.started_script import SCRIPT_TEXT
+from elaswave.links.torch_group import resolve
+from elaswave.state.numerics.threads import can_flush
+
+# Paths may differ between nodes, so scripts are compared by code, settings files by content, absolute paths not at all.
+
+MAY_DIFFER = "ELASWAVE_MAY_DIFFER"
+"""Comma-separated names of arguments that may differ between workers; `script` stands for the script itself."""
+PLACE_ARGUMENTS = frozenset(
+    {"device", "gpu", "host", "hostname", "local_rank", "log_level", "master_addr", "master_port", "node_rank", "port"}
+    | {"progress", "quiet", "rank", "verbose"}
+)
+"""Arguments that say where a worker runs or how much it prints; many programs use these names."""
+SECRET = frozenset({"apikey", "credentials", "key", "password", "secret", "token"})
+"""Words in names of arguments whose values are never sent."""
+SETTINGS_SUFFIXES = frozenset({".cfg", ".conf", ".ini", ".toml", ".yaml", ".yml"})
+"""Files that programs read, and don't write while they train."""
+CONTENT_BYTES_MAX = 1 << 20  # a larger file is not a settings file
+
+
+def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
+    """The script and those arguments of this process that decide the result, by readable name.
+
+    Empty for a process without a script, such as a notebook or `python -c`, and for ElasWave's trainer, which is fully
+    described by its config.
+    """
+    main = sys.modules["__main__"]
+    spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    if path is None or (spec is not None and spec.name == TRAINER):
+        return {}
+    excused = {_plain(name) for name in environ.get(MAY_DIFFER, "").split(",")}
+    argument_values = {SCRIPT: _meaning(Path(environ.get(SCRIPT_TEXT) or path))} | argument_identity(sys.argv[1:])
+    return {
+        name: value
+        for name, value in argument_values.items()
+        if _plain(name.removeprefix("argument ").removesuffix(" text")) not in excused
+    }
+
+
+def argument_identity(words: Sequence[str]) -> dict[str, str]:
+    """Arguments by name, or by position if they have none; without those that may differ and those of the config."""
+    found: dict[str, str] = {}
+    for name, value in _pairs(words):
+        compared = _plain(name) not in PLACE_ARGUMENTS and not SECRET & set(_plain(name).split("_"))
+        if compared and not _is_setting(name):
+            key = f"argument {name}"
+            found[key] = f"{found[key]} {_content(value)}" if key in found else _content(value)
+    return found
+
+
+def _pairs(words: Iterable[str]) -> Iterator[tuple[str, str]]:
+    """Names and values: `--name value`, `--name=value`, `name=value`; a word without a name gets its position.
+
+    Which options take no value is unknown here, so the word behind any option counts as its value.
+    """
+    option, number = "", 0
+    for word in words:
+        if word.startswith("-") and not re.match(r"-\.?\d", word):
+            if option:
+                yield option, "given"
+            option, equals, value = word.partition("=")
+            if equals:
+                yield option, value
+                option = ""
+        elif option:
+            yield option, word
+            option = ""
+        else:
+            number += 1
+            name, equals, value = word.partition("=")
+            yield (name, value) if equals and name else (str(number), word)
+    if option:
+        yield option, "given"
+
+
+def _plain(name: str) -> str:
+    return name.strip().lstrip("-").replace("-", "_").lower()
+
+
+def _is_setting(name: str) -> bool:
+    section, _, key = name.lstrip("-").partition(".")
+    field = Config.model_fields.get(section)
+    return field is not None and key.partition(".")[0] in getattr(field.annotation, "model_fields", ())
+
+
+def _content(value: str) -> str:
+    """The value of an argument to compare: for a settings file its content, for an absolute path only that it is one.
+
+    What else exists at a path must not matter, as the job creates files there before further workers join.
+    """
+    path = Path(value).expanduser()
+    if path.suffix.lower() in SETTINGS_SUFFIXES:
+        with contextlib.suppress(OSError):
+            if path.stat().st_size <= CONTENT_BYTES_MAX:
+                return f"a file of settings ({_shortened(path.read_bytes())})"
+    return "a path" if path.is_absolute() else value
+
+
+def _meaning(script: Path) -> str:
+    """Digest of a script's code; comments and formatting don't count."""
+    try:
+        text = script.read_bytes()
+    except OSError:
+        return "unknown"
+    try:
+        return _shortened(ast.dump(ast.parse(text)).encode())
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        return _shortened(text)
+
+
+def _shortened(data: bytes) -> str:
+    return hashlib.sha256(data).hexdigest()[:16]
+
+
+SHARED_SECTIONS = ("model", "data", "training", "optimizer", "parallelism", "snapshot", "checkpoint")
+SHAPES_MAX = 12  # parameters that are listed one by one
+TEXT_MAX = 160
+SETTINGS_BYTES_MAX = 4000  # for all settings of a worker. Its node reports them again whenever something changes there.
+
+
+def everything(config: Config, corpus: str, training: Mapping[str, str]) -> dict[str, str]:
+    """Everything that decides the result of a job, by name; the most useful names first."""
+    return {DATA: corpus} | config_identity(config) | command_identity(os.environ) | dict(training)
+
+
+def settings(identity: Mapping[str, str]) -> dict[str, str]:
+    """Readable settings behind the digest, for the message to a refused worker; as many as there is room for."""
+    shown, left = dict[str, str](), SETTINGS_BYTES_MAX
+    for name, value in identity.items():
+        text = value if len(value) <= TEXT_MAX else f"{value[: TEXT_MAX // 2]}... ({digest_of(value)})"
+        left -= len(name.encode()) + len(text.encode())
+        if left < 0:
+            return shown | {CUT: ""}
+        shown[name] = text
+    return shown
+
+
+def config_identity(config: Config) -> dict[str, str]:
+    """Settings that are not defaults, by dotted key; without paths of data, which is compared by content."""
+    default, values = Config().model_dump(mode="json"), config.model_dump(mode="json")
+    for part in (values["data"], *values["data"]["switches"]):
+        if part["source"] in FILE_SOURCES:
+            part["path"] = ""
+    values["data"]["tokenizer"] = ""
+    by = resolve(config.elasticity.collectives, choose(config.training.device, 0))  # members agree on when to use it
+    return ({} if by is Collectives.LINKS else {"elasticity.collectives": json.dumps(by)}) | {
+        f"{section}.{key}": json.dumps(value)
+        for section in SHARED_SECTIONS
+        for key, value in values[section].items()
+        if value != default[section][key]
+        and (section, key) != ("training", "device")  # only the kind of device matters
+    }
+
+
+def shapes_identity(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, str]:
+    first = {f"parameter {name}": str(shape) for name, shape in list(shapes.items())[:SHAPES_MAX]}
+    return first | {PARAMETERS: f"{len(shapes)} ({digest_of([[name, shape] for name, shape in shapes.items()])})"}
+
+
+def versions(device: str = "cpu") -> dict[str, str]:
+    """Versions that change bits, and the kind of device, which does too."""
+    python = ".".join(platform.python_version_tuple()[:2])
+    return {"torch": torch.__version__, "python": python, DEVICE: device}
+
+
+def lacking(config: Config) -> dict[str, str]:
+    """What this CPU can't do, if the config may ask for it: other workers would compute other bits."""
+    keeps = config.training.denormals is Denormals.KEEP
+    return {} if keeps or can_flush() else {DENORMALS: "kept"}
+
+
+def digest_of(value: object) -> str:
+    return _shortened(json.dumps(value, sort_keys=True).encode())
+
+
+OPTION_TEXT_MAX = 200  # maximum length of a text; a longer one is cut, and a digest is added
+
+
+def option_texts(optimizer: torch.optim.Optimizer) -> dict[str, str]:
+    """Class, attributes and the options of every group, by dotted key; of an optimizer before its first step."""
+    kind = type(optimizer)
+    found = {"optimizer.class": f"{kind.__module__}.{kind.__qualname__}"}
+    known = vars(Optimizer([torch.zeros(1)], {}))
+    for name, value in vars(optimizer).items():
+        if name not in known and not name.startswith("_"):
+            found[f"optimizer.{name}"] = text_of(value)
+    for index, group in enumerate(optimizer.param_groups):
+        found |= {
+            f"optimizer.groups.{index}.{name}": text_of(value)
+            for name, value in group.items()
+            if name not in ("params", DENORMALS_MARK)
+        }
+    return found
+
+
+def text_of(value: object) -> str:
+    """A value as text, without anything that depends on the process, such as memory addresses."""
+    text = _text(value)
+    if len(text) <= OPTION_TEXT_MAX:
+        return text
+    return f"{text[: OPTION_TEXT_MAX // 2]}... (sha256 {_shortened(text.encode())})"
+
+
+def _text(value: Any) -> str:
+    if isinstance(value, float):
+        return f"{value:.12g}"  # a schedule may differ in the last place from one processor to another
+    if value is None or isinstance(value, bool | int | str):
+        return str(value)
+    if isinstance(value, torch.Tensor):
+        return _text(value.tolist())
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{key}: {_text(one)}" for key, one in value.items()) + "}"
+    if isinstance(value, Sequence):
+        return "(" + ", ".join(map(_text, value)) + ")"
+    if isinstance(value, set | frozenset):
+        return "{" + ", ".join(sorted(map(_text, value))) + "}"
+    if isinstance(value, partial):
+        return f"{_text(value.func)}{_text(value.args)}{_text(value.keywords)}"
+    if isinstance(value, Callable) and hasattr(value, "__qualname__"):
+        return f"{value.__module__}.{value.__qualname__}"
+    return f"{type(value).__module__}.{type(value).__qualname__}"

@@ -1,0 +1,253 @@
+"""How a worker joins its job, stays in it between two trainings of its script, and leaves."""
+
+import atexit
+import os
+import secrets
+import sys
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from signal import Signals
+from typing import Any
+
+from elaswave.base import topology
+from elaswave.base.clock import Deadline
+from elaswave.base.processes import started_ticks
+from elaswave.base.topology import View
+from elaswave.config import Config, Numerics
+from elaswave.control.protocol.handshake import job_secret
+from elaswave.core.identity import versions
+from elaswave.core.member import Member, Offer, Probe
+from elaswave.core.views import Course
+from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
+from elaswave.launch.last_words import HERE
+from elaswave.launch.launch_settings import as_launched
+from elaswave.launch.node_client import BIND, NodeClient
+from elaswave.launch.notices import heed
+from elaswave.links.mesh import Mesh
+from elaswave.run.event_fields import Joined, Run
+from elaswave.run.events import Recorder
+from elaswave.run.run_folder import began, name_of
+from elaswave.state.numerics.threads import pin_threads
+
+SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
+
+
+class SoloClient:
+    """Replaces a `NodeClient` without a launcher; `release` restores the script's own signal handlers."""
+
+    def __init__(self) -> None:
+        self.worker_id, self.node_id, self.host_id = secrets.token_hex(6), "solo", "solo"
+        self.rank, self.leaving, self.spares, self.told_to_end, self.status, self.memory = 0, False, 0, False, 0, 0
+        self.is_interrupted = False
+        self.release: Callable[[], object] = lambda: None
+        self.on_view: Callable[[View], None] | None = None
+        self._view: View | None = None
+
+    def join(self, *, address: Mapping[str, object], **_: object) -> View:
+        own = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
+        self._view = View(epoch=1, members=(topology.Member(rank=0, **own, address=address),), reason="one process")
+        if self.on_view is not None:
+            self.on_view(self._view)
+        return self._view
+
+    def place(self, until: object = None) -> tuple[int, bool]:
+        return int(os.environ.get("LOCAL_RANK", "0")), False
+
+    @property
+    def newest(self) -> View:
+        if self._view is None:
+            raise RuntimeError("no view before join()")
+        return self._view
+
+    def fileno(self) -> int | None:
+        return None
+
+    def wait_view(self, newer_than: int, deadline: Deadline) -> View:
+        raise DeadlineExceeded(f"no view after {newer_than}: this job has one process and no launcher")
+
+    def ignore(self, *_: object, **__: object) -> None:
+        """There are no messages, no other workers, and nobody to tell."""
+
+    on_readable = progress = waiting = awaits = suspect = depart = failing = ignore
+
+    def ask_to_leave(self, signal: int) -> None:
+        """Handle a signal to end: this process ends after the current step."""
+        self.leaving, self.status = True, SIGNALLED + signal
+        self.is_interrupted = signal == Signals.SIGINT
+        sys.stderr.write(f"elaswave: {Signals(signal).name}: ending after the current step; once more to end at once\n")
+
+    def finish(self) -> None:
+        self.release()
+
+    close = finish
+
+
+Client = NodeClient | SoloClient  # what connects a worker to its node, or takes its place
+
+
+@dataclass(frozen=True, slots=True)
+class Stay:
+    """A member between two trainings of its script; if it is lost there, it is replaced."""
+
+    training: int
+    client: NodeClient
+    mesh: Mesh
+    course: Course
+    offer: Offer  # with which this process has joined, or will
+    known: Any
+    lasting: Any  # what the engine keeps from one training to the next
+    has_state: bool  # it has trained to the end; a new worker has only followed the script
+    is_main: bool  # it is the main worker when the next training begins
+    successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
+    pid: int = field(default_factory=os.getpid)  # children of the process inherit this
+
+
+_stay: Stay | None = None
+
+
+def begin_stay(stay: Stay) -> None:
+    global _stay
+    stay.client.rest()
+    stay.client.on_view = partial(_note_view, stay.course, stay.mesh)  # the member's would keep the job in memory
+    stay.mesh.watcher = None
+    _stay, HERE.done = stay, stay.has_state
+    atexit.unregister(leave_job)
+    atexit.register(leave_job)
+
+
+def _note_view(course: Course, mesh: Mesh, view: View) -> None:
+    """Keep a view for the next training, which enters it."""
+    if (cut := course.received(view)) is not None:
+        mesh.interrupt(cut)
+
+
+def current_stay() -> Stay | None:
+    return _stay if _stay is not None and _stay.pid == os.getpid() else None
+
+
+def next_training() -> int:
+    return 0 if (stay := current_stay()) is None else stay.training
+
+
+def end_stay() -> Stay | None:
+    global _stay
+    stay, _stay = (_stay, None) if next_training() else (None, _stay)
+    return stay
+
+
+def leave_job() -> None:
+    """The script has ended: so has the job, as all scripts are the same."""
+    if (stay := end_stay()) is not None:
+        if stay.has_state:
+            stay.client.finish()
+        stay.mesh.close()
+        stay.client.close()
+
+
+SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longer than it does
+
+
+def _patience_s(config: Config) -> float:
+    """How long a worker waits for others, which may be missing, and may then take long to start."""
+    return config.elasticity.wait_for_workers_s + config.elasticity.start_timeout_s + SLACK_S
+
+
+def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> Member:
+    """Connect this process to its job; without a launcher, create a job of one process.
+
+    `config` is the same on every worker; `[elasticity]` settings of the launcher win over it. Raises ConfigError if the
+    process has trained layers before, after which a job ends.
+    """
+    config = as_launched(config, os.environ)
+    pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
+    if (stay := end_stay()) is None:
+        connections = connect(config)
+        HERE.done = False
+        return Member(config, *connections, recorder or Recorder(), probe)
+    HERE.done = False
+    return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, stay)
+
+
+_placed: NodeClient | None = None  # of a spare that has a place, and has not joined yet
+
+
+def take_place() -> None:
+    """Wait in a spare until it replaces a worker, whose rank and device a framework is about to choose by."""
+    global _placed
+    _placed = NodeClient.connect(deadline=Deadline(Config().elasticity.wait_for_workers_s))
+    try:
+        _placed.place()
+    except Dismissed:
+        sys.exit(0)
+
+
+def connect(config: Config) -> tuple[Client, Mesh]:
+    """Connect this process to its node, if there is a launcher, and open its side of the links to other workers.
+
+    From now on the first SIGTERM or SIGINT makes this worker leave after the current step. Without a launcher that
+    applies only if checkpoints are on.
+    """
+    elastic = config.elasticity
+    launched = "ELASWAVE_NODE_SOCKET" in os.environ
+    if launched and HERE.done:
+        why = "the job has ended with the training of layers before; start this one with a command of its own"
+        raise ConfigError("elaswave.join", "a further training", why)
+    global _placed
+    placed, _placed = _placed, None
+    client = placed or (NodeClient.connect(deadline=Deadline(elastic.wait_for_workers_s)) if launched else SoloClient())
+    mesh = Mesh(
+        worker_id=client.worker_id,
+        host_id=client.host_id,
+        secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", "")) if launched else secrets.token_bytes(32),
+        transport=elastic.transport,
+        bind=os.environ.get(BIND) or elastic.bind,
+        timeout_s=elastic.collective_timeout_s,
+        on_broken=client.suspect,
+    )
+    if isinstance(client, NodeClient):
+        heed(client.ask_to_leave)
+    elif config.checkpoint.every_steps:  # otherwise finishing the step would save nothing
+        client.release = heed(client.ask_to_leave)
+    return client, mesh
+
+
+def take_rank(member: Member) -> None:
+    """Wait for a rank, and record it; in a later training the member has one.
+
+    A warm spare waits in here until it is needed, or raises Dismissed.
+    """
+    client, mesh, recorder, config = member.client, member.mesh, member.recorder, member.config
+    if member.view is None:
+        config_digest, facts = member.prepare_offer()
+        facts = {**versions(member.device_kind), **facts}
+        deadline = Deadline(_patience_s(config))
+        client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
+    else:
+        mesh.timeout_s = config.elasticity.collective_timeout_s
+    member.began = began(member.run_folder)  # perhaps while this worker waited as a spare
+    view = client.newest
+    recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
+    if not member.began and client.rank == min(view.ranks()):
+        own = config.run  # its name is that of the run folder, unless the config sets one
+        name = own.name if "name" in own.model_fields_set else name_of(member.run_folder) or own.name
+        recorder.emit(Run, config=config.model_dump(mode="json"), name=name, workers=len(view.members))
+        if not member.is_exact and member.device_kind != "cpu":
+            why = "sums and kernels that are fast, not exact; a lost worker, or another run, changes the last digits"
+            sys.stderr.write(f"elaswave: training.numerics = 'fast': {why}\n")
+    recorder.emit(
+        Joined,
+        epoch=view.epoch,
+        step=member.step,
+        node_id=client.node_id,
+        started_ticks=started_ticks(os.getpid()),
+        memory=client.memory,
+        listeners=mesh.listeners(),
+    )
+
+
+def next_view(member: Member) -> View:
+    deadline = Deadline(_patience_s(member.config), member.recorder.clock)
+    while (target := member.course.next(member.client.worker_id, member.mesh.inbox.ahead)) is None:
+        member.client.wait_view(member.newest_epoch(), deadline)
+    return target

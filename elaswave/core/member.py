@@ -1,0 +1,404 @@
+"""One worker in a job, whatever it trains: its node, its links to the others, and its current view."""
+
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cached_property
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Unpack
+
+import torch
+
+from elaswave.base import device
+from elaswave.base.device import Usage
+from elaswave.base.kernels import in_torch
+from elaswave.base.topology import View
+from elaswave.config import ENGINE, Collectives, Config, Elasticity, Numerics
+from elaswave.core.carrier import Carrier
+from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.engine import Engine
+from elaswave.core.identity import digest_of, lacking, settings
+from elaswave.core.views import Course, Replacements
+from elaswave.engines.layers.planner.plan import NOBODY
+from elaswave.errors import ConfigError, Dismissed, LaunchError
+from elaswave.launch import arrival, on_host, seal
+from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
+from elaswave.launch.last_words import HERE, status_of, words_of
+from elaswave.links.group import Group
+from elaswave.links.mesh import Mesh
+from elaswave.links.torch_group import check
+from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
+from elaswave.run.events import Phase, Recorder, StepPart
+from elaswave.run.run_folder import VARIABLE, mark_begun
+from elaswave.state.numerics import threads
+
+if TYPE_CHECKING:
+    from elaswave.core.joining import Client, Stay
+
+
+REMEMBERED = 8  # number of last steps whose longest duration is the estimate for the next
+KNOWN_AFTER = 2  # steps with the same layers before the estimate is used: the first may compile them
+UNKNOWN_SHARE = 0.75  # patience for work of unknown duration, as a share of the longest wait between members
+LOADING = "loading"  # name of the wait for a batch
+GROWTH = 4.0
+LOSSES_MAX = 9
+SHAPES_MAX = 8  # the first batch of a shape may be compiled; `torch.compile` does this for so many shapes
+COMPLAINT_SHARE = 0.5  # a worker reports whom it waits for after this share of `hang_s`
+NAMED_MAX = 8  # maximum number of workers in such a report
+
+
+def patience_s(
+    settings: Elasticity, steps_s: Sequence[float], point: StepPart | Phase, *, is_new: bool = False, losses: int = 0
+) -> float:
+    """How long a worker may stand still at a point before it counts as hung; 0: forever.
+
+    `is_new`: the last steps say nothing about what the worker does now. `losses`: how often workers were lost in this
+    step; if that was for their slowness, the next ones need as long.
+    """
+    if not settings.hang_factor:
+        return 0.0
+    unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
+    # after the commit the script runs, which may evaluate or write for minutes
+    if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or point in tuple(Phase):
+        return unknown_s
+    return min(unknown_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
+
+
+class Liveness:
+    """Reports to the node every point that a worker reaches, and every long wait.
+
+    Attributes:
+        check: called with the workers that are waited for; raises if they will never come.
+        is_last: no other member has the state, so this one must not be ended for being slow.
+    """
+
+    def __init__(self, settings: Elasticity, client: "Client") -> None:
+        self._settings, self._client = settings, client
+        self.check: Callable[[Iterable[str]], None] = lambda peers: None
+        self._steps_s: deque[float] = deque(maxlen=REMEMBERED)
+        self._where, self._waiting = "", False
+        self._losses, self._step = 0, -1
+        self._shapes = set[Hashable]()
+        self.is_last = self._is_new = False
+
+    def reached(self, step: int, point: StepPart | Phase) -> None:
+        """The worker has reached a point of the step after `step`."""
+        self._where, self._waiting = f"{point} of step {step + 1}", False
+        is_new, losses = self.is_last or self._is_new, self._losses if step == self._step else 0
+        limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=min(losses, LOSSES_MAX))
+        self._client.progress(step, str(point), limit_s)
+        self._is_new = False
+
+    def loads(self, step: int) -> None:
+        """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
+        self._where, self._waiting = f"loading of step {step + 1}", False
+        self._client.progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
+
+    def begins(self, shape: Hashable) -> None:
+        """The worker is about to reach the computation of a batch of this shape."""
+        self._is_new = shape not in self._shapes and len(self._shapes) < SHAPES_MAX
+        if self._is_new:
+            self._shapes.add(shape)
+
+    def stepped(self, seconds: float) -> None:
+        self._steps_s.append(seconds)
+
+    def changed(self) -> None:
+        """The worker holds other layers than before, which may have to be compiled."""
+        self._steps_s.clear()
+
+    def lost_again(self, step: int) -> None:
+        """Members were lost in the step after `step`; raises LaunchError after too many times in a row."""
+        self._losses = self._losses + 1 if step == self._step else 1
+        self._step = step
+        if 0 < self._settings.tries <= self._losses:
+            raise LaunchError(
+                f"the job gives up: members were lost in step {step + 1}, {self._losses} times in a row, so something "
+                "in that step probably kills or hangs them; see their messages in the logs (elasticity.tries = "
+                f"{self._settings.tries})"
+            )
+
+    def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
+        """The worker is blocked until `peers` continue; see `communicator.mesh.Watcher`."""
+        peers = list(peers)
+        self.check(peers)
+        if not self._waiting:
+            self._waiting = True
+            self._client.waiting(True)
+        if self._settings.hang_factor and quiet_s >= COMPLAINT_SHARE * self._settings.hang_s:
+            for peer in peers[:NAMED_MAX]:
+                self._client.awaits(peer, f"{self._where} ({what})", quiet_s)
+
+    def goes_on(self) -> None:
+        if self._waiting:
+            self._waiting = False
+            self._client.waiting(False)
+
+
+WORLD = "world"  # name of the group of all members
+AHEAD = 4  # passes that may be queued on a device
+COMPUTES = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
+Probe = Callable[[int, str, Any], None]
+"""Called with (step, point, member) at every part of a step and phase of a recovery; may inject a fault there."""
+
+
+Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
+
+
+def run_folder() -> Path | None:
+    return Path(folder) if (folder := os.environ.get(VARIABLE)) else None
+
+
+def _is_first_process(client: "Client") -> bool:
+    is_alone = client.fileno() is None
+    return is_alone or (os.environ.get("RANK", "0") == "0" and not arrival.is_late())
+
+
+class Member:
+    """One worker in a job: its connections (see `joining.connect`), what it trains, and how far it is.
+
+    Attributes:
+        stay: of this process since its last training; None if this is its first.
+        starts_as_main: this worker prints and writes for all until the training begins.
+        stays: the training has ended, and this process is still a member.
+        step: the last committed step; 0 before the first.
+        last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
+        began: some member has committed a step in this job.
+        departed: this worker has left on purpose, or is not needed.
+        leavers: indices of members that leave after the last committed step.
+        agreed_epoch: every member has received all views up to this epoch.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        client: "Client",
+        mesh: Mesh,
+        recorder: Recorder,
+        probe: Probe | None = None,
+        stay: "Stay | None" = None,
+    ) -> None:
+        self.config, self.client, self.mesh, self.recorder, self._probe = config, client, mesh, recorder, probe
+        self.engine = Engine()
+        self.step, self.loss, self.last_step = 0, float("nan"), config.training.steps
+        self.run_folder = run_folder()
+        self.checkpoints = Checkpoints(config, self.run_folder)
+        self.stay, self.stays = stay, False
+        self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
+        self.training = 0 if stay is None else stay.training
+        self.course, self.corpus = Course() if stay is None else stay.course, ""
+        self._offer = None if stay is None else stay.offer
+        self.plan, self.replayed_size = NOBODY, 0
+        self.began = self.departed = self.done = self.inside = False
+        self.broken: Exception | None = None  # occurred while the script left its loop
+        self.agreed_epoch, self.leavers = 0, list[int]()
+        self.replacements = Replacements(recorder.clock)
+        self.operation: PassFields = {}  # details of the current part of a step, for faults that name them
+        self.flushes = False  # the process flushes denormals to zero until it leaves the job
+        self._passes: deque[torch.Event] = deque()
+        self.drag: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
+        kind = config.elasticity.collectives
+        self.carrier = Carrier(kind, mesh, recorder)
+        if kind not in (Collectives.AUTO, Collectives.LINKS):
+            if config.model.name == ENGINE:
+                why = "DeepSpeed's sums travel by links; leave this out"
+                raise ConfigError("elasticity.collectives", str(kind), why)
+            check(kind, device.choose(config.training.device, 0))
+        self.liveness = mesh.watcher = Liveness(config.elasticity, client)
+        client.on_view = self._on_view
+        if stay is None and (control := client.fileno()) is not None:
+            mesh.attach(control, client.on_readable)
+
+    def close(self) -> None:
+        self.engine.close()
+        self.carrier.close()
+        if not self.stays:
+            self.mesh.detach()
+            self.mesh.close()
+            self.client.close()
+        self.recorder.close()
+        if self.flushes:
+            threads.flush(False)
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether results must have the same bits, whichever workers compute them."""
+        return self.config.training.numerics is not Numerics.FAST
+
+    @cached_property
+    def device(self) -> torch.device:
+        """The device of this worker, for `model.to(job.device)`. A spare may wait in here until it has a rank."""
+        found = device.choose(self.config.training.device, 0)
+        if found == device.CPU:
+            return found
+        if on_host.is_active():
+            on_host.before_move(lambda: self._enter(found, replaces=True))
+            return found
+        try:
+            place, replaces = self.client.place()
+        except Dismissed as dismissed:
+            self.departed = True
+            self.recorder.emit(Left, step=self.step, reason=str(dismissed))
+            sys.exit(0)
+        found = device.choose(self.config.training.device, place)
+        self._enter(found, replaces=replaces)
+        return found
+
+    def _enter(self, found: torch.device, *, replaces: bool) -> None:
+        device.enter(found, exactly=self.is_exact, replaces=replaces)
+        if found.type in in_torch.KINDS and (why := in_torch.why_not(found)):
+            self.recorder.emit(Error, message=f"sums and digests take longer on {found} than necessary: {why}")
+
+    def await_device(self) -> None:
+        """Wait until the device has finished its queued work; messages are handled meanwhile."""
+        self._passes.clear()
+        if self._computes_elsewhere:
+            self.mesh.await_device(device.mark(self.device))
+
+    def keep_pace(self) -> None:
+        """Called after a pass was queued: limit how many the device may lag behind, so that progress is known."""
+        if not self._computes_elsewhere:
+            return
+        self._passes.append(device.mark(self.device))
+        if len(self._passes) > AHEAD:
+            self.mesh.await_device(self._passes.popleft())
+
+    @property
+    def _computes_elsewhere(self) -> bool:
+        return "device" in vars(self) and self.device != device.CPU
+
+    def device_usage(self) -> Usage:
+        return device.usage(self.device, exactly=self.is_exact) if "device" in vars(self) else {}
+
+    def explain(self, error: BaseException) -> None:
+        if "device" in vars(self):
+            device.explain(error, self.device, self.engine.saves_memory)
+        if seal.is_sealed() and self.view is not None and not HERE.lacks_state:
+            error.add_note(
+                "elaswave: this has happened while a resumed run lived through its past steps, without their batches. "
+                f"{arrival.EVERY_OPERATION}=1 leaves out less; --elasticity.script_state=off leaves out the steps"
+            )
+
+    def fail(self, error: BaseException) -> None:
+        """Tell the other members that the script ended with an error, unless this worker has left the job."""
+        if self.departed:
+            return
+        self.explain(error)
+        self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
+        status = status_of(error)
+        alone = HERE.lacks_state and status is None  # the others have passed this place of the script
+        if status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
+            self.client.failing(words_of(error).error, lasting=status == EXIT_REFUSED)
+
+    @cached_property
+    def device_kind(self) -> str:
+        """A warm spare waits in here until it has a rank; raises Dismissed if it is not needed."""
+        wanted = self.config.training.device
+        found = device.choose(wanted, 0)
+        return device.kind(found if found == device.CPU else device.choose(wanted, self.client.place()[0]))
+
+    @cached_property
+    def identity(self) -> dict[str, str]:
+        """What must be equal on all members, by name. The data must be known before this is read."""
+        return self.engine.identity()
+
+    @cached_property
+    def settings_digest(self) -> str:
+        return digest_of(self.identity)
+
+    def prepare_offer(self) -> Offer:
+        """The settings that this process joins with: as they are before the first step of its first training."""
+        if self._offer is None:
+            facts = lacking(self.config) | settings(self.identity)
+            self._offer = self.settings_digest, facts
+        return self._offer
+
+    @property
+    def is_in_job(self) -> bool:
+        """Whether this worker is a member, or lives through the steps of those that are."""
+        return self.view is not None or HERE.replays
+
+    def mark_begun(self) -> None:
+        if not self.began:
+            self.began = True
+            mark_begun(self.run_folder)
+
+    def log_values(self, values: Mapping[str, float]) -> None:
+        self.recorder.emit(Metrics, step=self.step, **values)
+
+    def _on_view(self, view: View) -> None:
+        cut = self.course.received(view)
+        self.replacements.received(view)
+        if cut is not None:
+            self.mesh.interrupt(cut)
+        self.engine.received(view)
+
+    @property
+    def view(self) -> View | None:
+        """The view this worker is in or entering; None before it has a rank."""
+        return self.course.view
+
+    @property
+    def seen(self) -> list[View]:
+        """Views received that are newer than `view`, in order of epoch."""
+        return self.course.seen
+
+    @property
+    def index(self) -> int:
+        return self.plan.index_of(self.client.worker_id)
+
+    @property
+    def rank(self) -> int:
+        return self.client.rank
+
+    @property
+    def size(self) -> int:
+        """The number of members; in a replay, as it was then."""
+        return self.replayed_size if HERE.replays or self.view is None else len(self.view.members)
+
+    def newest_epoch(self) -> int:
+        return self.course.newest_epoch
+
+    @property
+    def entered_epoch(self) -> int:
+        return self.course.entered_epoch
+
+    def world(self) -> Group:
+        return self.mesh.group(WORLD)
+
+    def reach(self, point: StepPart | Phase) -> None:
+        """Report progress to the node, and trigger a fault that is due at this point."""
+        self.liveness.reached(self.step, point)
+        if self._probe is not None:
+            self._probe(self.step + 1, str(point), self)
+
+    @contextmanager
+    def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:
+        """Mark a part of a step: it is reported, timed and traced, and faults can hit it."""
+        self.operation = fields
+        self.reach(part)
+        clock, step = self.recorder.clock, self.step + 1
+        start, t0 = clock.monotonic(), clock.wall()
+        try:
+            yield
+            if self.drag is not None and part in COMPUTES:
+                self.drag(clock.monotonic() - start)
+        finally:
+            self.recorder.emit(Span, name=str(part), t0=t0, t1=clock.wall(), step=step, **fields)
+        if part in COMPUTES:
+            self.engine.computed(clock.monotonic() - start)
+
+    @contextmanager
+    def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Iterator[None]:
+        """Mark a phase of a recovery, as `part` does for a part of a step; `since`: monotonic start, if earlier."""
+        clock = self.recorder.clock
+        start = clock.monotonic() if since is None else since
+        self.reach(phase)
+        try:
+            yield
+        finally:
+            times[str(phase)] = duration_s = clock.monotonic() - start
+            t1, epoch = clock.wall(), self.view.epoch if self.view else 0
+            self.recorder.emit(Span, name=str(phase), t0=t1 - duration_s, t1=t1, step=self.step, epoch=epoch)

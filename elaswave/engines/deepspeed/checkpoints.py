@@ -1,0 +1,261 @@
+"""Checkpoints of an elastic engine: written in DeepSpeed's universal format, read from that or its native format."""
+
+import math
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.base.device import Block
+from elaswave.config import Config
+from elaswave.core.carrier import gather_json, gather_rows
+from elaswave.core.checkpoints import Checkpoints, find_whole, go_on_from
+from elaswave.core.member import Member
+from elaswave.engines.deepspeed.state import Kept, give, layout_from, parameters_of, set_numbers, single_numbers
+from elaswave.errors import ConfigError
+from elaswave.links.group import Group
+from elaswave.state.checkpoint import export, folders
+from elaswave.state.checkpoint.folders import KEY, Outcome, is_whole_archive
+from elaswave.state.checkpoint.tensors import MASTER, pieces
+from elaswave.state.zero.layout import Layout, Range, count, route
+from elaswave.state.zero.remap import Part, Remap
+
+Parameters = Sequence[tuple[str, tuple[int, ...], int]]  # as in `state.parameters_of`
+
+
+class UniversalCheckpoints(Checkpoints):
+    def __init__(self, config: Config, run_folder: Path | None) -> None:
+        super().__init__(config, run_folder)
+        if self.folder is not None and folders.is_remote(self.folder):
+            why = "a DeepSpeed job writes to paths only; name a folder that all hosts share"
+            raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
+
+    def newest_in(self, folder: Path) -> Path | None:
+        return export.newest(folder)
+
+
+def source(job: Member, engine: Any) -> str | None:
+    """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
+    wanted, config, run_folder = job.config.checkpoint.resume, job.config, job.run_folder
+    if wanted != folders.AUTO:
+        return wanted or None
+    shapes = {name: shape for name, shape, _ in parameters_of(engine.optimizer)}
+    if config.checkpoint.folder:
+        found = find_whole(job.world(), partial(export.newest, config.checkpoint.folder))
+        if found is not None and _shapes_in(found) != shapes:
+            why = "holds checkpoints of another model; name another folder for this run"
+            raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
+    elif run_folder is None:
+        raise ConfigError(KEY, wanted, "this job has no run folder; name the place in checkpoint.folder")
+    else:
+        found = find_whole(job.world(), partial(_of_earlier_run, run_folder, shapes))
+    found = go_on_from(job, found)
+    return None if found is None else str(found)
+
+
+def _of_earlier_run(run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.Damage) -> Path | None:
+    newest = (export.newest(run, damage) for run in folders.runs_before(run_folder, same_name=True))
+    return next((folder for folder in newest if folder is not None and _shapes_in(folder) == shapes), None)
+
+
+def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
+    groups = export.model_states(folder)["param_shapes"]
+    return {name: tuple(shape) for group in groups for name, shape in group.items()}
+
+
+def write(parent: Path, engine: Any, kept: Kept, step: int, group: Group, *, keep: int) -> Outcome:
+    """Write the state after a committed step; every member calls it. Errors with files are reported in the outcome.
+
+    If a member is lost, the unfinished checkpoint is ignored.
+    """
+    parameters = parameters_of(engine.optimizer)
+    mine = _whole_parameters(kept.layout, parameters, group.size)
+    target = Block(kept.own.building.kinds, count(mine.ranges(group.rank)))
+    plan = route(kept.layout, mine, [(worker,) for worker in group.members], group.members)
+    part = Part(ranges=mine.ranges(group.rank), tensors=target.tensors)
+    Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, part).start().finish()
+    aside = export.partial(parent, step)
+    if group.rank == 0:
+        shutil.rmtree(aside, ignore_errors=True)
+    group.barrier()
+    problem = _attempt(lambda: _write_parameters(aside, parameters, mine.ranges(group.rank), target, step))
+    problem = next(filter(None, gather_json(group, problem)), None)
+    if group.rank != 0:
+        return Outcome(step=step)
+    problem = problem or _attempt(lambda: _finish(aside, parameters, engine, kept.numbers[step], step))
+    problem = problem or _attempt(lambda: export.prune(parent, keep))
+    if problem is not None:
+        return Outcome(step=step, problem=problem)
+    folder = folders.complete(parent, step)
+    return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
+
+
+def _attempt(write_files: Callable[[], object]) -> str | None:
+    """Error message of the function, if any. Training continues, whatever torch's writer raises."""
+    try:
+        write_files()
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    return None
+
+
+def _finish(aside: Path, parameters: Parameters, engine: Any, numbers: Mapping[str, Any], step: int) -> None:
+    """Write state that is not kept per parameter; this completes the checkpoint."""
+    rest = export.Rest(
+        step=step,
+        samples=engine.global_samples,
+        shapes={name: shape for name, shape, _ in parameters},
+        module=engine.module.state_dict(),
+        groups=[one["settings"] for one in numbers["groups"]],
+        scheduler=numbers["scheduler"],
+        clip_norm=engine.optimizer.clip_grad,
+    )
+    export.finish(aside, rest)
+
+
+def _write_parameters(folder: Path, parameters: Parameters, ranges: Sequence[Range], source: Block, step: int) -> None:
+    """Write the parameters that begin in one of the ranges; the source has all their elements."""
+    first = 0
+    for name, shape, start in parameters:
+        if any(low <= start < high for low, high in ranges):
+            stop = first + math.prod(shape)
+            tensors = {kind: tensor[first:stop] for kind, tensor in source.tensors.items()}
+            export.write_parameter(folder, name, shape, tensors, step)
+            first = stop
+
+
+def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
+    """Load this member's part of the newest complete checkpoint into an engine; every member calls it.
+
+    The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
+    """
+    found = {}
+    native = find_whole(group, partial(folders.newest, path, LATEST, _is_whole))
+    for is_native, folder in ((True, native), (False, find_whole(group, partial(export.newest, path)))):
+        if folder is not None:
+            known = _load(folder / MODEL) if is_native else export.model_states(folder)
+            found[int(known["global_steps"])] = is_native, folder, known
+    if not found:
+        raise ConfigError(KEY, path, "holds no whole checkpoint of DeepSpeed, universal or its own")
+    step = max(found)
+    if len({row[0] for row in gather_rows(group, [step])}) > 1:
+        raise ConfigError(KEY, path, "is not the same on all hosts; use storage that they share")
+    (is_native, folder, known), zero = found[step], engine.optimizer
+    read = _read_native if is_native else _read_universal
+    block, numbers = read(folder, zero, layout, group.rank, step)
+    give(zero, layout, group.rank, block)
+    set_numbers(zero, numbers)
+    zero.update_lp_params()
+    with torch.no_grad():
+        for name, buffer in engine.module.named_buffers():
+            if name in known["module"]:
+                buffer.copy_(known["module"][name])
+    engine.global_steps, engine.global_samples = step, int(known["global_samples"])
+    if engine.lr_scheduler is not None and known["lr_scheduler"] is not None:
+        engine.lr_scheduler.load_state_dict(known["lr_scheduler"])
+    return step
+
+
+def _read_universal(
+    folder: Path, zero: Any, layout: Layout, rank: int, step: int
+) -> tuple[Block, list[dict[str, Any]]]:
+    parameters = parameters_of(zero)
+    kinds = {MASTER: torch.float32} | dict.fromkeys(export.kinds_of(folder, parameters[0][0]), torch.float32)
+    target = Block(kinds, count(layout.ranges(rank)))
+    spans = [(name, start, start + math.prod(shape)) for name, shape, start in parameters]
+    export.read_universal_into(folder, list(pieces(spans, layout.ranges(rank), target.tensors)))
+    state = {"step": ["float32", step]}
+    return target, [{"settings": settings, "state": state} for settings in export.settings_of(folder)]
+
+
+def _whole_parameters(layout: Layout, parameters: Parameters, size: int) -> Layout:
+    """Another partition of the same elements, in about equal parts, which splits no parameter."""
+    ranges: list[list[Range]] = [[] for _ in range(size)]
+    total, before = sum(math.prod(shape) for _, shape, _ in parameters), 0
+    for _, shape, start in parameters:
+        length = math.prod(shape)
+        ranges[min(size - 1, (before + length // 2) * size // max(1, total))].append((start, start + length))
+        before += length
+    return layout_from(layout.unit_sizes, ranges)
+
+
+# DeepSpeed's native checkpoints, one flat file per rank. `engine.save_checkpoint` marks one as the latest before all
+# ranks have written their files. If a rank dies meanwhile, DeepSpeed fails to load the incomplete checkpoint at every
+# start. So the newest complete one is taken here.
+
+LATEST = "latest"  # has the name of the newest checkpoint
+MODEL = "mp_rank_00_model_states.pt"
+PARTS = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{}_mp_rank_00_optim_states.pt")
+"""Files of a rank, in fp32 and in bf16."""
+
+
+def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) -> tuple[Block, list[dict[str, Any]]]:
+    """A rank's part of the state, and per parameter group what all ranks have; unpickled, as by DeepSpeed."""
+    parts = _parts(folder)
+    sizes = [sum(len(part["single_partition_of_fp32_groups"][group]) for part in parts) for group in _groups(parts[0])]
+    if sizes != list(layout.unit_sizes):
+        why = f"has parameter groups of {sizes} elements, this model has {list(layout.unit_sizes)}"
+        raise ConfigError(KEY, str(folder), why)
+    kinds = {MASTER: torch.float32}
+    kinds |= {name: value.dtype for name, value in _native_state(parts[0], 0).items() if getattr(value, "shape", ())}
+    target, local = Block(kinds, count(layout.ranges(rank))), 0
+    for first, last in layout.ranges(rank):
+        start = 0  # of the stretch that one rank has written of one group
+        for group in _groups(parts[0]):
+            for part in parts:
+                weights = part["single_partition_of_fp32_groups"][group]
+                low, high = max(first, start), min(last, start + len(weights))
+                if low < high:
+                    at = local + low - first
+                    for name, room in target.tensors.items():
+                        values = weights if name == MASTER else _native_state(part, group)[name]
+                        room[at : at + high - low].copy_(values[low - start : high - start])
+                start += len(weights)
+        local += last - first
+    return target, _native_numbers(parts[0])
+
+
+def _native_numbers(part: Mapping[str, Any]) -> list[dict[str, Any]]:
+    base = part["base_optimizer_state"]
+    groups = base["param_groups"] if isinstance(base, Mapping) else [{} for _ in base]
+    return [
+        {
+            "settings": {name: value for name, value in group.items() if name != "params"},
+            "state": single_numbers(_native_state(part, number)),
+        }
+        for number, group in enumerate(groups)
+    ]
+
+
+def _is_whole(folder: Path) -> bool:
+    """Whether all ranks have completed their files, all after the same step: folder names may be reused."""
+    if not is_whole_archive(folder / MODEL) or not all(map(is_whole_archive, _files(folder))):
+        return False
+    return len({str(_native_state(part, 0).get("step")) for part in _parts(folder)}) == 1
+
+
+def _files(folder: Path) -> list[Path]:
+    """The files of all ranks, existing or not."""
+    names = [[name.format(rank) for name in PARTS] for rank in range(_load(folder / MODEL)["dp_world_size"])]
+    return [folder / (bf16 if (folder / bf16).is_file() else plain) for plain, bf16 in names]
+
+
+def _parts(folder: Path) -> list[Mapping[str, Any]]:
+    return [_load(file)["optimizer_state_dict"] for file in _files(folder)]
+
+
+def _groups(part: Mapping[str, Any]) -> range:
+    return range(len(part["single_partition_of_fp32_groups"]))
+
+
+def _native_state(part: Mapping[str, Any], group: int) -> Mapping[str, Any]:
+    """State of one parameter group; with `elastic_checkpoint` DeepSpeed stores a list, without padding."""
+    base = part["base_optimizer_state"]
+    return base["state"].get(group, {}) if isinstance(base, Mapping) else base[group]
+
+
+def _load(file: Path) -> dict[str, Any]:
+    return torch.load(file, map_location="cpu", weights_only=False, mmap=True)

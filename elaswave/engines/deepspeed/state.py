@@ -1,0 +1,369 @@
+"""The sharded state of a DeepSpeed engine (ZeRO stage 1 or 2): copied after every step, here and to neighbours."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+import torch
+
+from elaswave.base.device import Block, Slot
+from elaswave.base.topology import View, failure_domains
+from elaswave.config import ZeroLayout
+from elaswave.core.carrier import gather_json, gather_rows, signed, unsigned
+from elaswave.engines.deepspeed.engine import Engine
+from elaswave.errors import ConfigError, CorruptState, Unrecoverable
+from elaswave.links.group import Group
+from elaswave.state.numerics.digests import combine, digest
+from elaswave.state.zero import ring
+from elaswave.state.zero.layout import Layout, route
+from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.schema import MASTER
+
+# DeepSpeed concatenates the parameters of a group, pads them, and splits them into equal parts, one per rank.
+
+
+def layout_of(zero: Any, num_ranks: int) -> Layout:
+    """Which rank owns which elements: units are parameter groups, without the padding at their ends."""
+    sizes = [
+        offsets[-1] + shapes[-1].numel()
+        for offsets, shapes in zip(zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True)
+    ]
+    shards: list[list[tuple[int, int]]] = [[] for _ in range(num_ranks)]
+    start = 0
+    for size, part in zip(sizes, zero.partition_size, strict=True):
+        for rank, ranges in enumerate(shards):
+            first, last = min(rank * part, size), min((rank + 1) * part, size)
+            if first < last:
+                ranges.append((start + first, start + last))
+        start += size
+    return layout_from(sizes, shards)
+
+
+def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[int]]]) -> Layout:
+    """A layout in which every rank has a part of all units: these ranges."""
+    return Layout(
+        unit_sizes=tuple(unit_sizes),
+        num_shards=len(shards),
+        kind=ZeroLayout.CONTIGUOUS,
+        chunk=1,
+        buckets=((tuple(range(len(unit_sizes))), tuple(range(len(shards)))),),
+        shards=tuple(tuple((start, stop) for start, stop in ranges) for ranges in shards),
+    )
+
+
+def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
+    """Name, shape and first element of every parameter, in the flat order of `layout_of`."""
+    found, start = [], 0
+    for group, offsets, shapes in zip(
+        zero.round_robin_bit16_groups, zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True
+    ):
+        for parameter, offset, like in zip(group, offsets, shapes, strict=True):
+            found.append((zero.param_names[parameter], tuple(like.shape), start + offset))
+        start += offsets[-1] + shapes[-1].numel()
+    return found
+
+
+def kinds_of(zero: Any) -> dict[str, torch.dtype]:
+    """Dtypes of all state per element, the weights first; only the weights before the first step."""
+    master = zero.single_partition_of_fp32_groups[0]
+    kinds = {MASTER: master.dtype}
+    for name, value in _state(zero, 0).items():
+        if isinstance(value, torch.Tensor) and value.shape == master.shape:
+            kinds[name] = value.dtype
+        elif isinstance(value, torch.Tensor) and value.dim():
+            why = f"its state {name!r} is neither one number nor one per element; use an elementwise optimizer"
+            raise ConfigError("optimizer.type", type(zero.optimizer).__name__, why)
+    return kinds
+
+
+def take(zero: Any, layout: Layout, rank: int, target: Block) -> None:
+    """Copy a rank's part of the state into a block of `kinds_of`."""
+    weights = zero.single_partition_of_fp32_groups
+    for group, first, last in _stretches(layout, rank):
+        for name, room in target.tensors.items():
+            source = weights[group] if name == MASTER else _state(zero, group)[name]
+            room[first:last].copy_(source.detach()[: last - first])
+
+
+def give(zero: Any, layout: Layout, rank: int, source: Block) -> None:
+    """The inverse of `take`; creates missing optimizer state. The weights still have to be gathered afterwards."""
+    with torch.no_grad():
+        for group, first, last in _stretches(layout, rank):
+            weights = zero.single_partition_of_fp32_groups[group]
+            for name, values in source.tensors.items():
+                if name == MASTER:
+                    room = weights
+                else:
+                    room = _state(zero, group).setdefault(name, torch.zeros_like(weights, dtype=values.dtype))
+                room[: last - first].copy_(values[first:last])
+
+
+def numbers_of(zero: Any) -> list[dict[str, Any]]:
+    """Per parameter group, state that is equal on all ranks, as JSON values: settings, and scalar state."""
+    found = []
+    for number, group in enumerate(zero.optimizer.param_groups):
+        settings = {name: value for name, value in group.items() if _plain(value)}
+        found.append({"settings": settings, "state": single_numbers(_state(zero, number))})
+    return found
+
+
+def single_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Optimizer state that is not per element; tensors of one number as [dtype, number]."""
+    return {
+        name: [str(value.dtype).removeprefix("torch."), value.item()] if isinstance(value, torch.Tensor) else value
+        for name, value in state.items()
+        if not isinstance(value, torch.Tensor) or value.dim() == 0
+    }
+
+
+def set_numbers(zero: Any, numbers: Sequence[Mapping[str, Any]]) -> None:
+    for number, (group, known) in enumerate(zip(zero.optimizer.param_groups, numbers, strict=True)):
+        for name, value in known["settings"].items():
+            group[name] = tuple(value) if isinstance(group.get(name), tuple) else value
+        for name, value in known["state"].items():
+            tensor = isinstance(value, list)
+            _state(zero, number)[name] = torch.tensor(value[1], dtype=getattr(torch, value[0])) if tensor else value
+
+
+def _stretches(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
+    """For each parameter group of which a rank owns a part: its number, and its place in the shard."""
+    found, local = [], 0
+    ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
+    for start, stop in layout.ranges(rank):
+        group = next(number for number, end in enumerate(ends) if start < end)
+        found.append((group, local, local + stop - start))
+        local += stop - start
+    return found
+
+
+def _state(zero: Any, group: int) -> dict[str, Any]:
+    return zero.optimizer.state[zero.single_partition_of_fp32_groups[group]]
+
+
+def _plain(value: Any) -> bool:
+    """Whether a value survives a round trip through JSON, except that tuples become lists."""
+    if isinstance(value, tuple | list):
+        return all(map(_plain, value))
+    return value is None or isinstance(value, bool | int | float | str)
+
+
+@dataclass(slots=True, kw_only=True)
+class Kept:
+    """The last two versions of this member's part of the state in one layout, and copies of others' parts.
+
+    Attributes:
+        number: of the layout; later layouts have larger numbers.
+        numbers: by version, state that is equal on all members, as JSON values.
+        digests: by version, of the whole state; missing if a loss came before all members had sent their part.
+    """
+
+    layout: Layout
+    number: int
+    rank: int
+    own: Copy
+    pool: Pool
+    numbers: dict[int, Any] = field(default_factory=dict)
+    digests: dict[int, int] = field(default_factory=dict)
+
+    def offers(self) -> tuple[ring.Holding, ...]:
+        """Every complete shard that this worker can serve: its own, and copies."""
+        return self.pool.holdings([version for version in self.own.versions if version in self.numbers])
+
+    def part(self, shard: int, version: int) -> Part:
+        copy = self.own if shard == self.rank else self.pool.copies[shard]
+        return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
+
+    def own_digest(self, slot: Slot) -> int:
+        return digest(self.layout.ranges(self.rank), slot.tensors)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Found:
+    """The newest state that the members have together.
+
+    Attributes:
+        holders: per shard of that layout, the workers that have it; owners first.
+        digest: of the whole state; None when no member knows it.
+    """
+
+    version: int
+    number: int
+    holders: Sequence[Sequence[str]]
+    layout: Layout
+    kinds: Mapping[str, torch.dtype]
+    numbers: Any
+    digest: int | None
+
+
+def survey(kept: Sequence[Kept], group: Group, began: bool) -> Found | None:
+    """Find the newest version that the members have completely; None if there is no state, and no member `began`."""
+    rows = gather_json(group, [began, [asdict(offer) for one in kept for offer in one.offers()]])
+    offers = {worker: [ring.Holding(**row) for row in rows[n][1]] for n, worker in enumerate(group.members)}
+    decision = ring.choose(offers)
+    if isinstance(decision, ring.Lost):
+        if not any(row[0] for row in rows):
+            return None
+        raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no remaining member has them")
+    mine = next((one for one in kept if one.number == decision.layout_epoch), None)
+    reports = gather_json(group, None if mine is None else _tell(mine, decision.version))
+    first = next(row for row in reports if row is not None)
+    digests = [row["digest"] for row in reports if row is not None and row["digest"] is not None]
+    layout = mine.layout if mine is not None else layout_from(*first["layout"])
+    return Found(
+        version=decision.version,
+        number=decision.layout_epoch,
+        holders=decision.holders,
+        layout=layout,
+        kinds={name: getattr(torch, dtype) for name, dtype in first["kinds"]},
+        numbers=first["numbers"],
+        digest=int(digests[0]) if digests else None,
+    )
+
+
+def fetch(found: Found, kept: Sequence[Kept], new: Kept, group: Group) -> Slot:
+    """Fill this member's part of a new layout with the version that `survey` found; every member calls it.
+
+    If a member is lost meanwhile, the kept state is unchanged.
+    """
+    plan = route(found.layout, new.layout, found.holders, group.members)
+    old = next((one for one in kept if one.number == found.number), None)
+    sources = {}
+    if old is not None:
+        shards = {offer.shard for offer in old.offers() if offer.version == found.version}
+        sources = {shard: old.part(shard, found.version) for shard in shards}
+    slot = new.own.building
+    target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
+    Remap(group, plan, sources, target, kinds=found.kinds).start().finish()
+    total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
+    if found.digest not in (None, total):
+        raise CorruptState(f"step {found.version} was committed with digest {found.digest}, but restored with {total}")
+    new.own.accept(found.version, {})
+    new.numbers[found.version], new.digests[found.version] = found.numbers, total
+    return slot
+
+
+def _tell(kept: Kept, version: int) -> dict[str, Any] | None:
+    if version not in kept.numbers:
+        return None
+    return {
+        "layout": [kept.layout.unit_sizes, kept.layout.shards],
+        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own.building.kinds.items()],
+        "numbers": kept.numbers[version],
+        "digest": None if version not in kept.digests else str(kept.digests[version]),
+    }
+
+
+COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restored:
+    step: int
+    loss: float
+    digest: int
+
+
+class State:
+    """The last two versions of this worker's part of the state, copies of others' parts, and state that all share."""
+
+    def __init__(self, engine: Engine, copies: int) -> None:
+        self._engine, self._copies = engine, copies
+        self.kept: list[Kept] = []  # the newest layout first
+        self._buffers: dict[int, list[torch.Tensor]] = {}
+
+    def finish(self) -> None:
+        """Wait until the copies of the last step are complete."""
+        if self.kept:
+            self.kept[0].pool.finish()
+
+    def settle(self) -> None:
+        """A member was lost: stop waiting for copies; those that have arrived count."""
+        for kept in self.kept:
+            kept.pool.settle()
+
+    def keep(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
+        """Copy the engine's state after a step; when this returns, the step is committed on all members.
+
+        If a member is lost meanwhile, `restore` finds out whether the step counts.
+        """
+        zero = self._engine.zero
+        if not self.kept:
+            self.kept = [self._room(kinds_of(zero), view, group)]
+        kept = self.kept[0]
+        slot = kept.own.building
+        slot.version = None
+        take(zero, kept.layout, kept.rank, slot)
+        self._engine.real.global_samples = samples
+        kept.numbers[step] = {"loss": loss, **self._numbers()}
+        kept.own.accept(step, {})
+        self._buffers[step] = self._copy_buffers()
+        rows = gather_rows(group, [signed(kept.own_digest(slot))])
+        kept.digests[step] = combine(unsigned(row[0]) for row in rows)
+        for known in (kept.numbers, kept.digests, self._buffers):
+            known.pop(step - 2, None)
+        return kept.digests[step]
+
+    def ship(self, step: int) -> None:
+        """Start to send this worker's part to its holders, during the next step."""
+        kept = self.kept[0]
+        kept.pool.start(kept.own.state(step))
+
+    def restore(self, view: View, group: Group, *, began: bool) -> Restored | None:
+        """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
+
+        If another member is lost meanwhile, the kept state is unchanged.
+        """
+        found = survey(self.kept, group, bool(self.kept) or began)
+        if found is None:
+            return None
+        zero = self._engine.zero
+        new = self._room(found.kinds, view, group)
+        slot = fetch(found, self.kept, new, group)
+        give(zero, new.layout, new.rank, slot)
+        zero.update_lp_params()
+        self._restore_buffers(found, group)
+        self._set_numbers(found.numbers)
+        older = {version: buffers for version, buffers in self._buffers.items() if version < found.version}
+        self._buffers = older | {found.version: self._copy_buffers()}
+        self.kept = [new, *(one for one in self.kept if one.number == found.number)]
+        new.pool.start(slot)
+        return Restored(step=found.version, loss=found.numbers["loss"], digest=new.digests[found.version])
+
+    def _room(self, kinds: Any, view: View, group: Group) -> Kept:
+        layout = layout_of(self._engine.zero, group.size)
+
+        def make_copy(shard: int) -> Copy:
+            return Copy(layout.ranges(shard), kinds)
+
+        holders = ring.holders(failure_domains(view.members), self._copies)
+        pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
+        return Kept(layout=layout, number=view.epoch, rank=group.rank, own=make_copy(group.rank), pool=pool)
+
+    def _numbers(self) -> dict[str, Any]:
+        real = self._engine.real
+        return {
+            "groups": numbers_of(real.optimizer),
+            "counters": [getattr(real, name) for name in COUNTERS],
+            "scheduler": None if real.lr_scheduler is None else real.lr_scheduler.state_dict(),
+        }
+
+    def _set_numbers(self, numbers: Any) -> None:
+        real = self._engine.real
+        set_numbers(real.optimizer, numbers["groups"])
+        for name, value in zip(COUNTERS, numbers["counters"], strict=True):
+            setattr(real, name, value)
+        if real.lr_scheduler is not None and numbers["scheduler"] is not None:
+            real.lr_scheduler.load_state_dict(numbers["scheduler"])
+
+    def _copy_buffers(self) -> list[torch.Tensor]:
+        return [buffer.clone() for buffer in self._engine.real.module.buffers()]
+
+    def _restore_buffers(self, found: Found, group: Group) -> None:
+        """Copy the buffers of the first holder of the version to all members."""
+        source = group.members.index(found.holders[0][0])
+        known = self._buffers.get(found.version, [])
+        for number, buffer in enumerate(self._engine.real.module.buffers()):
+            if group.rank == source:
+                buffer.copy_(known[number])
+            group.broadcast(buffer, source)

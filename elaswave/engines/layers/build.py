@@ -1,0 +1,350 @@
+"""Build what a config describes. Scheduled options are functions of the step, so no scheduler state needs saving."""
+
+import contextlib
+import copy
+import inspect
+import os
+import sys
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Set as AbstractSet
+from functools import cached_property, partial
+from types import MethodType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from elaswave.base.plugins import Registry, named
+from elaswave.config import Config, Optimizer, Precision, Rates, Training
+from elaswave.core.member import run_folder
+from elaswave.engines.layers.data.dataset import Dataset, span_of
+from elaswave.engines.layers.data.microbatch import SampleIds, sample_ids
+from elaswave.engines.layers.data.torch_dataset import At, Draws
+from elaswave.engines.layers.models.transformer import connect
+from elaswave.engines.layers.pipeline.counting import LossSum, numel
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders
+from elaswave.state.numerics.norm import rate_at
+from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.rng import Streams
+from elaswave.state.zero.adamw import AdamW
+from elaswave.state.zero.schema import Make, Options, options_of
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeIs
+
+PROBES = 8  # samples that are inspected to find how many targets a sample has
+Batch = tuple[Any, Any]
+Split = Callable[[torch.Tensor], Batch]
+OPTIMIZERS: Mapping[str, type[torch.optim.Optimizer]] = Registry("optimizer.name", {"sgd": torch.optim.SGD})
+DTYPES = {Precision.FP32: torch.float32, Precision.BF16: torch.bfloat16}
+
+
+def _next_token(rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """(batch, sequence + 1) tokens -> inputs, and targets shifted by one; each (batch, sequence)."""
+    return rows[:, :-1], rows[:, 1:]
+
+
+class MicroBatches:
+    """Chooses the samples of a micro-batch, and loads them."""
+
+    def __init__(self, training: Training, dataset: Dataset) -> None:
+        self._training, self._dataset = training, dataset
+        if not len(dataset):
+            raise ConfigError("dataset", type(dataset).__name__, "has no samples; check that it finds its files")
+        self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
+        self._own_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
+        self._draws = Draws(never=getattr(dataset, "repeatable", False))
+        self._last: tuple[Sequence[int], Batch] | None = None
+
+    def work(self, ids: Sequence[int]) -> float:
+        """A number that the time to compute these samples is proportional to; by default how many there are."""
+        weigh: Callable[[int], float] | None = getattr(self._dataset, "work", None)
+        return float(len(ids)) if weigh is None else float(sum(weigh(index) for index in ids))
+
+    @cached_property
+    def targets_per_sample(self) -> int:
+        """Nominal number of values predicted per sample; the largest of a few samples, as they may differ."""
+        some = getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset)))) if self._own_batch else [0]
+        return max(1, *(numel(self._load([index])[1]) for index in some))
+
+    def ids(self, step: int, micro_batch: int) -> SampleIds:
+        size, seed = self._training.micro_batch_size, self._training.seed
+        first = (step - 1) * self._training.train_batch_size + micro_batch * size
+        if getattr(self._dataset, "in_order", False):
+            return SampleIds(range(first, first + size), seed, first)
+        first_step, first_sample, num_samples = span_of(self._dataset, step)
+        found = sample_ids(
+            seed=seed,
+            step=step - first_step + 1,
+            micro_batch=micro_batch,
+            micro_batch_size=size,
+            train_batch_size=self._training.train_batch_size,
+            num_samples=num_samples,
+        )
+        return SampleIds((first_sample + index for index in found), seed, first)
+
+    def batch(self, ids: Sequence[int]) -> Batch:
+        if self._last is None or not _same(self._last[0], ids):
+            self._last = (ids, self._load(ids))
+        return self._last[1]
+
+    def _load(self, ids: Sequence[int]) -> Batch:
+        return self._draws.load(ids, partial(self._made, ids))
+
+    def _made(self, ids: Sequence[int], at: At) -> Batch:
+        if self._own_batch:
+            at(0)
+            return self._own_batch(ids)
+        samples = []
+        for place, index in enumerate(ids):
+            at(place)
+            samples.append(self._dataset.sample(index))
+        try:
+            rows = torch.stack(samples)
+        except (RuntimeError, TypeError) as error:
+            why = f"samples cannot be stacked: {error}; give it a method batch(ids) that returns (inputs, targets)"
+            raise ConfigError("dataset", type(self._dataset).__name__, why) from error
+        return self._split(rows)
+
+
+def _same(one: Sequence[int], other: Sequence[int]) -> bool:
+    """Whether both name the same samples with the same random draws."""
+    return one is other or (tuple(one) == tuple(other) and getattr(one, "first", 0) == getattr(other, "first", 0))
+
+
+def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum | None = None) -> Stage:
+    """The model's stage, holding no layers yet. It reads from `dataset`; its random streams are keyed by sample."""
+    train = config.training
+    streams, source = Streams(train.seed), MicroBatches(train, dataset)
+    source.batch(source.ids(1, 0))  # raises ConfigError when it cannot be made
+    stage = Stage(
+        Layers(model, seed=train.seed, loss=loss),
+        source,
+        streams,
+        make_accumulator=partial(Accumulator, numerics=train.numerics),
+        connect=lambda module: connect(module, streams),
+        dtype=DTYPES[train.precision],
+        targets_per_step=train.train_batch_size * source.targets_per_sample,
+        checkpointing=train.activation_checkpointing,
+    )
+    stage.loss.samples_per_step, stage.loss.load = train.train_batch_size, source.batch
+    return stage
+
+
+def check_squares(config: Config) -> None:
+    """Raise ConfigError unless a micro-batch is one sample: squared gradients are needed per sample."""
+    size = config.training.micro_batch_size
+    if size != 1:
+        raise ConfigError("training.micro_batch_size", size, "squared gradients per sample need 1")
+
+
+def optimizer_maker(config: Optimizer) -> Make:
+    if config.name == "adamw":
+        _check_options(torch.optim.AdamW, config.options, {"betas", "eps", "weight_decay"})
+        return partial(
+            torch.optim.AdamW if config.options else AdamW,
+            lr=config.lr,
+            betas=(config.beta1, config.beta2),
+            eps=config.eps,
+            weight_decay=config.weight_decay,
+            **config.options,
+        )
+    kind = OPTIMIZERS.get(config.name) or named("optimizer.name", config.name, ("adamw", *OPTIMIZERS))
+    _check_options(kind, config.options)
+    return partial(kind, lr=config.lr, **config.options)
+
+
+def _check_options(
+    kind: Callable[..., object], options: Mapping[str, object], settings: AbstractSet[str] = frozenset()
+) -> None:
+    known = inspect.signature(kind).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in known.values()):
+        return
+    free = sorted(known.keys() - {"params", "lr"} - settings)
+    for name, value in options.items():
+        if name not in free:
+            raise ConfigError(f"optimizer.options.{name}", value, f"unknown option; known here: {', '.join(free)}")
+
+
+Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler
+"""A function that makes an optimizer's scheduler, or a scheduler made for the optimizer that is sharded."""
+
+KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
+WALKED = 1000  # steps that are tried before training begins, so that a schedule that ends too early is refused at once
+
+
+class Scheduled:
+    """The options that a scheduler gives an optimizer's groups, found by running it on a tiny optimizer."""
+
+    def __init__(
+        self,
+        make: Callable[[], torch.optim.Optimizer],
+        schedule: Callable[[torch.optim.Optimizer], Any],
+        steps: int,
+        without: Collection[str] = (),
+    ) -> None:
+        self._make, self._schedule, self._steps, self._without = make, schedule, steps, without
+        self._begin()
+        total = getattr(self._scheduler, "total_steps", None)
+        if isinstance(total, int) and total + 1 < steps:
+            raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
+        self.at(min(steps, WALKED))
+
+    def at(self, step: int) -> Options:
+        if step <= self._step - len(self._known):
+            self._begin()
+        if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
+            self._scheduler.jump(step - 1)
+            self._step = step - 1
+            self._known.clear()
+        while self._step < step:
+            self._advance()
+            self._known.append(options_of(self._optimizer, self._without))
+        return self._known[step - self._step - 1]
+
+    def _begin(self) -> None:
+        self._optimizer = self._make()
+        _stand_still(self._optimizer)
+        try:
+            self._scheduler = self._schedule(self._optimizer)
+        except ConfigError:
+            raise
+        except (TypeError, ValueError, KeyError) as error:
+            name = getattr(self._schedule, "__name__", "")
+            raise ConfigError("schedule", name, f"cannot be made: {error}") from error
+        if isinstance(self._scheduler, ReduceLROnPlateau):
+            raise self._refuse("waits for a metric; use one that depends on the step alone, such as CosineAnnealingLR")
+        self._step = 1
+        self._known = deque([options_of(self._optimizer, self._without)], maxlen=KEPT)
+
+    def _advance(self) -> None:
+        try:
+            self._scheduler.step()
+        except (TypeError, ValueError) as error:
+            why = f"fails after step {self._step} of training.steps = {self._steps}: {error}"
+            raise self._refuse(why) from error
+        self._step += 1
+
+    def _refuse(self, why: str) -> ConfigError:
+        return ConfigError("schedule", type(self._scheduler).__name__, why)
+
+
+def _stand_still(optimizer: torch.optim.Optimizer) -> None:
+    """Replace the optimizer's step by a no-op, and suppress the schedulers' warnings about it."""
+
+    def step(self: torch.optim.Optimizer, closure: object = None) -> None: ...
+
+    step._wrapped_by_lr_sched = True  # type: ignore[attr-defined]
+    optimizer.step = MethodType(step, optimizer)  # type: ignore[method-assign]
+    optimizer._opt_called = True  # type: ignore[attr-defined]
+
+
+def is_made(schedule: object) -> "TypeIs[LRScheduler]":
+    return not isinstance(schedule, type) and hasattr(schedule, "step") and hasattr(schedule, "optimizer")
+
+
+def moved(
+    scheduler: LRScheduler, own: torch.optim.Optimizer, like: torch.optim.Optimizer
+) -> Callable[[torch.optim.Optimizer], LRScheduler]:
+    """A function that gives an optimizer a copy of this scheduler of `own`; `like` is a spare one with its groups."""
+    if scheduler.optimizer is not own:
+        raise ConfigError("schedule", type(scheduler).__name__, "was made for another optimizer than the one given")
+    kept = copy.deepcopy(scheduler, {id(own): like})
+    return lambda optimizer: copy.deepcopy(kept, {id(like): optimizer})
+
+
+ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
+
+
+def schedule_of(config: Config) -> ConfigSchedule:
+    given = config.optimizer
+    return _named(given) if given.scheduler else partial(Shape, config=given, steps=config.training.steps)
+
+
+def shape_of(config: Config) -> ConfigSchedule | None:
+    """What the config changes in the learning rates of an optimizer that the script made; None if it sets nothing."""
+    given = config.optimizer
+    if began_with_config_rates(config):
+        if os.environ.get("RANK", "0") == "0":
+            text = f"learning rates stay those of the config (optimizer.lr = {given.lr:g}), as this training began so"
+            sys.stderr.write(f"elaswave: {text}; for others, give job.shard a schedule\n")
+        return partial(_of_config, config=config)
+    if given.scheduler:
+        return _named(given)
+    known = given.model_fields_set
+    if not known & {"warmup_steps", "schedule", "min_lr"}:
+        return None
+    neutral: dict[str, Any] = {} if "warmup_steps" in known else {"warmup_steps": 0}
+    if not known & {"schedule", "min_lr"}:
+        neutral["schedule"] = Rates.CONSTANT
+    given = given.model_copy(update=neutral)
+    return partial(Shape, config=given, steps=config.training.steps, ends_at_min_lr="min_lr" in known)
+
+
+def began_with_config_rates(config: Config) -> bool:
+    """Whether this run goes on from the first release, which ignored the optimizer's rates; the same on all workers."""
+    if not config.checkpoint.resume:
+        return False
+    own = run_folder()
+    place = folders.place(config, own)
+    written = [] if own is None or place is None else folders.found(place, own.name)
+    with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
+        if written:
+            found = written[-1]
+        elif config.checkpoint.resume == folders.AUTO:
+            found = folders.find_resumable(config, own, lambda whole: "")
+        else:
+            found = folders.resolve(config.checkpoint.resume, own)
+        return found is not None and folders.read_manifest(found).rates_by_config
+    return False
+
+
+def _of_config(optimizer: torch.optim.Optimizer, config: Config) -> "Shape":
+    for group in optimizer.param_groups:
+        group["lr"] = config.optimizer.lr
+    return Shape(optimizer, config.optimizer, config.training.steps)
+
+
+class Shape:
+    """A scheduler that applies warm-up and cosine decay to each group's own learning rate.
+
+    With `ends_at_min_lr`, the largest rate decays to `min_lr`, the others in proportion; otherwise each rate decays to
+    `min_lr / lr` of itself.
+    """
+
+    def __init__(
+        self, optimizer: torch.optim.Optimizer, config: Optimizer, steps: int, *, ends_at_min_lr: bool = False
+    ) -> None:
+        self._groups, self._config, self._steps = optimizer.param_groups, config, steps
+        self._own = [float(group["lr"]) for group in self._groups]
+        peak = max(self._own)
+        falls = config.schedule is Rates.COSINE
+        if falls and ends_at_min_lr and peak < config.min_lr:
+            raise ConfigError("optimizer.min_lr", config.min_lr, f"must not exceed the optimizer's own rate, {peak}")
+        whole = (peak if ends_at_min_lr else config.lr) or 1.0
+        self._ends = [config.min_lr * (own / whole) if falls else None for own in self._own]
+        self.jump(1)
+
+    def jump(self, step: int) -> None:
+        self._step, warmup_steps = step, self._config.warmup_steps
+        for group, own, end in zip(self._groups, self._own, self._ends, strict=True):
+            group["lr"] = rate_at(step, self._steps, peak=own, end=end, warmup_steps=warmup_steps)
+
+    def step(self) -> None:
+        self.jump(self._step + 1)
+
+
+def _named(config: Optimizer) -> ConfigSchedule:
+    kind = named("optimizer.scheduler", config.scheduler, ())
+
+    def made(optimizer: torch.optim.Optimizer) -> Any:
+        try:
+            return kind(optimizer, **config.scheduler_options)
+        except (TypeError, ValueError) as error:
+            raise ConfigError("optimizer.scheduler_options", config.scheduler_options, str(error)) from error
+
+    return made

@@ -1,0 +1,4 @@
+"""Data sets, and which samples each micro-batch has.
+
+The samples are a pure function of seed, step and micro-batch, so no loader has a state.
+"""

@@ -1,0 +1,233 @@
+"""The interface of data sets, and samples cut from a stream of tokens."""
+
+import hashlib
+from bisect import bisect_right
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_leaves
+
+from elaswave.base.plugins import Registry, made, named
+from elaswave.base.splitmix import mix
+from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
+from elaswave.engines.layers.data.microbatch import SampleIds, permute
+from elaswave.engines.layers.data.tokens import (
+    SCAN_TOKENS,
+    amount,
+    check_size,
+    check_vocabulary,
+    num_samples,
+    open_tokens,
+)
+from elaswave.engines.layers.data.torch_dataset import adapted
+from elaswave.engines.layers.models.transformer import MASK
+from elaswave.errors import ConfigError
+
+DIGEST_BLOCKS = 256
+DIGEST_BLOCK_TOKENS = 1 << 16
+
+
+class Dataset(Protocol):
+    """Samples by number.
+
+    Optional members:
+
+    - `inputs_and_targets(rows)` splits a stack of samples; without it, each token predicts the next.
+    - `batch(ids)` makes inputs and targets of samples that cannot be stacked, instead of `inputs_and_targets`.
+    - `work(index)`: a number that the time to compute a sample is proportional to, such as its tokens.
+    - `in_order = True`: read samples in order, not shuffled.
+    - `repeatable = True`: samples draw nothing from global generators, so those needn't be watched.
+    """
+
+    def __len__(self) -> int: ...
+
+    def sample(self, index: int) -> torch.Tensor:
+        """Sample `index`, such as int64 tokens, (sequence_length + 1,); all have one shape and dtype."""
+        ...
+
+    def identity(self) -> str:
+        """Digest of the content, the same on every worker."""
+        ...
+
+
+class TokenDataset:
+    """A stream of tokens cut into samples; each begins with the last one of the sample before, only a target there."""
+
+    repeatable = True
+
+    def __init__(self, tokens: np.ndarray, sequence_length: int, vocabulary: int) -> None:
+        self._tokens, self.num_tokens = tokens, len(tokens)
+        self.sequence_length, self._vocabulary = sequence_length, vocabulary
+        check_vocabulary(tokens[:SCAN_TOKENS], vocabulary)
+
+    def __len__(self) -> int:
+        return num_samples(self.num_tokens, self.sequence_length)
+
+    def sample(self, index: int) -> torch.Tensor:
+        start = index * self.sequence_length
+        tokens = self._tokens[start : start + self.sequence_length + 1].astype(np.int64)
+        check_vocabulary(tokens, self._vocabulary)
+        return torch.from_numpy(tokens)
+
+    def identity(self) -> str:
+        """Digest of the length and of evenly spaced blocks; of all tokens unless there are many."""
+        digest = hashlib.sha256(f"{self._tokens.dtype} {len(self._tokens)}".encode())
+        stride = max(DIGEST_BLOCK_TOKENS, -(-len(self._tokens) // DIGEST_BLOCKS))
+        for start in range(0, len(self._tokens), stride):
+            digest.update(np.ascontiguousarray(self._tokens[start : start + DIGEST_BLOCK_TOKENS]).data)
+        return digest.hexdigest()[:16]
+
+
+SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
+
+
+class MaskedDataset:
+    """Samples of another data set, of at least 2 tokens, with the same number of tokens masked in each."""
+
+    repeatable = True
+
+    def __init__(self, tokens: Dataset, sequence_length: int) -> None:
+        self._tokens, self._length = tokens, sequence_length
+        self._masked = max(1, round(SHARE * sequence_length))
+
+    def __len__(self) -> int:
+        return len(self._tokens)
+
+    def sample(self, index: int) -> torch.Tensor:
+        """Sample `index` as int64: its tokens, partly masked, then the original tokens at the masked positions."""
+        tokens = self._tokens.sample(index)[: self._length]
+        places = torch.tensor(self._places(index))
+        return torch.cat([tokens.index_fill(0, places, MASK), tokens[places]])
+
+    def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """(batch, sequence + masked) -> tokens (batch, sequence) and the masked originals (batch, masked)."""
+        return rows[:, : self._length], rows[:, self._length :]
+
+    def identity(self) -> str:
+        return f"{self._tokens.identity()}-masked-{self._masked}"
+
+    def _places(self, index: int) -> list[int]:
+        return sorted(permute(place, self._length, mix(index)) for place in range(self._masked))
+
+
+# A sequence of tasks: the step alone determines which data it reads, so a change of task moves no state.
+
+
+class Switched:
+    """The samples of all tasks, (first step, data), one after the other; the first begins with step 1."""
+
+    def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
+        self._steps, self._parts = [step for step, _ in tasks], [data for _, data in tasks]
+        self._starts = list(accumulate((len(part) for part in self._parts), initial=0))
+        self.repeatable = all(getattr(part, "repeatable", False) for part in self._parts)
+        for number, part in enumerate(self._parts):
+            if getattr(part, "in_order", False):
+                why = "a stream has no end, so no task can follow it; give data with __len__ and __getitem__"
+                raise ConfigError(_place(number), type(part).__name__, why)
+        kinds = [_kind(part) for part in self._parts]
+        for number, kind in enumerate(kinds):
+            if kind != kinds[0]:
+                why = f"its samples are {kind[0]}, those of the first task {kinds[0][0]}, or are split differently"
+                raise ConfigError(_place(number), type(self._parts[number]).__name__, why)
+        if split := getattr(self._parts[0], "inputs_and_targets", None):
+            self.inputs_and_targets: Callable[[torch.Tensor], tuple[Any, torch.Tensor]] = split
+        if hasattr(self._parts[0], "batch"):
+            self.batch: Callable[[Sequence[int]], tuple[Any, Any]] = self._batch
+
+    def __len__(self) -> int:
+        return self._starts[-1]
+
+    def sample(self, index: int) -> torch.Tensor:
+        task = self._task_of(index)
+        return self._parts[task].sample(index - self._starts[task])
+
+    def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
+        task = self._task_of(ids[0])
+        own: Any = self._parts[task]
+        local = [index - self._starts[task] for index in ids]
+        return own.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
+
+    def _task_of(self, index: int) -> int:
+        return bisect_right(self._starts, index) - 1
+
+    def span(self, step: int) -> tuple[int, int, int]:
+        task = bisect_right(self._steps, step) - 1
+        return self._steps[task], self._starts[task], len(self._parts[task])
+
+    def identity(self) -> str:
+        text = " ".join(f"{step} {part.identity()}" for step, part in zip(self._steps, self._parts, strict=True))
+        return hashlib.sha256(text.encode()).hexdigest()[:16]
+
+
+def span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
+    """First step and first sample of the task that a step belongs to, and its number of samples."""
+    return dataset.span(step) if isinstance(dataset, Switched) else (1, 0, len(dataset))
+
+
+def _place(number: int) -> str:
+    return f"data.switches.{number - 1}.source" if number else "data.source"
+
+
+def _kind(data: Dataset) -> tuple[str, object]:
+    if batch := getattr(data, "batch", None):
+        parts = [x for x in tree_leaves(batch([0])) if isinstance(x, torch.Tensor)]
+        return " and ".join(f"{x.dim()} dims of {x.dtype}" for x in parts), "batch"  # sizes may differ
+    sample = data.sample(0)
+    return f"{tuple(sample.shape)} {sample.dtype}", getattr(type(data), "inputs_and_targets", None)
+
+
+MADE_FOR_MODELS: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
+"""By source: (config, number of the task) or (config) -> data."""
+
+
+def build_dataset(config: Config) -> Dataset:
+    first = _open(config, config.data.source, config.data.path, "data", 0)
+    if not config.data.switches:
+        return first
+    later = [
+        (switch.step, _open(config, switch.source, switch.path, f"data.switches.{number}", number + 1))
+        for number, switch in enumerate(config.data.switches)
+    ]
+    return Switched([(1, first), *later])
+
+
+def _open(config: Config, source: str, path: str, place: str, number: int) -> Dataset:
+    if ":" in source:
+        dataset = _own(config, source)
+    elif source in MADE_FOR_MODELS:
+        dataset = made(f"{place}.source", source, MADE_FOR_MODELS[source], config, number)
+    elif source == "masked":
+        dataset = _masked(config.model)
+    else:
+        tokens = open_tokens(source, Path(path), config.data)
+        dataset = TokenDataset(tokens, config.model.sequence_length, config.model.vocabulary)
+    key, value = (f"{place}.path", path) if source in FILE_SOURCES else (f"{place}.source", source)
+    check_size(config, key, value, len(dataset), _amount(dataset))
+    return dataset
+
+
+def _own(config: Config, source: str) -> Dataset:
+    dataset = made("data.source", source, named("data.source", source, SOURCES), config)
+    if any(hasattr(dataset, way) for way in ("__getitem__", "__iter__")):
+        dataset = adapted(dataset, config.training.train_batch_size, config.training.seed)
+    if missing := [method for method in ("__len__", "sample", "identity") if not hasattr(dataset, method)]:
+        raise ConfigError("data.source", source, f"lacks {' and '.join(missing)}")
+    return dataset
+
+
+def _masked(model: Model) -> Dataset:
+    if model.sequence_length < 2:
+        why = "masked data needs at least 2: one stays visible"
+        raise ConfigError("model.sequence_length", model.sequence_length, why)
+    tokens = open_tokens("stdlib", Path(), Data())
+    return MaskedDataset(TokenDataset(tokens, model.sequence_length, model.vocabulary), model.sequence_length)
+
+
+def _amount(dataset: Dataset) -> str:
+    if isinstance(dataset, TokenDataset):
+        return amount(dataset.num_tokens, dataset.sequence_length)
+    return f"{len(dataset)} samples"

@@ -1,0 +1,54 @@
+"""Which samples a micro-batch has: a pure function of seed, step and id, so there is no loader state to lose.
+
+Each epoch has a keyed permutation: a Feistel network over the next power of four, repeated until the result is in
+range (Black and Rogaway, https://doi.org/10.1007/3-540-45760-7_9).
+"""
+
+from collections.abc import Iterable
+from typing import Self
+
+from elaswave.base.splitmix import mix
+
+ROUNDS = 4
+
+
+class SampleIds(tuple[int, ...]):
+    """Samples of a micro-batch; the run has read `first` samples before, so each epoch has other random draws."""
+
+    seed: int
+    first: int
+
+    def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
+        made = super().__new__(cls, ids)
+        made.seed, made.first = seed, first
+        return made
+
+    def key(self, place: int) -> int:
+        return mix(mix(self.seed) ^ (self.first + place))
+
+
+def sample_ids(
+    *, seed: int, step: int, micro_batch: int, micro_batch_size: int, train_batch_size: int, num_samples: int
+) -> tuple[int, ...]:
+    first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
+    found = []
+    for position in range(first, first + micro_batch_size):
+        round_of_data, index = divmod(position, num_samples)
+        found.append(permute(index, num_samples, mix(mix(seed) ^ round_of_data)))
+    return tuple(found)
+
+
+def permute(index: int, size: int, key: int) -> int:
+    half_bits = max(1, ((size - 1).bit_length() + 1) // 2)
+    while True:
+        index = _feistel(index, half_bits, key)
+        if index < size:
+            return index
+
+
+def _feistel(value: int, half_bits: int, key: int) -> int:
+    mask = (1 << half_bits) - 1
+    left, right = value >> half_bits, value & mask
+    for number in range(ROUNDS):
+        left, right = right, left ^ (mix(key ^ (number << 56) ^ right) & mask)
+    return left << half_bits | right

@@ -1,0 +1,470 @@
+"""Read texts of any source and encoding as one array of tokens; without torch, so that the CLI can check them first."""
+
+import contextlib
+import csv
+import fcntl
+import hashlib
+import os
+import re
+import sysconfig
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from elaswave.base.encoding import detect, is_plain, read_text
+from elaswave.config import Config, Data
+from elaswave.errors import ConfigError
+
+BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
+SKIPPED_NAMED = 5
+SNIFFED_BYTES = 4096  # bytes to read of each file to see whether it is text
+PIECE = 1 << 20  # bytes or characters to read at once
+CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1b"))  # control characters that texts don't contain
+WRAPPED = {
+    b"%PDF-": "a PDF",
+    b"PK\x03\x04": "a zip archive, as .docx and .xlsx are",
+    b"\x1f\x8b": "compressed by gzip",
+    b"BZh": "compressed by bzip2",
+    b"\xfd7zXZ\x00": "compressed by xz",
+    b"\x28\xb5\x2f\xfd": "compressed by zstd",
+}
+"""First bytes of file formats that wrap text."""
+
+
+@dataclass(frozen=True, slots=True)
+class Texts:
+    texts: tuple[Path, ...]
+    skipped: tuple[tuple[Path, str], ...]
+
+    def summary(self, folder: Path) -> str:
+        listed = ", ".join(f"{file.relative_to(folder)} ({why})" for file, why in self.skipped[:SKIPPED_NAMED])
+        more = f", and {len(self.skipped) - SKIPPED_NAMED} more" if len(self.skipped) > SKIPPED_NAMED else ""
+        return f"{len(self.texts)} texts; skipped: {listed or 'nothing'}{more}"
+
+
+def find_texts(path: Path) -> Texts:
+    """Find the text files below a folder, without hidden ones; for a file, the file itself."""
+    if not path.is_dir():
+        return Texts((path,), ())
+    texts, skipped = [], []
+    for file in sorted(path.rglob("*")):
+        if not file.is_file():
+            continue
+        if is_hidden(file, path):
+            skipped.append((file, "hidden"))
+        elif wrapping := wrapped_as(file):
+            skipped.append((file, wrapping))
+        elif is_text(file):
+            texts.append(file)
+        else:
+            skipped.append((file, "not a text"))
+    return Texts(tuple(texts), tuple(skipped))
+
+
+def is_hidden(file: Path, folder: Path) -> bool:
+    """Whether a file, or a folder on the way to it, is hidden or belongs to Python's cache."""
+    return any(part.startswith(".") or part == "__pycache__" for part in file.relative_to(folder).parts)
+
+
+def wrapped_as(file: Path) -> str:
+    """The name of the format if the file wraps text (PDF, zip, ...), else an empty string."""
+    with file.open("rb") as opened:
+        start = opened.read(SNIFFED_BYTES)
+    return next((name for mark, name in WRAPPED.items() if start.startswith(mark)), "")
+
+
+def is_text(file: Path) -> bool:
+    with file.open("rb") as opened:
+        start = opened.read(SNIFFED_BYTES)
+    return detect(start)[1] != "utf-8" or not any(byte in CONTROLS for byte in start)
+
+
+def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
+    """A file as bytes to train on, in pieces: a text as UTF-8, anything else unchanged; raises the errors of `read`."""
+    if encoding == BINARY or not (encoding or wrapped_as(file) or is_text(file)):
+        with file.open("rb") as opened:
+            yield from iter(partial(opened.read, PIECE), b"")
+    elif not encoding and is_plain(file):
+        with file.open(encoding="utf-8") as opened:  # with any line ends
+            yield from map(str.encode, iter(partial(opened.read, PIECE), ""))
+    else:
+        yield read_text_file(file, encoding).encode()
+
+
+def read_text_file(file: Path, encoding: str = "") -> str:
+    if wrapping := wrapped_as(file):
+        raise ConfigError("data.path", str(file), f"is {wrapping}; unpack it, or save its text")
+    try:
+        return read_text(file, encoding)
+    except ValueError as error:
+        why = str(error) if encoding else f"{error}; or name its encoding, such as --data.encoding=cp1252"
+        raise ConfigError("data.path", str(file), why) from error
+
+
+# Columns of tables such as CSV, as people and spreadsheets save them. No value is ever taken from another column: rows
+# that don't fit the header are refused by name. Only empty cells to the right of the table and empty rows are left out.
+
+SEPARATORS = ",;\t|"  # separators between columns; spreadsheets don't use the comma in countries that write 0,5
+CELL_MAX = 1 << 30
+SEARCHED = 20  # first lines in which the header is searched
+WHOLE = re.compile(r"\s*[+-]?\d+\s*")
+NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*")
+GAPS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
+"""What programs write into columns of numbers where one is missing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Table:
+    """A column of a table in UTF-8, with any line ends; its name without regard to case and outer spaces."""
+
+    file: Path
+    name: str
+    column: str
+
+    def values(self) -> Iterator[str]:
+        csv.field_size_limit(CELL_MAX)
+        sign, is_spaced = self._layout()
+        with self.file.open(encoding="utf-8") as opened:
+            rows = csv.reader(opened, delimiter=sign, skipinitialspace=is_spaced, strict=True)
+            header, place, number = list[str](), 0, 0
+            try:
+                for row in rows:
+                    if not any(map(str.strip, row)) or (not header and _names_separator("".join(row))):
+                        continue
+                    if not header:
+                        header, place = row, self._place(row)
+                        continue
+                    number += 1
+                    self._check(row, len(header), place, f"row {number} (line {rows.line_num})")
+                    yield row[place]
+            except csv.Error as error:
+                why = f"line {rows.line_num}: {error}; put texts in quotes, and double the quotes within"
+                raise ConfigError("data.path", self.name, why) from error
+
+    def _check(self, row: Sequence[str], width: int, place: int, where: str) -> None:
+        if any(map(str.strip, row[width:])):
+            why = f"{where} has {len(row)} values for {width} columns; put texts with a separator in quotes"
+            raise ConfigError("data.path", self.name, why)
+        if len(row) <= place or not row[place].strip():
+            raise ConfigError("data.column", self.column, f"{where} has no value there; remove the row or fill it")
+
+    def _layout(self) -> tuple[str, bool]:
+        """The separator, and whether spaces follow it: that with which one of the first lines has the column."""
+        with self.file.open(encoding="utf-8") as opened:
+            lines = [opened.readline(CELL_MAX) for _ in range(SEARCHED)]
+        filled = [line for line in lines if line.strip(f"{SEPARATORS} \n")]
+        if not filled:
+            raise ConfigError("data.path", self.name, "it has no rows")
+        if _names_separator(filled[0]):
+            return filled[0].strip("\n")[4:5] or SEPARATORS[0], False
+        for line in filled:
+            for sign in SEPARATORS:
+                names = _cells(line, sign)
+                if plain(self.column) not in map(plain, names):
+                    continue
+                if line is not filled[0]:
+                    why = f"the header seems to be in line {lines.index(line) + 1}; delete the lines above it"
+                    raise ConfigError("data.path", self.name, why)
+                others = [name for name in names[1:] if name.strip()]
+                return sign, bool(others) and all(name.startswith(" ") for name in others)
+        raise self._lacking(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
+
+    def _place(self, header: Sequence[str]) -> int:
+        found = [place for place, name in enumerate(header) if plain(name) == plain(self.column)]
+        found = [place for place in found if header[place].strip() == self.column.strip()] or found
+        if len(found) > 1:
+            raise ConfigError("data.column", self.column, f"{len(found)} columns have this name; rename all but one")
+        if not found:
+            raise self._lacking(header)
+        return found[0]
+
+    def _lacking(self, header: Sequence[str]) -> ConfigError:
+        names = ", ".join(name.strip() for name in header if name.strip())
+        return ConfigError("data.column", self.column, f"use one of {names}")
+
+
+def hold_tokens(tables: Sequence[Table]) -> bool:
+    """Read all rows to check them; returns whether the column has whole numbers alone, which are token ids."""
+    number, may_be_tokens, may_be_numbers, has_number = 0, True, True, False
+    for value in (value for table in tables for value in table.values()):
+        number += 1
+        if may_be_numbers:  # in most columns only until the first value
+            is_number = NUMBER.fullmatch(value) is not None
+            has_number |= is_number
+            may_be_numbers = is_number or value.strip() in GAPS
+            may_be_tokens = may_be_tokens and WHOLE.fullmatch(value) is not None
+    if not number:
+        raise ConfigError("data.path", tables[0].name, "it has no rows")
+    if may_be_numbers and has_number and not may_be_tokens:
+        raise ConfigError("data.column", tables[0].column, "holds numbers; name a column of texts or of token ids")
+    return may_be_numbers and may_be_tokens
+
+
+def plain(name: str) -> str:
+    return name.strip().casefold()
+
+
+def _cells(line: str, sign: str) -> list[str]:
+    return next(csv.reader([line], delimiter=sign), [])
+
+
+def _names_separator(line: str) -> bool:
+    """Whether this is the line that Excel puts above a table to name its separator."""
+    return line.strip().lower().startswith("sep=") and len(line.strip()) <= len("sep=;")
+
+
+ROWS_READ = 1000
+READERS = {
+    ".csv": "csv",
+    ".json": "json",
+    ".jsonl": "json",
+    ".ndjson": "json",
+    ".parquet": "parquet",
+    ".tsv": "csv",
+    ".txt": "text",
+}
+"""File suffix -> format name in `datasets`."""
+TEXTS = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
+
+
+def rows_of(path: Path, files: Sequence[Path], data: Data, aside: Path) -> tuple[Iterator[Sequence[Any]], bool]:
+    """Batches of a column's values, and whether they are token ids; keep the files in `aside` until all are read."""
+    is_saved = (path / "dataset_info.json").exists()
+    kinds = {"saved"} if is_saved else {READERS.get(file.suffix.lower(), "") for file in files}
+    if len(kinds) != 1 or "" in kinds:
+        why = f"name a folder of save_to_disk, or files of one kind of {', '.join(READERS)}"
+        raise ConfigError("data.path", str(path), why)
+    kind = kinds.pop()
+    if kind in ("saved", "parquet"):
+        return _of_datasets(kind, path, files, data.column)
+    readable = [_in_utf8(file, data.encoding, aside / f"{number}-{file.name}") for number, file in enumerate(files)]
+    if kind != "csv":
+        return _of_datasets(kind, path, readable, data.column)
+    tables = [Table(found, str(file), data.column) for found, file in zip(readable, files, strict=True)]
+    tokenized = hold_tokens(tables)
+    values = (value for table in tables for value in table.values())
+    cells = map(int, values) if tokenized else values
+    return iter(lambda: list(islice(cells, ROWS_READ)), []), tokenized
+
+
+def _of_datasets(kind: str, path: Path, files: Sequence[Path], column: str) -> tuple[Iterator[Sequence[Any]], bool]:
+    try:
+        import datasets
+    except ImportError as error:
+        raise ConfigError("data.source", "datasets", "needs the package: pip install 'elaswave[hf]'") from error
+    if kind == "saved":
+        found = datasets.load_from_disk(path)
+    else:
+        try:
+            found = datasets.load_dataset(kind, data_files=[str(file) for file in files], split="train")
+        except (datasets.exceptions.DatasetGenerationError, ValueError, StopIteration) as error:
+            empty = isinstance(error, StopIteration) or "corresponds to no data" in str(error)
+            cause = "it has no rows" if empty else " ".join(str(error.__cause__ or error).split())
+            raise ConfigError("data.path", str(path), f"cannot be read as {kind}: {cause[:300]}") from error
+    if column not in found.column_names:
+        column = next((name for name in found.column_names if plain(name) == plain(column)), column)
+    if column not in found.column_names:
+        raise ConfigError("data.column", column, f"use one of {', '.join(found.column_names)}")
+    tokenized = _holds_tokens(found, column)
+    starts = range(0, len(found), ROWS_READ)
+    return (_filled(found[start : start + ROWS_READ][column], column, start) for start in starts), tokenized
+
+
+def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
+    """The file itself if it is plain UTF-8, else a copy that is: `datasets` would misread other encodings."""
+    if encoding in ("", BINARY) and is_plain(file):
+        return file
+    copy.write_text(read_text_file(file, "" if encoding == BINARY else encoding), encoding="utf-8")
+    return copy
+
+
+def _holds_tokens(found: Any, column: str) -> bool:
+    kind = found.features[column]
+    inner = getattr(kind, "feature", kind)
+    dtype = getattr(inner, "dtype", "")
+    if "int" in dtype:
+        return True
+    if inner is kind and (dtype in TEXTS or all(value is None for value in found[column])):
+        return False
+    texts = [name for name, kind in found.features.items() if getattr(kind, "dtype", "") in TEXTS]
+    remedy = f"use one of {', '.join(texts)}" if texts else "name data with a column of texts or of token ids"
+    raise ConfigError("data.column", column, f"holds {dtype or 'neither texts nor token ids'}; {remedy}")
+
+
+def _filled(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]:
+    for number, row in enumerate(rows, first + 1):
+        if row is None:
+            raise ConfigError("data.column", column, f"row {number} has no value there; remove the row or fill it")
+    return rows
+
+
+CACHE = "XDG_CACHE_HOME"
+FORMAT = 4  # version of the files in the cache; raise it to have them made again
+
+
+def stream_of(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.ndarray:
+    """All tokens of some files, mapped from this user's cache; `source` is `text`, one text per file, or `datasets`."""
+    tokenizer = _tokenizer(data.tokenizer)
+    is_large = tokenizer is not None and tokenizer.get_vocab_size() > 1 << 16
+    dtype = np.dtype(np.uint8 if tokenizer is None else np.uint32 if is_large else np.uint16)
+    folder = _cache()
+    key = _key(data, source, files)
+    with (folder / f"{key}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as aside:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # one worker per machine makes the file, the others wait
+        for made in (np.uint8, np.uint16, np.uint32):
+            if (place := folder / f"{key}.{np.dtype(made).name}").exists():
+                return _mapped(place, np.dtype(made))
+        if source == "datasets":
+            rows, ready = rows_of(path, files, data, Path(aside))
+            dtype = np.dtype(np.uint32) if ready else dtype
+            encode = iter if ready else _encoder(tokenizer)
+        elif tokenizer is None:
+            rows, encode = [joined(files, data.encoding)], partial(map, partial(np.frombuffer, dtype=np.uint8))
+        else:
+            rows, encode = ([read_text_file(file, data.encoding)] for file in files), _encoder(tokenizer)
+        place = folder / f"{key}.{dtype.name}"
+        _write(place, dtype, (tokens for texts in rows for tokens in encode(texts)))
+        return _mapped(place, dtype)
+
+
+def _mapped(place: Path, dtype: np.dtype) -> np.ndarray:
+    return np.memmap(place, dtype, mode="r") if place.stat().st_size else np.empty(0, dtype)
+
+
+def _cache() -> Path:
+    try:
+        folder = Path(os.environ.get(CACHE) or Path.home() / ".cache") / "elaswave" / "tokens"
+        folder.mkdir(parents=True, exist_ok=True)
+    except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
+        raise ConfigError(CACHE, os.environ.get(CACHE, ""), f"{error}; name a folder that can be written") from error
+    return folder
+
+
+def _write(place: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
+    """Write a file of tokens; `place` exists only once the file is complete."""
+    aside = place.with_suffix(f".{os.getpid()}")
+    try:
+        with aside.open("wb") as file:
+            for tokens in texts:
+                file.write(np.asarray(tokens, dtype).tobytes())
+        os.replace(aside, place)
+    finally:
+        aside.unlink(missing_ok=True)
+
+
+def _tokenizer(path: str) -> Any:
+    if not path:
+        return None
+    try:
+        from tokenizers import Tokenizer
+    except ImportError as error:
+        raise ConfigError("data.tokenizer", path, "needs a package: pip install 'elaswave[hf]'") from error
+    try:
+        tokenizer = Tokenizer.from_str(read_text(Path(path)))
+    except Exception as error:  # the package has no class of its own for errors
+        raise ConfigError("data.tokenizer", path, f"cannot be read: {error}") from error
+    tokenizer.no_truncation()  # transformers saves these settings of its last call; they would cut texts
+    tokenizer.no_padding()
+    return tokenizer
+
+
+def joined(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
+    """The bytes of text files, in pieces, with a line end between two files."""
+    for number, file in enumerate(files):
+        if number:
+            yield b"\n"
+        yield from as_bytes(file, encoding)
+
+
+def _encoder(tokenizer: Any) -> Callable[[Any], Iterator[Any]]:
+    if tokenizer is None:
+        return lambda texts: ([*text.encode(), 10] for text in texts)
+    return lambda texts: (encoded.ids for encoded in tokenizer.encode_batch_fast(list(texts)))
+
+
+def _key(data: Data, source: str, files: Sequence[Path]) -> str:
+    """Name of the cache file: depends on the settings and on the current state of the files."""
+    digest = hashlib.sha256(f"{FORMAT} {source} {data.column} {data.encoding}".encode())
+    if data.tokenizer:
+        digest.update(Path(data.tokenizer).read_bytes())
+    for file in files:
+        state = file.stat()
+        digest.update(f"{file.resolve()} {state.st_size} {state.st_mtime_ns}".encode())
+    return digest.hexdigest()[:24]
+
+
+STDLIB_BYTES_MAX = 4 << 20
+HELD_BYTES_MAX = 16 << 20  # each process holds texts up to this size; larger ones are mapped from a file that all share
+SCAN_TOKENS = 1 << 22  # tokens to check before the run; the others are checked when they are used
+
+
+def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
+    """The tokens of one task, unsigned integers."""
+    try:
+        if source == "datasets" or (source == "text" and data.tokenizer):
+            files = find_texts(path).texts if source == "text" else _files(path)
+            return stream_of(data, source, path, files)
+        if source == "stdlib":
+            return np.frombuffer(stdlib_text(), np.uint8)
+        if source == "tokens":
+            return np.memmap(path, np.uint16, mode="r")
+        files = find_texts(path).texts
+        if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
+            with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
+                return stream_of(data, source, path, files)
+        return np.frombuffer(b"".join(joined(files, data.encoding)), np.uint8)
+    except ConfigError:
+        raise
+    except (OSError, ValueError) as error:
+        raise ConfigError("data.path", str(path), f"cannot be read: {error}") from error
+
+
+@cache
+def stdlib_text() -> bytes:
+    """Source text of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
+    parts, room = [], STDLIB_BYTES_MAX
+    for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
+        parts.append(file.read_bytes()[:room])
+        room -= len(parts[-1])
+        if not room:
+            break
+    return b"".join(parts)
+
+
+def num_samples(num_tokens: int, sequence_length: int) -> int:
+    """The number of samples; each needs one more token than its length, shared with the next sample."""
+    return max(0, (num_tokens - 1) // sequence_length)
+
+
+def check_vocabulary(tokens: np.ndarray, vocabulary: int) -> None:
+    if len(tokens) and (largest := int(tokens.max())) >= vocabulary:
+        raise ConfigError("model.vocabulary", vocabulary, f"the data has token {largest}; raise it")
+
+
+def check_size(config: Config, key: str, value: str, samples: int, size: str) -> None:
+    if samples < (needed := config.training.train_batch_size):
+        remedy = "use more data or a smaller batch"
+        raise ConfigError(key, value, f"has {size}; one step needs training.train_batch_size = {needed}; {remedy}")
+
+
+def amount(num_tokens: int, sequence_length: int) -> str:
+    return f"{num_tokens} tokens, that is {num_samples(num_tokens, sequence_length)} samples of {sequence_length}"
+
+
+def try_out(config: Config, key: str, source: str, path: str) -> None:
+    """Open the tokens of a task as every worker will, before the run; the cache keeps them for the workers."""
+    tokens, length = open_tokens(source, Path(path), config.data), config.model.sequence_length
+    check_vocabulary(tokens[:SCAN_TOKENS], config.model.vocabulary)
+    check_size(config, key, path, num_samples(len(tokens), length), amount(len(tokens), length))
+
+
+def _files(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
+    return [file for file in sorted(path.rglob("*")) if file.is_file() and not is_hidden(file, path)]

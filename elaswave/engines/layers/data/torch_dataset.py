@@ -1,0 +1,282 @@
+"""Read torch's data sets, map-style and iterable, as samples by number."""
+
+import hashlib
+import operator
+import pickle
+import random
+import warnings
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from torch.utils._pytree import tree_leaves
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
+
+from elaswave.base.splitmix import mix
+from elaswave.engines.layers.data.microbatch import SampleIds
+from elaswave.errors import ConfigError
+
+# Random draws while samples are loaded, such as augmentations, are the same for a sample on any worker, at any time:
+# global generators are seeded for each sample, and then get back the state that the script left them in.
+
+T = TypeVar("T")
+At = Callable[[int], None]
+"""Called with a sample's place in the batch, before that sample is loaded: seeds the generators for it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Generator:
+    state: Callable[[], Any]
+    restore: Callable[[Any], object]
+    seed: Callable[[int], object]
+    same: Callable[[Any, Any], bool] = operator.eq
+
+
+GENERATORS = (
+    Generator(
+        torch.default_generator.get_state,
+        torch.default_generator.set_state,
+        torch.default_generator.manual_seed,  # torch.manual_seed also looks at every device: 1000 times slower
+        torch.equal,
+    ),
+    Generator(  # for functions such as `np.random.rand`
+        partial(np.random.get_state, legacy=False),
+        np.random.set_state,
+        lambda key: np.random.seed(key & 0xFFFFFFFF),
+        lambda one, other: pickle.dumps(one) == pickle.dumps(other),
+    ),
+    Generator(random.getstate, random.setstate, random.seed),
+)
+
+
+class Draws:
+    """Loads samples of one data set with seeded generators.
+
+    Only generators that the data set has used are seeded, or all (`always`); at the first use of another one, the
+    samples are loaded again. With `never`, the data set promises to use none.
+    """
+
+    def __init__(self, *, always: bool = False, never: bool = False) -> None:
+        self._generators: tuple[Generator, ...] = () if never else GENERATORS
+        self._drawn: set[Generator] = set(self._generators if always else ())
+
+    def load(self, ids: Sequence[int], make: Callable[[At], T]) -> T:
+        def at(place: int) -> None:
+            if self._drawn:
+                key = ids.key(place) if isinstance(ids, SampleIds) else mix(ids[place])
+                for generator in self._drawn:
+                    generator.seed(key)
+
+        while True:
+            before = [(generator, generator.state()) for generator in self._generators]
+            touched = set[Generator]()
+            try:
+                found = make(at)
+            finally:
+                for generator, state in before:
+                    if not generator.same(state, generator.state()):
+                        generator.restore(state)
+                        touched.add(generator)
+            if touched <= self._drawn:
+                return found
+            self._drawn |= touched
+
+
+PROBES = 8  # number of samples in the digest that identifies a data set, besides its length
+ROUNDS_KEPT = 3  # steps whose samples are kept of a stream: the current one, and those that a rollback may return to
+
+
+class Collated:
+    """Collates pairs (input, target) by the data set's own `collate(samples)`, or else torch's `default_collate`."""
+
+    repeatable = True
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset, self._name = dataset, type(dataset).__name__
+        self._collate: Callable[[list[Any]], Any] = getattr(dataset, "collate", default_collate)
+        self.probes: Sequence[int] = [0]  # samples that may differ in their number of targets
+
+    def sample(self, index: int) -> Any:
+        return self._load([index], lambda samples: samples[0])
+
+    def batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
+        return self._load(ids, self.collated)
+
+    def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
+        raise NotImplementedError
+
+    def collated(self, samples: list[Any]) -> tuple[Any, Any]:
+        try:
+            found = self._collate(samples)
+        except (RuntimeError, TypeError, ValueError, KeyError) as error:
+            why = f"samples cannot be put together: {' '.join(str(error).split())[:300]}"
+            fix = "give them one shape, or the data set a method collate(samples) that returns (inputs, targets)"
+            raise self.refuse(f"{why}; {fix}") from error
+        if not isinstance(found, tuple | list) or len(found) != 2:
+            raise self.refuse(f"collate(samples) returns a {type(found).__name__}; return (inputs, targets)")
+        inputs, targets = found
+        if not any(isinstance(part, torch.Tensor) for part in tree_leaves(targets)):
+            raise self.refuse(f"targets are {type(targets).__name__} without a tensor; return numbers or tensors")
+        return inputs, targets
+
+    def check(self, sample: Any) -> None:
+        if isinstance(sample, tuple | list) and len(sample) == 2:
+            return
+        if isinstance(sample, Mapping):
+            names = ", ".join(map(str, sample))
+            kind = f"a dict of {names}; return a pair (dict of inputs, target), such as (sample, sample.pop('labels'))"
+        elif isinstance(sample, torch.Tensor):
+            kind = "a tensor alone; return a pair (input, target): (x, x) if the model should reproduce its input"
+        else:
+            size = f" of {len(sample)}" if isinstance(sample, tuple | list) else ""
+            kind = f"a {type(sample).__name__}{size}; return a pair (input, target); several inputs are a tuple or dict"
+        raise self.refuse(f"a sample is {kind}")
+
+    def refuse(self, why: str) -> ConfigError:
+        return ConfigError("dataset", self._name, why)
+
+    def digest(self, size: int, samples: list[Any]) -> str:
+        digest = hashlib.sha256(f"{self._name} {size}".encode())
+        for sample in samples:
+            for part in tree_leaves(self.collated([sample])):
+                is_tensor = isinstance(part, torch.Tensor)
+                digest.update(part.contiguous().numpy().tobytes() if is_tensor else repr(part).encode())
+        return digest.hexdigest()[:16]
+
+
+class MapStyle(Collated):
+    """A `torch.utils.data.Dataset` of pairs; sample i is the same on every worker, apart from random draws."""
+
+    def __init__(self, dataset: Any) -> None:
+        super().__init__(dataset)
+        self._draws = Draws(never=_draws_nothing(dataset))
+        if not len(dataset):
+            raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
+        self.check(self.sample(0))
+        if self._collate is not default_collate:
+            self.probes = range(min(PROBES, len(dataset)))
+        if callable(work := getattr(dataset, "work", None)):
+            self.work: Callable[[int], float] = work
+
+    def __len__(self) -> int:
+        return len(self._dataset)
+
+    def identity(self) -> str:
+        size = len(self)
+        probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
+        return self._load(probes, lambda samples: self.digest(size, samples))
+
+    def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
+        def make(at: At) -> Any:
+            samples = []
+            for place, index in enumerate(ids):
+                at(place)
+                samples.append(self._dataset[index])
+            return use(samples)
+
+        return self._draws.load(ids, make)
+
+
+class Streamed(Collated):
+    """A `torch.utils.data.IterableDataset` of pairs (input, target); sample i is the i-th that it yields.
+
+    Every worker reads the whole stream, which yields the same samples in the same order each time, apart from draws
+    from the global generators. When it ends, it is read again; also when a sample is needed that is no longer kept. A
+    stream that can be read only once, such as a generator or an open file, must have enough samples for the whole run.
+    """
+
+    in_order = True
+
+    def __init__(self, dataset: Any, train_batch_size: int, seed: int = 0) -> None:
+        super().__init__(dataset)
+        self._keep, self._seed = max(PROBES, ROUNDS_KEPT * train_batch_size), seed
+        self._kept: OrderedDict[int, Any] = OrderedDict()
+        self._stream: Iterator[Any] = iter(())
+        self._next, self._identity = 0, ""
+        # a stream cannot always be read again, so it's too late to seed once it has drawn
+        self._draws = Draws(always=True, never=_draws_nothing(dataset))
+        self.sample(0)
+        if self._collate is not default_collate:
+            self.probes = list(self._kept)
+
+    def __len__(self) -> int:
+        """More samples than any run reads: the length of a stream isn't known."""
+        return 1 << 62
+
+    def identity(self) -> str:
+        return self._identity
+
+    def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
+        """Read on until these samples are there; if some are no longer kept, read again from the start."""
+
+        def make(at: At) -> Any:
+            if not self._identity or any(index < self._next and index not in self._kept for index in ids):
+                self._begin(at)
+            while self._next <= max(ids):
+                at(self._next)
+                self._keep_next(self._read())
+            at(ids[0])  # for draws during collation
+            return use([self._kept[index] for index in ids])
+
+        return self._draws.load(SampleIds((), self._seed, 0), make)
+
+    def _begin(self, at: At) -> None:
+        """Read the first samples, and check that they are the same as the first time."""
+        self._kept.clear()
+        self._stream, self._next = iter(self._dataset), 0
+        for number in range(PROBES):
+            at(number)
+            for sample in self._stream:
+                self._keep_next(sample)
+                break
+            else:
+                break
+        if self._kept:
+            self.check(self._kept[0])
+            found = self.digest(0, list(self._kept.values()))
+            if found == (self._identity or found):
+                self._identity = found
+                return
+        elif not self._identity:
+            raise self.refuse("yields no samples; see that it finds its files, and that it hasn't been read before")
+        why = "cannot be read again from its start, though samples are needed that are no longer kept; give an"
+        raise self.refuse(f"{why} IterableDataset whose __iter__ opens the source anew and yields the same samples")
+
+    def _keep_next(self, sample: Any) -> None:
+        self._kept[self._next] = sample
+        self._next += 1
+        if len(self._kept) > self._keep:
+            self._kept.popitem(last=False)
+
+    def _read(self) -> Any:
+        for _ in range(2):
+            for sample in self._stream:
+                return sample
+            self._stream = iter(self._dataset)
+        why = f"has ended after {self._next} samples and cannot be read again; give an IterableDataset whose __iter__"
+        raise self.refuse(f"{why} opens the source anew, or lower training.steps")
+
+
+def _draws_nothing(dataset: Any) -> bool:
+    if type(dataset) is Subset:
+        return _draws_nothing(dataset.dataset)
+    return type(dataset) is TensorDataset or getattr(dataset, "repeatable", False)
+
+
+def adapted(dataset: Any, train_batch_size: int, seed: int = 0) -> Any:
+    """Any data set as samples by number; one that has `sample` is returned unchanged."""
+    if hasattr(dataset, "sample"):
+        return dataset
+    if isinstance(dataset, DataLoader) and dataset.batch_size is not None:
+        why = "each batch of the DataLoader counts as one sample; pass its data set, and set training.train_batch_size"
+        warnings.warn(why, stacklevel=3)
+    if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not hasattr(dataset, "__getitem__")):
+        return Streamed(dataset, train_batch_size, seed)
+    if hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__"):
+        return MapStyle(dataset)
+    why = "give it __len__ and __getitem__, as torch.utils.data.Dataset has them, or __iter__"
+    raise ConfigError("dataset", type(dataset).__name__, why)

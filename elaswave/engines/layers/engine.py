@@ -1,0 +1,370 @@
+"""The engine for models of layers: planned, restored in place, and continued in the middle of a step."""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from elaswave.base import device
+from elaswave.base.clock import Clock
+from elaswave.base.device import give_back
+from elaswave.base.topology import View, machines
+from elaswave.config import Parallelism, PolicyName
+from elaswave.core.carrier import gather_rows, signed, unsigned
+from elaswave.core.engine import Engine
+from elaswave.core.identity import everything, shapes_identity
+from elaswave.core.life import Life
+from elaswave.core.member import Member
+from elaswave.engines.layers.checkpoints import ShardCheckpoints
+from elaswave.engines.layers.holding import Holding, Migration, ShardedState, make_thread
+from elaswave.engines.layers.pacing import Governor, Pacing, here
+from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.pipeline.table import Key
+from elaswave.engines.layers.planner.plan import NOBODY, Plan, Task, micro_batches
+from elaswave.engines.layers.planner.scheduler import POLICIES
+from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.layers.restore import Restored, restore
+from elaswave.engines.layers.step import announce
+from elaswave.engines.layers.vote import Pending
+from elaswave.errors import ConfigError, ElasWaveError, PeerLost
+from elaswave.links.group import Group, GroupSpec
+from elaswave.run.event_fields import Error, RecoveryFields
+from elaswave.run.events import Phase
+from elaswave.state.numerics.digests import combine
+from elaswave.state.numerics.scales import FIRST, Scales
+from elaswave.state.zero.ring import at_risk
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.handles import ModelHandle, OptimizerHandle
+
+
+class OpenStep:
+    """Progress of the step after the last committed one.
+
+    Attributes:
+        micro_batches: ids of which this worker computes some part now: its share of the step, or of what is left.
+        spent: what is known to have been computed of the step, kept or lost.
+        resumed: this worker keeps its gradient sums of an earlier attempt.
+        scales: of the gradient sums. They are those of the last committed step, unless the step is computed again
+            because some gradient did not fit.
+    """
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock, self._plan, self._tasks = clock, NOBODY, tuple[Task, ...]()
+        self._began_s = self.busy_s = 0.0
+        self.operations: tuple[Operation, ...] = ()
+        self.spent = Passes()
+        self.computing = self.resumed = False
+        self.scales: Scales = FIRST
+        self.micro_batches: tuple[int, ...] = ()
+
+    def set_tasks(
+        self, plan: Plan, tasks: tuple[Task, ...], member: int, how: Parallelism, costs: Sequence[float]
+    ) -> None:
+        if plan is not self._plan or tasks is not self._tasks:
+            self._plan, self._tasks = plan, tasks
+            self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
+            self.operations = operations_of(plan, tasks, member, how, costs)
+
+    def begin(self, stage: Stage) -> None:
+        self._began_s, self.busy_s = self._clock.monotonic(), 0.0
+        self.computing = True
+        stage.meter.begin(whole=not self.resumed)
+        if not self.resumed:
+            stage.gradients.begin()
+
+    def age_s(self) -> float:
+        return self._clock.monotonic() - self._began_s
+
+    def interrupt(self, alive: Sequence[str]) -> None:
+        """Only these workers are left; count as computed, but lost, what the others were doing."""
+        if self.computing:
+            gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
+            self.spent |= passes_of(self._tasks, gone)
+
+    def resume(self, spent: Passes, *, keeps_sums: bool) -> None:
+        self.computing, self.resumed, self.spent = False, keeps_sums, spent
+
+    def close(self) -> None:
+        self.resume(Passes(), keeps_sums=False)
+
+
+def operations_of(
+    plan: Plan, tasks: tuple[Task, ...], member: int, how: Parallelism, costs: Sequence[float]
+) -> tuple[Operation, ...]:
+    if not tasks:
+        return ()
+    order = plan_timetable(plan, tasks, costs, how.schedule, how.virtual_stages, member=member)
+    return operations(tasks, order.ops[member])
+
+
+class LayersEngine(Engine):
+    """Trains a model of layers. Each worker has some of them, and a shard of the optimizer's state."""
+
+    saves_memory = (
+        "lower training.micro_batch_size, turn training.activation_checkpointing on, or cut the model into more "
+        "parallelism.stages"
+    )
+
+    def __init__(self, member: Member) -> None:
+        self.policy = POLICIES[member.config.planner.policy]
+        config = member.config = self.policy.config(member.config)
+        self.member = member
+        self.model: ModelHandle | None = None
+        self.optimizer: OptimizerHandle | None = None
+        self.state = ShardedState(config.snapshot)
+        self.checkpoints = ShardCheckpoints(config, member.run_folder, member.recorder, self.state)
+        self.pending: Pending | None = None
+        self.governor = Governor(config, member.recorder)
+        self.pacing = Pacing(config, self.governor)
+        self.open_step = OpenStep(member.recorder.clock)
+        self.thread = make_thread()
+        self._at_risk: tuple[int, ...] = ()
+        self.life = Life(member, self)
+
+    def identity(self) -> dict[str, str]:
+        optimizer = {} if self.optimizer is None else self.optimizer.settings()
+        own = optimizer | shapes_identity(self.stage.layers.table.shapes())
+        return everything(self.member.config, self.member.corpus, own)
+
+    def prepare(self) -> None:
+        if self.member.device_kind != str(device.CPU):  # raises Dismissed, which the next line would not
+            _ = self.member.device
+
+    def begin(self) -> None:
+        self.stage.place(self.member.device)
+        self.governor.open(here(self.member.rank, self.member.device))
+
+    # -- used by the parts of a step ---------------------------------------------------------------------------
+
+    @property
+    def trainee(self) -> "ModelHandle":
+        assert self.model is not None, "call job.pipeline(model, dataset) first"
+        return self.model
+
+    @property
+    def stage(self) -> Stage:
+        return self.trainee.stage
+
+    @property
+    def holding(self) -> Holding:
+        return self.state.holding
+
+    @property
+    def migration(self) -> Migration:
+        return self.state.migration
+
+    def buckets(self) -> list[tuple[int, Key, Group]]:
+        """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
+        member, plan = self.member, self.member.plan
+        mine = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
+        return [
+            (number, bucket.units, member.world() if is_all else member.mesh.group(bucket_group(number)))
+            for number, bucket in sorted(mine, key=lambda item: (item[0] % 2, item[0] % 4, item[0]))
+            for is_all in [len(bucket.members) == len(plan.worker_ids)]
+        ]
+
+    def look_up(self) -> None:
+        """Called between operations: make progress on messages, and detect lost members."""
+        self.member.mesh.poll()
+        self.migration.progress()
+        self.holding.pool.progress()
+        self.checkpoints.progress()
+        self.member.keep_pace()
+        self.pacing.choose_clocks()
+        if not self.member.began:
+            give_back()  # the first step needs the most memory, as freed blocks don't fit yet
+
+    def computed(self, seconds: float) -> None:
+        self.open_step.busy_s += seconds
+
+    def set_tasks(self, tasks: tuple[Task, ...]) -> None:
+        member = self.member
+        self.open_step.set_tasks(member.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+
+    def layers_in(self, plan: Plan) -> tuple[int, ...]:
+        me = self.member.client.worker_id
+        return plan.layers[plan.index_of(me)] if me in plan.worker_ids else ()
+
+    # -- into a view -------------------------------------------------------------------------------------------
+
+    def release(self) -> None:
+        self.state.release()
+
+    def plan(self, before: View | None, view: View) -> Plan:
+        """Also remembers what was being computed in the old plan, so that some of it can be kept."""
+        self.pacing.begin(self.stage)
+        try:
+            plan = self.pacing.plan(before, view)
+        except ConfigError as error:
+            name = self.member.config.planner.policy
+            if name is PolicyName.ELASWAVE:
+                raise
+            ranks = ", ".join(map(str, view.ranks()))
+            why = f"cannot go on with ranks {ranks} ({error}); 'elaswave' goes on as long as the state is whole"
+            raise ConfigError("planner.policy", str(name), why) from error
+        self.open_step.interrupt(view.worker_ids())
+        if self.layers_in(plan) != self.layers_in(self.member.plan):
+            self.member.liveness.changed()
+        return plan
+
+    def groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
+        me, everyone = plan.index_of(self.member.client.worker_id), len(plan.worker_ids)
+        return {
+            bucket_group(number): GroupSpec(tuple(plan.worker_ids[member] for member in bucket.members))
+            for number, bucket in enumerate(plan.buckets)
+            if me in bucket.members and len(bucket.members) < everyone
+        }
+
+    def known(self) -> list[int]:
+        return self.pacing.known()
+
+    def learn(self, rows: Sequence[Sequence[int]]) -> bool:
+        return self.pacing.settle(self.member, rows)
+
+    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
+        member = self.member
+        with member.phase(Phase.RESTORE, times):
+            self._land()
+            restored = restore(self, calm=calm)
+        try:
+            with member.phase(Phase.MIGRATE, times):
+                # usually only started here: it continues in the background
+                restored.migration.progress()
+                if not member.config.elasticity.background_migration:
+                    restored.migration.arrive()
+                # a step counts as committed only with all its copies, so that further workers may be lost after it
+                digests = self._await_layout(restored.held, restored.migration) if restored.commits else None
+            with member.phase(Phase.RESUME, times):
+                if not restored.calm:
+                    member.world().barrier()
+                resume(self, restored)
+                if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
+                    self.state.check_arrived(restored.version, digests)
+                self.pacing.plan_clocks(member.plan, member.index)
+        except PeerLost:
+            restored.migration.abandon()
+            raise
+        self._warn_at_risk(restored)
+        return self._outcome(restored)
+
+    def _await_layout(self, held: Holding, migration: Migration) -> tuple[int, ...]:
+        """Wait until all members have their shards and copies in a new layout; returns the digests of the shards."""
+        migration.arrive()
+        held.pool.finish()
+        return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
+
+    def _land(self) -> None:
+        """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
+        wait = self.member.mesh.await_device
+        self.checkpoints.settle(wait)
+        self.stage.weights.land(wait)
+        for held in self.state.holdings():
+            held.optimizer.land(wait)
+
+    def _warn_at_risk(self, restored: Restored) -> None:
+        view, plan = self.member.view, self.member.plan
+        assert view is not None
+        wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
+        found = at_risk(plan.domains, restored.held.pool.holders) if wanted else ()
+        before, self._at_risk = self._at_risk, found
+        if found and found != before and restored.held.index == 0:
+            ranks = ", ".join(str(view.members[member].rank) for member in found)
+            text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers to hold copies"
+            self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
+
+    def _outcome(self, restored: Restored) -> RecoveryFields:
+        view, plan = self.member.view, self.member.plan
+        assert view is not None
+        return {
+            "recomputed": restored.salvage.recomputed,
+            "recomputed_share": restored.salvage.recomputed_share,
+            "bytes_moved": restored.bytes_moved,
+            "keeps": sorted(view.members[shard].rank for shard in restored.held.pool.copies),
+            **_part(plan, self.member.index),
+        }
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def complete(self) -> None:
+        self.holding.pool.finish()
+
+    def slow(self) -> str | None:
+        return self.pacing.relieved(self.member)
+
+    def relieve(self, rank: int) -> None:
+        self.pacing.relieve(rank)
+
+    def adjust(self) -> str | None:
+        """Redistribute work if a member became slow or fast; without a recovery if only micro-batches move."""
+        member, before = self.member, self.member.plan
+        plan = self.pacing.better(member)
+        if plan is None:
+            return None
+        if (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
+            return "who is slow"
+        member.plan = plan
+        self.set_tasks(plan.tasks)
+        self.pacing.plan_clocks(plan, member.index)
+        self.pacing.choose_clocks()
+        return None
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def save(self, timeout_s: float | None = None) -> None:
+        self.checkpoints.write_last(self.member, timeout_s)
+
+    def wait_saved(self, timeout_s: float) -> None:
+        self.checkpoints.finish(timeout_s)
+
+    def stop_message(self) -> str:
+        return self.checkpoints.stop_message(self.member.step)
+
+    def finish(self) -> None:
+        """Also proves a layout that was entered after the last step, which no vote has proved."""
+        if self.migration.pending:
+            self.state.check_arrived(self.member.step, self._await_layout(self.holding, self.migration))
+        self.migration.finish()
+        self.complete()
+        self.save()
+        self.trainee.hand_back()
+
+    def dismiss(self) -> None:
+        self.trainee.dismiss()
+
+    def leave(self, member: Member, error: BaseException | None) -> None:
+        self.life.end(error)
+        ended = not member.course.settled or member.done or member.departed
+        if error is not None and not (ended or isinstance(error, ElasWaveError)):
+            self.checkpoints.write_alone(member)
+
+    def close(self) -> None:
+        self.thread.shutdown(cancel_futures=True)
+        self.governor.close()
+
+
+def bucket_group(number: int) -> str:
+    return f"bucket {number}"
+
+
+def resume(engine: LayersEngine, restored: Restored) -> None:
+    """All members have what they need: start to compute in the new layout."""
+    if engine.state.entered and restored.version == engine.member.step + 1:
+        announce(engine, restored.version, restored.digest)
+    engine.state.enter(restored.held, restored.migration, restored.digest, restored.truth, restored.source)
+    engine.member.step = restored.version
+    engine.stage.bind()
+    engine.open_step.resume(restored.salvage.spent, keeps_sums=not restored.salvage.forget)
+    engine.open_step.scales = restored.salvage.scales
+    engine.set_tasks(restored.salvage.tasks)
+
+
+def _part(plan: Plan, member: int) -> RecoveryFields:
+    layers = plan.layers[member]
+    starts = [layer for layer in layers if layer - 1 not in layers]
+    stops = [layer + 1 for layer in layers if layer + 1 not in layers]
+    stage = next((number for number, members in enumerate(plan.stages) if member in members), -1)
+    return {
+        "stage": stage,
+        "layers": list(zip(starts, stops, strict=True)),
+        "micro_batches": len(plan.micro_batches[member]),
+    }

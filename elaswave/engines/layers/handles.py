@@ -1,0 +1,336 @@
+"""What a script holds that trains layers: model, optimizer, whose state is sharded over the members, and attempts."""
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from types import TracebackType
+from typing import Any, Self, cast
+
+import torch
+from torch import nn
+from torch.utils.data import Dataset as Source
+
+from elaswave.config import Decay
+from elaswave.core.identity import option_texts, text_of
+from elaswave.engines.layers.build import Schedule, Scheduled, build_stage, check_squares, is_made, moved, shape_of
+from elaswave.engines.layers.data.dataset import Dataset
+from elaswave.engines.layers.data.torch_dataset import adapted
+from elaswave.engines.layers.engine import LayersEngine
+from elaswave.engines.layers.pipeline.counting import LossSum
+from elaswave.engines.layers.pipeline.executor import Executor
+from elaswave.engines.layers.pipeline.weights import ELSEWHERE, TOO_LATE, Replica
+from elaswave.engines.layers.step import commit_step
+from elaswave.errors import ConfigError, Dismissed
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.zero import schema
+from elaswave.state.zero.schema import MASTER, Choose, Groups, Make, Options, Rule, Schema, maker_of, options_of, tiny
+
+
+class ModelHandle:
+    """The model as a script holds it: computes this worker's part of micro-batches, and polls the job in between.
+
+    It can be evaluated, saved and inspected like a module, without any effect on the training. That needs all weights,
+    in float32. Where workers hold only some layers, or compute in bfloat16, all weights are available after the loop,
+    and after `collect` until the next step.
+
+    Attributes:
+        hands_back: copy all weights to every worker at the end of the loop.
+    """
+
+    def __init__(
+        self, engine: LayersEngine, model: object, dataset: Dataset | Source, *, loss: LossSum | None = None
+    ) -> None:
+        """See `Job.pipeline`."""
+        member, training = engine.member, engine.member.config.training
+        if member.stay is not None:
+            why = "only the first training of a script can have layers; start this one with a command of its own"
+            raise ConfigError("job.pipeline", f"training {member.training + 1}", why)
+        samples = adapted(dataset, training.train_batch_size, training.seed)
+        member.corpus = samples.identity()
+        self._engine = engine
+        self.stage = engine.checkpoints.stage = build_stage(member.config, model, samples, loss)
+        self.hands_back = True
+        self._collected: tuple[int, torch.Tensor] | None = None
+        self._replica: Replica | None = None
+        self._dismissed = False
+        engine.model = self
+
+    @property
+    def losses(self) -> dict[int, float]:
+        return self.stage.gradients.losses
+
+    def forward_backward(self, micro_batches: Sequence[int]) -> float:
+        """Compute this worker's part of the attempt's `micro_batches`, and accumulate its gradients.
+
+        Returns its part of the loss; 0 if it doesn't hold the last layer. Raises ConfigError if the script has changed
+        weights since the last step, and PeerLost, between passes, if a member was lost.
+        """
+        engine, member, step = self._engine, self._engine.member, self._engine.open_step
+        if tuple(micro_batches) != step.micro_batches:
+            raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
+        self._check_weights()
+        self.stage.drop_passes()
+        self.stage.gradients.exponents = step.scales.of(squared=self.stage.measures(member.step + 1))
+        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.look_up, step.spent)
+        executor.run(step.operations)
+        engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it
+        return sum(self.losses.values())
+
+    def _check_weights(self) -> None:
+        stage, engine, member = self.stage, self._engine, self._engine.member
+        collected, self._collected = self._collected, None
+        if member.began:
+            stage.layers.listed.forget_initial()
+        if not stage.layers.listed.modules:
+            return
+        if stage.mirror.refrozen():
+            why = "the script changed requires_grad of a parameter; do so before job.pipeline()"
+            raise ConfigError("model", f"step {member.step}", why)
+        moved, written = stage.mirror.written()
+        truth = engine.state.truth  # without digests it is unknown whether the script restored the old values
+        if written and not (truth and not stage.weights.damaged(member.step, truth, Digests(member.mesh.read))):
+            why = "the script wrote into weights that the job is training; load weights before job.attempts()"
+            raise ConfigError("model", f"step {member.step}", why)
+        if moved or collected:
+            stage.bind_again()
+        elif written:
+            stage.mirror.note()
+
+    def hand_back(self) -> None:
+        """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
+        if self.hands_back:
+            self.collect()
+            if self.stage.layers.listed.modules:
+                self.stage.hand_back(self._values())
+
+    def dismiss(self) -> None:
+        """The job ended before this worker could take part: access to its weights raises an error that says so."""
+        self._dismissed = True
+        self.stage.mirror.dismiss()
+
+    # -- the interface of a module -----------------------------------------------------------------------------
+
+    def collect(self) -> None:
+        """Gather all weights of the step just committed on every worker.
+
+        Every worker must call it at the same step, inside `with attempt:`, after `optimizer.step()`. It costs nothing
+        if every worker has all weights anyway.
+        """
+        engine, member, plan = self._engine, self._engine.member, self._engine.member.plan
+        assert plan.worker_ids, "attempts() begins the job"
+        everywhere = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
+        if everywhere and self.stage.weights.dtype is torch.float32:
+            return
+        engine.migration.finish()  # a recovery moves parts of the state in the background
+        layout, own = engine.holding.layout, engine.holding.optimizer.state(member.step).tensors[MASTER]
+        flat = torch.empty(layout.num_elements, dtype=torch.float32)
+        member.world().all_gather(own, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
+        self._collected = member.step, flat
+        self.stage.mirror.fill(self._values())
+
+    def _values(self) -> Callable[[int], torch.Tensor]:
+        """Index of a parameter in the table -> its value after the last step."""
+        if self._dismissed:
+            raise Dismissed(TOO_LATE)
+        stage, step, parameters = self.stage, self._engine.member.step, self.stage.layers.table.parameters
+        if self._collected is not None and self._collected[0] == step:
+            flat = self._collected[1]
+        elif stage.is_whole(step):
+            return lambda index: cast(torch.Tensor, stage.weights.parameter(index))
+        elif not self._engine.state.entered:
+            flat = torch.cat([stage.layers.initial(unit) for unit in range(len(stage.layers.table.users))])
+        else:
+            raise ConfigError("model", f"step {step}", ELSEWHERE)
+        return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
+
+    def state_dict(self) -> dict[str, torch.Tensor]:
+        """Copies of all weights, and of the buffers of listed modules, by the names that checkpoints use."""
+        layers, value = self.stage.layers, self._values()
+        weights = {parameter.name: value(index).clone() for index, parameter in enumerate(layers.table.parameters)}
+        return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent().items()}
+
+    def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
+        """Start from these weights, before `job.attempts()`; all workers start with those of the lowest rank."""
+        if self._engine.state.entered:
+            why = "the job has begun; load weights before job.attempts(), or resume from a checkpoint"
+            raise ConfigError("model", "load_state_dict", why)
+        self.stage.layers.load(state, strict=strict)
+
+    def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
+        """Every weight once, by the names that checkpoints use; read-only. Raises as `state_dict` does."""
+        replica, table = self._bound(), self.stage.layers.table
+        return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
+
+    def parameters(self) -> Iterator[nn.Parameter]:
+        return (parameter for _, parameter in self.named_parameters())
+
+    def __call__(self, x: Any) -> Any:
+        """Evaluate: input of the first layer -> output of the last. Dropout is always off."""
+        return self._bound()(x)
+
+    def _bound(self) -> Replica:
+        values = self._values()
+        if self._replica is None:
+            self._replica = Replica(self.stage.layers, self.stage.mirror.__contains__)
+        self._replica.bind(values)
+        return self._replica
+
+    def train(self, mode: bool = True) -> Self:
+        """Does nothing, for scripts that call it: steps always train, and calls always evaluate."""
+        return self
+
+    def eval(self) -> Self:
+        return self
+
+
+COMPARED_STEPS = (1, 2, 3, 5, 10, 20, 50)
+"""Steps whose options are compared between members; in a short run also the last one."""
+
+
+class OptimizerHandle:
+    """The sharded optimizer of the job.
+
+    Attributes:
+        measures: step -> whether the optimizer needs squared gradients per sample instead of the gradient; None: never.
+    """
+
+    def __init__(
+        self,
+        engine: LayersEngine,
+        make: Make | torch.optim.Optimizer,
+        model: ModelHandle,
+        *,
+        groups: Choose | None = None,
+        schedule: Schedule | None = None,
+    ) -> None:
+        """See `Job.shard`."""
+        self._engine = engine
+        table, config = model.stage.layers.table, engine.member.config
+        if isinstance(make, torch.optim.Optimizer):
+            if groups is not None:
+                raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
+            chosen = groups_given(make, model)
+            schedule = _schedule_given(make, chosen, schedule)
+            make = maker_of(make)
+        elif groups is not None:
+            chosen = schema.by_choice(table.parameters, groups)
+        else:
+            chosen = schema.by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
+        if is_made(schedule):
+            why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
+            raise ConfigError("schedule", type(schedule).__name__, why)
+        found = schema.discover(make, chosen.options)
+        options = self._options(make, chosen, found, schedule or shape_of(config))
+        self.rule = Rule(make=make, groups=chosen, schema=found, options=options)
+        self.measures = getattr(tiny(make, chosen), "measures", None)
+        if self.measures is not None:
+            check_squares(config)
+            model.stage.measure(self.measures, config.training.train_batch_size)
+        self._settings = self._told()
+        engine.optimizer = self
+
+    def _options(
+        self, make: Make, groups: Groups, found: Schema, schedule: Callable[[torch.optim.Optimizer], object] | None
+    ) -> Callable[[int], Options]:
+        if schedule is None:
+            options = options_of(tiny(make, groups), found.group_scalars)
+            return lambda step: options
+        without = set(found.group_scalars) - {"lr"}
+        return Scheduled(partial(tiny, make, groups), schedule, self._engine.member.config.training.steps, without).at
+
+    @property
+    def schema(self) -> Schema:
+        return self.rule.schema
+
+    def rates(self, step: int) -> tuple[float, ...]:
+        return tuple(float(options.get("lr", 0.0)) for options in self.rule.options(step))
+
+    def settings(self) -> dict[str, str]:
+        """Everything of the optimizer that decides the bits of a run, by dotted key; compared between members."""
+        return dict(self._settings)
+
+    def _told(self) -> dict[str, str]:
+        steps, groups = self._engine.member.config.training.steps, self.rule.groups
+        found = option_texts(tiny(self.rule.make, groups))
+        if groups.chosen:
+            for index, number in enumerate(groups.members):
+                found[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
+        begun = self.rule.options(1)
+        for step in sorted({min(step, steps) for step in COMPARED_STEPS}):
+            for index, options in enumerate(self.rule.options(step)):
+                for name, value in options.items():
+                    if name == "lr" or text_of(value) != text_of(begun[index].get(name)):
+                        found[f"optimizer.steps.{step}.groups.{index}.{name}"] = text_of(value)
+        return found
+
+    def lr(self, step: int) -> float:
+        return self.rates(step)[0]
+
+    def step(self) -> None:
+        """Reduce, vote, update and commit; raises PeerLost or Damaged only before the commit."""
+        commit_step(self._engine)
+
+
+def groups_given(own: torch.optim.Optimizer, model: ModelHandle) -> Groups:
+    """The groups of an optimizer made for parameters of the model; raises ConfigError if it has others."""
+    layers, table = model.stage.layers, model.stage.layers.table
+    places: dict[int, int] = {}
+    for number in range(layers.num_layers):
+        given = dict(layers.given(number))
+        places |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
+    parameters = [(number, one) for number, group in enumerate(own.param_groups) for one in group["params"]]
+    if any(id(one) not in places for _, one in parameters):
+        places |= {id(one): index for index, one in enumerate(model.parameters())}
+    numbers: list[int | None] = [None] * len(table.parameters)
+    for number, one in parameters:
+        if id(one) not in places:
+            why = (
+                f"group {number} has a parameter of shape {tuple(one.shape)} that the model lacks; make the optimizer "
+            )
+            why += "of parameters of the modules given to job.pipeline, or of what that returned"
+            raise ConfigError("optimizer", type(own).__name__, why)
+        numbers[places[id(one)]] = number if one.requires_grad else None
+    return schema.grouped(table.parameters, numbers, options_of(own))
+
+
+def _schedule_given(own: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
+    if is_made(schedule):
+        return moved(schedule, own, tiny(maker_of(own), groups))
+    if schedule is None and any("initial_lr" in group for group in own.param_groups):
+        why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
+        raise ConfigError("schedule", None, why)
+    return schedule
+
+
+class Attempt:
+    """An attempt at a step. Everything with a side effect belongs inside the `with`.
+
+    `with attempt:` ends in a commit, or in a recovery after which the step is offered again.
+
+    Attributes:
+        micro_batches: ids of the micro-batches of which this worker computes some part.
+    """
+
+    def __init__(self, engine: LayersEngine) -> None:
+        self._engine = engine
+        self.step = engine.member.step + 1
+        self.micro_batches = engine.open_step.micro_batches
+
+    def __enter__(self) -> Self:
+        self._engine.life.begun()
+        self._engine.open_step.begin(self._engine.stage)
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        """Recover if a member or state was lost; let every other exception through."""
+        return self._engine.life.ended(error)
+
+    @property
+    def loss(self) -> float:
+        """Mean loss per token over the whole global batch of the committed step; the same on every worker."""
+        return self._engine.member.loss
+
+    def log(self, **values: float) -> None:
+        """Write numbers of your own beside the step's event."""
+        self._engine.member.log_values(values)

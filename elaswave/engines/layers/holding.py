@@ -1,0 +1,516 @@
+"""The sharded state on one worker: its shard and copies in a layout, and the transfer into the next layout.
+
+A worker is in one layout, which may still be filled. Until a vote or a commit has proved it complete on every member,
+the last complete layout is kept beside it, and another fault goes back to that one.
+"""
+
+import os
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+
+import torch
+
+from elaswave.base.clock import SYSTEM
+from elaswave.base.device import CPU, Read, Scalars, Slot, fetch_all
+from elaswave.base.encoding import Range, join
+from elaswave.config import Config, Snapshot, SnapshotMode
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.planner.plan import Plan
+from elaswave.engines.layers.vote import Finished, Vote
+from elaswave.errors import CorruptState, Damaged
+from elaswave.links.group import Group
+from elaswave.state.numerics.digests import Digests, combine, digest
+from elaswave.state.zero import ring
+from elaswave.state.zero.layout import Layout, addends
+from elaswave.state.zero.optimizer import ShardedOptimizer, as_float
+from elaswave.state.zero.pool import Pool
+from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.schema import MASTER
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Proof:
+    """A shard's contribution to the digests of the whole state, and per unit of the weights made from it."""
+
+    state: int
+    units: tuple[int, ...]
+
+
+def proofs(
+    ranges: Sequence[Range],
+    before: Mapping[str, torch.Tensor],
+    after: Mapping[str, torch.Tensor],
+    bounds: Sequence[Range],
+    dtype: torch.dtype,
+    read: Read = fetch_all,
+) -> tuple[int, Proof]:
+    """Digest of a shard on any device before a step, and the proof of the new one, with a single synchronisation.
+
+    Args:
+        dtype: of the weights used in computation.
+    """
+    found, starts = Digests(read), [start for start, _ in bounds]
+    found.add("before", ranges, before)
+    others = {name: one for name, one in after.items() if name != MASTER or dtype is not one.dtype}
+    found.add("after", ranges, others)
+    weights, local = after[MASTER].to(dtype), 0
+    for start, stop in ranges:
+        while start < stop:
+            unit = bisect_right(starts, start) - 1
+            size = min(stop, bounds[unit][1]) - start
+            found.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
+            start, local = start + size, local + size
+    results = found.results()
+    units = tuple(results.get(unit, 0) for unit in range(len(bounds)))
+    state = results.get("after", 0) if MASTER in others else combine([results.get("after", 0), *units])
+    return results.get("before", 0), Proof(state=state, units=units)
+
+
+def prove(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Proof:
+    return proofs(part.ranges, {}, part.tensors, bounds, dtype)[1]
+
+
+@dataclass(slots=True, kw_only=True)
+class Holding:
+    """A worker's own shard and copies in one layout.
+
+    Attributes:
+        owners: of the shards, by worker id.
+        whole: every member has proved that its part of this layout has arrived; before that, recovery can't use it.
+        digests: for each recent version the digest of every shard, as its owner announced it.
+    """
+
+    number: int
+    index: int
+    layout: Layout
+    optimizer: ShardedOptimizer
+    pool: Pool
+    owners: Sequence[str] = ()
+    whole: bool = False
+    digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
+
+    def holdings(self) -> tuple[ring.Holding, ...]:
+        return self.pool.holdings(self.optimizer.versions) if self.whole else ()
+
+    def state(self, shard: int, version: int) -> Slot:
+        if shard == self.index:
+            return self.optimizer.state(version)
+        return self.pool.copies[shard].state(version)
+
+    def part(self, shard: int, version: int) -> Part:
+        return Part(ranges=self.layout.ranges(shard), tensors=self.state(shard, version).tensors)
+
+    def digest(self, shard: int, version: int) -> int:
+        return digest(self.layout.ranges(shard), self.state(shard, version).tensors)
+
+    def damaged_copies(self, version: int) -> list[int]:
+        """Shards whose copy here differs from what its owner announced; copies of other versions are not checked."""
+        known = self.digests.get(version)
+        whole = [shard for shard, copy in self.pool.copies.items() if version in copy.versions]
+        return [shard for shard in whole if known is not None and self.digest(shard, version) != known[shard]]
+
+    def is_complete(self, version: int) -> bool:
+        """Whether this worker has a version of its own shard and of all copies, in a layout that is proved."""
+        copies = self.pool.copies.values()
+        return self.whole and version in self.digests and all(version in copy.versions for copy in copies)
+
+    def rooms(self) -> list[Callable[[], object]]:
+        """Functions that touch the memory that the next step fills; call this before copies of this step are made."""
+        return [self.optimizer.make_room, *self.pool.rooms()]
+
+    def step(
+        self,
+        gradient: torch.Tensor,
+        scale: float,
+        stage: Stage,
+        checks: Snapshot,
+        start: torch.Tensor | None,
+        scalars: Scalars,
+    ) -> tuple[Slot, int, Proof]:
+        """Compute the next version of the own shard, and start to send what holders of copies can compute it from.
+
+        Returns it, with these `scalars` added; the digest of the old one, or 0 if `checks` turn it off; and the proof
+        of the new version. From an accelerator, only the new state follows, behind the next step: commits would wait
+        long for gradients that travel through the host.
+        """
+        optimizer, dtype, update = self.optimizer, stage.weights.dtype, None
+        if self.pool.holders[self.index] and (stage.device == CPU or checks.mode is SnapshotMode.GRADIENT):
+            update = as_float(gradient)[None]
+            if start is not None:
+                update = torch.cat([update, start[None]])
+        committed, slot = optimizer.committed, optimizer.step(gradient, scale, start)
+        slot.scalars = {**slot.scalars, **scalars}
+        assert committed is not None
+        assert slot.version is not None
+        before = optimizer.there(committed).tensors if checks.verify else {}
+        after, bounds = optimizer.there(slot.version).tensors, stage.layers.table.unit_bounds
+        found = proofs(optimizer.ranges, before, after, bounds, dtype, self.pool.read)
+        if update is not None:
+            self.pool.start_update(slot.version, slot.scalars, update, scale)
+        return slot, *found
+
+    def renew_copies(self, mode: SnapshotMode) -> None:
+        """After a commit, bring all copies to the new version, so that the next update can follow."""
+        if mode is SnapshotMode.GRADIENT:
+            for copy in self.pool.copies.values():
+                copy.catch_up()
+        else:
+            self.pool.start(*self.optimizer.committed_slot())
+
+    def catch_up(self, alive: Collection[str]) -> None:
+        """Compute the newest version of lost members' shards, where it had not arrived.
+
+        Copies of others keep an older version instead, in case that a newer one is damaged. A damaged copy stays as it
+        is, as its next version would be damaged without anybody noticing.
+        """
+        copies = self.pool.copies.items()
+        behind = {shard: copy for shard, copy in copies if copy.is_behind and self.owners[shard] not in alive}
+        for shard, copy in behind.items():
+            if shard not in self.damaged_copies(copy.versions[0]):
+                copy.catch_up()
+
+    def record(self, version: int, digests: Sequence[int]) -> None:
+        self.digests[version] = tuple(digests)
+        for old in sorted(self.digests)[:-3]:
+            del self.digests[old]
+
+
+def holders_of(config: Config, plan: Plan) -> tuple[tuple[int, ...], ...]:
+    stages = [0] * len(plan.worker_ids)
+    for home, members in enumerate(plan.stages):
+        for member in members:
+            stages[member] = home
+    return ring.holders(plan.domains, config.snapshot.copies, stages)
+
+
+def collect(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
+    """The elements of a flat tensor in `ranges`, concatenated; a view if they are adjacent."""
+    pieces = [tensor[start:stop] for start, stop in ranges]
+    if len(pieces) == 1:
+        return pieces[0]
+    return torch.cat(pieces) if pieces else tensor[:0]
+
+
+# State travels in the background, as it is needed when the step is reduced and updated, not before.
+#
+# ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
+# weights and optimizer state are sent while the interrupted step is computed.
+
+Chore = Callable[[], object]
+
+NICENESS = 5  # added to the worker's niceness for this thread, so that training gets the processors first
+
+
+def make_thread() -> ThreadPoolExecutor:
+    def lower_priority() -> None:
+        os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
+
+    return ThreadPoolExecutor(1, "chores", lower_priority)
+
+
+class Chores:
+    """A queue of background tasks, done in order."""
+
+    def __init__(self, thread: Executor) -> None:
+        self._thread, self._begun = thread, deque[tuple[Future[object], Chore]]()
+
+    def add(self, *chores: Chore) -> None:
+        self._begun.extend((self._thread.submit(chore), chore) for chore in chores)
+
+    @property
+    def done(self) -> bool:
+        return all(future.done() for future, _ in self._begun)
+
+    def finish(self, between: Callable[[], object] = lambda: None) -> None:
+        """Complete all tasks now; those that the thread has not started are done here, with `between` after each."""
+        left = self.take_back()
+        while self._begun:
+            self._begun.popleft()[0].result()
+        for chore in left:
+            chore()
+            between()
+
+    def drop(self) -> None:
+        """Discard all tasks; none is running any more when this returns."""
+        self.take_back()
+        wait([future for future, _ in self._begun])
+        self._begun.clear()
+
+    def take_back(self) -> list[Chore]:
+        """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
+        left: list[Chore] = []
+        while self._begun and self._begun[-1][0].cancel():
+            left.append(self._begun.pop()[1])
+        return left[::-1]
+
+
+class Migration:
+    """One worker's part of a transfer.
+
+    A background thread copies state on this worker and touches new memory; the main thread handles all messages.
+
+    Args:
+        held: the new layout, to be filled.
+        scalars, shards: of the transferred version, and what fills the shard; None when the layout is filled already.
+        sums, extra: transfers gradient sums for layers that their holders don't compute any more; and where to add them
+            up.
+
+    Attributes:
+        pending: the shard is not complete yet, or not proved complete on all members.
+    """
+
+    def __init__(
+        self,
+        held: Holding,
+        version: int,
+        thread: Executor,
+        scalars: Scalars | None = None,
+        shards: Remap | None = None,
+        sums: Remap | None = None,
+        extra: torch.Tensor | None = None,
+        weight_bytes: int = 0,
+    ) -> None:
+        self.weight_bytes = weight_bytes
+        self._held, self._version, self._scalars = held, version, scalars
+        self._shards, self._sums, self._extra = shards, sums, extra
+        self.pending, self.digest, self.waited_s = True, 0, 0.0
+        self._begun = self._packed = self._sent = self._taking = self._arrived = False
+        self._chores, self._to_copy = Chores(thread), list[Chore]()
+        self._touches, self._to_touch = Chores(thread), held.rooms()  # apart, as the shard doesn't wait for them
+
+    @property
+    def bytes_received(self) -> int:
+        return sum(remap.bytes_received for remap in (self._shards, self._sums) if remap is not None)
+
+    def progress(self) -> None:
+        """Start the transfer, or handle what has arrived; doesn't wait.
+
+        Work without messages starts only at the second call, when all members compute: until a pipeline is full, every
+        delay delays all. But a step may have few calls, so each one starts all that can start.
+        """
+        if not self._begun:
+            self._begin()
+        elif not self._arrived and self._goes_on():
+            self._settle()
+
+    def _begin(self) -> None:
+        self._begun = True
+        if self._shards is not None:
+            self._shards.ask()
+            if self._shards.is_contiguous:
+                self._pack()
+                self._send()
+            else:
+                self._chores.add(self._pack)
+            self._to_copy = self._shards.keeping()
+
+    def _goes_on(self) -> bool:
+        self._start_chores()
+        if self._shards is None:
+            return True
+        self._send()
+        if self._sent and not self._taking and self._shards.ready:
+            self._taking = True
+            self._chores.add(self._take)
+        return self._taking and self._chores.done
+
+    def arrive(self) -> None:
+        """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
+        if self._arrived:
+            return
+        start = SYSTEM.monotonic()
+        if not self._begun:
+            self._begin()
+        self._start_chores()
+        if self._shards is not None:
+            self._chores.finish(self._travel)
+            self._send()
+            if not self._taking:
+                self._shards.wait()
+                self._take()
+        self._settle()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def finish(self) -> None:
+        """Wait for the shard, as `arrive` does, and for the memory that the next step will fill."""
+        self.arrive()
+        start = SYSTEM.monotonic()
+        self._touches.finish()
+        self.waited_s += SYSTEM.monotonic() - start
+
+    def abandon(self) -> None:
+        """Give up after a member was lost. No background work writes any more when this returns."""
+        self._chores.drop()
+        self._touches.drop()
+
+    def _start_chores(self) -> None:
+        self._chores.add(*self._to_copy)
+        self._touches.add(*self._to_touch)
+        self._to_copy, self._to_touch = [], []
+
+    def _pack(self) -> None:
+        assert self._shards is not None
+        self._shards.pack()
+        self._packed = True
+
+    def _send(self) -> None:
+        assert self._shards is not None
+        if self._packed and not self._sent:
+            self._sent = True
+            self._shards.send()
+
+    def _travel(self) -> None:
+        assert self._shards is not None
+        self._send()
+        self._shards.poll()
+
+    def _take(self) -> None:
+        assert self._shards is not None
+        assert self._scalars is not None
+        self._taking = True
+        self._shards.take()
+        self._held.optimizer.adopt(self._version, self._scalars)
+        self.digest = self._held.digest(self._held.index, self._version)
+
+    def _settle(self) -> None:
+        if self._shards is None:
+            self.digest = self._held.digest(self._held.index, self._version)
+        self._arrived = True
+        self._held.pool.start(self._held.optimizer.state())
+
+    def take_sums(self) -> torch.Tensor | None:
+        """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
+        if self._sums is None:
+            return None
+        self._sums.finish()
+        found, self._sums, self._extra = self._extra, None, None
+        return found
+
+
+def bring_together(
+    stage: Stage, group: Group, held: Holding, aside: Mapping[str, Sequence[int]], tag: int
+) -> tuple[Remap | None, torch.Tensor | None]:
+    """Start to transfer gradient sums that members have set aside (by worker id, their units) to the new owners."""
+    if not any(aside.values()):
+        return None, None
+    gradients, bounds = stage.gradients, stage.layers.table.unit_bounds
+    ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in aside.items()}
+    wanted = {worker_id: held.layout.ranges(i) for i, worker_id in enumerate(group.members)}
+    own = sorted(gradients.aside)
+    parts = [gradients.aside[unit] for unit in own]
+    source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
+    extra = torch.zeros(held.layout.size(held.index), dtype=gradients.dtype)
+    remap = Remap(
+        group,
+        addends(ranges, wanted),
+        {0: Part(ranges=ranges[group.members[group.rank]], tensors={"sum": source})},
+        Part(ranges=held.layout.ranges(held.index), tensors={"sum": extra}),
+        tag=tag,
+        add=True,
+    )
+    return remap.start(), extra
+
+
+DAMAGES_MAX = 3  # number of times that the state of one step is restored because of damage, before the job gives up
+GENERATION_BITS = 8  # low bits of a layout's number: how often the layout of one view may be made again
+
+
+class ShardedState:
+    """This worker's part of the sharded state; `truth`: per unit, the digest of its committed weights, if known."""
+
+    def __init__(self, settings: Snapshot) -> None:
+        self.truth: tuple[int, ...] = ()
+        self._settings = settings
+        self._held: Holding | None = None
+        self._before: Holding | None = None
+        self._migration: Migration | None = None
+        self._digest = 0
+        self._damages: list[int] = []
+
+    @property
+    def entered(self) -> bool:
+        return self._held is not None
+
+    @property
+    def holding(self) -> Holding:
+        assert self._held is not None, "attempts() makes the first layout"
+        return self._held
+
+    @property
+    def migration(self) -> Migration:
+        assert self._migration is not None, "attempts() makes the first layout"
+        return self._migration
+
+    def holdings(self) -> list[Holding]:
+        return [held for held in (self._held, self._before) if held is not None]
+
+    def next_number(self, epoch: int) -> int:
+        """Number for a new layout, made for the view of an epoch: the same on all members, larger than all before."""
+        before = max((held.number for held in self.holdings()), default=0)
+        return max(epoch << GENERATION_BITS, before + 1)
+
+    def release(self) -> None:
+        """Stop copies and transfers that can't complete after a loss; copies that have arrived count."""
+        if self._migration is not None:
+            self._migration.abandon()
+        for held in self.holdings():
+            held.pool.settle()
+
+    def enter(
+        self, held: Holding, migration: Migration, state_digest: int, truth: tuple[int, ...], source: Holding | None
+    ) -> None:
+        """Switch to a new layout, which the migration fills from `source`; another fault goes back to that one.
+
+        It need not be the newest that is complete here: a loss may have kept the proof of that from other members.
+        """
+        self._before = source
+        self._held, self._migration = held, migration
+        self._digest, self.truth = state_digest, truth
+
+    def commit(self, step: int, reports: Sequence[Finished]) -> int:
+        """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
+        held = self.holding
+        held.optimizer.commit()
+        held.record(step, [one.digest for one in reports])
+        self.truth = tuple(map(combine, zip(*(one.units for one in reports), strict=True)))
+        self._before = None
+        return combine(held.digests[step])
+
+    @property
+    def arrived_digest(self) -> int:
+        """Digest of the own shard as it arrived in a new layout; 0 once the layout is proved complete."""
+        return self.migration.digest if self.migration.pending else 0
+
+    def damaged_copies(self, step: int) -> int:
+        every = self._settings.scrub_steps
+        scrubbed = every and step % every == 0 and not self.migration.pending
+        return len(self.holding.damaged_copies(step)) if scrubbed else 0
+
+    def check_vote(self, step: int, vote: Vote) -> None:
+        """Check that all members computed with the weights committed in `step`; and that a new layout is intact."""
+        if self.migration.pending:
+            self.check_arrived(step, vote.digests)
+        if vote.damaged_weights:
+            raise self._damage(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
+        if vote.damaged_copies:
+            raise self._damage(step, f"{vote.damaged_copies} copies of shards of step {step} are damaged")
+
+    def check_commit(self, step: int, reports: Sequence[Finished]) -> None:
+        """Check that no member made its new version from a damaged shard of `step`, the last committed one."""
+        if wrong := [shard for shard, one in enumerate(reports) if one.spoiled]:
+            raise self._damage(step, f"the live state of shards {wrong} of step {step} is not what was committed")
+
+    def check_arrived(self, step: int, digests: tuple[int, ...]) -> None:
+        """Check that the state of `step` arrived in a new layout as it was sent; this proves the layout complete."""
+        if combine(digests) != self._digest:
+            raise self._damage(step, f"what arrived of step {step} in a new layout is not what was sent")
+        self.holding.record(step, digests)
+        self.holding.whole, self.migration.pending = True, False
+
+    def _damage(self, step: int, message: str) -> CorruptState:
+        """The error to raise on every member: `Damaged` leads to another restore, `CorruptState` ends the job."""
+        self._damages = [*(known for known in self._damages if known == step), step]
+        return (Damaged if len(self._damages) <= DAMAGES_MAX else CorruptState)(message)

@@ -1,0 +1,222 @@
+"""Built-in models that start from weights in a file: all are trained, or only adapters beside frozen weights."""
+
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor, nn
+from torch.nn import functional
+
+from elaswave.base.plugins import Registry, made, named
+from elaswave.config import Model
+from elaswave.engines.layers.models.huggingface import from_folder
+from elaswave.engines.layers.models.shape import shape_of
+from elaswave.engines.layers.models.transformer import GPT, Encoder, LayeredModel, LayerSpec
+from elaswave.errors import ConfigError
+
+# LoRA (https://arxiv.org/abs/2106.09685), and EWC with LoRA as in Language Models Meet World Models
+# (https://arxiv.org/abs/2305.10626): the loss is CE + strength * sum of importance * (scale B A)^2. The importance is
+# that of the merged weights; because they are the frozen ones plus scale B A, no copy of the frozen ones is needed.
+
+
+class LowRank(nn.Module):
+    """A frozen linear layer, plus a trained product of two thin matrices, `up` and `down`, which begins at zero."""
+
+    def __init__(
+        self, base: nn.Linear, rank: int, alpha: float, dropout: float = 0.0, generator: torch.Generator | None = None
+    ) -> None:
+        """The product is multiplied by alpha / rank; `generator` draws `down`."""
+        super().__init__()
+        if not 1 <= rank <= (most := min(base.weight.shape)):
+            raise ValueError(f"rank = {rank}: use 1 to {most} for a layer of {tuple(base.weight.shape)}")
+        if not 0 <= dropout < 1:
+            raise ValueError(f"dropout = {dropout}: must be from 0 to below 1")
+        self.base, self.scale, self.dropout = base.requires_grad_(False), alpha / rank, dropout
+        like = base.weight
+        self.down = nn.Parameter(torch.empty(rank, like.shape[1], dtype=like.dtype, device=like.device))
+        nn.init.normal_(self.down, std=1 / math.sqrt(like.shape[1]), generator=generator)
+        self.up = nn.Parameter(torch.zeros(like.shape[0], rank, dtype=like.dtype, device=like.device))
+
+    def forward(self, x: Tensor) -> Tensor:  # (..., in) -> (..., out)
+        thin = functional.dropout(x, self.dropout, self.training) @ self.down.T
+        return self.base(x) + self.scale * (thin @ self.up.T)
+
+    def change(self) -> Tensor:
+        return self.scale * (self.up @ self.down)
+
+
+def adapt(
+    model: nn.Module,
+    targets: Collection[str],
+    rank: int,
+    alpha: float,
+    dropout: float = 0.0,
+    generator: torch.Generator | None = None,
+) -> dict[str, LowRank]:
+    """Freeze a model, and add adapters to linear layers whose names end in one of `targets`; returns them by name."""
+    model.requires_grad_(False)
+    chosen = {
+        name: layer
+        for name, layer in model.named_modules()
+        if isinstance(layer, nn.Linear) and name.rpartition(".")[2] in targets
+    }
+    if missing := sorted(set(targets) - {name.rpartition(".")[2] for name in chosen}):
+        raise ValueError(f"targets: no linear layer is called {' or '.join(missing)}")
+    adapters = {}
+    for name, layer in chosen.items():
+        adapters[name] = LowRank(layer, rank, alpha, dropout, generator)
+        parent, _, last = name.rpartition(".")
+        setattr(model.get_submodule(parent), last, adapters[name])
+    return adapters
+
+
+def penalty(adapters: Mapping[str, LowRank], fisher: Mapping[str, Tensor], strength: float) -> Tensor:
+    """() strength * sum over adapters of importance * (scale B A)^2; without the factor 1/2 that `ewc.EWC` has."""
+    parts = [(fisher[f"{name}.weight"] * adapter.change().square()).sum() for name, adapter in adapters.items()]
+    return strength * torch.stack(parts).sum()
+
+
+@torch.no_grad()
+def merge(model: nn.Module, adapters: Mapping[str, LowRank]) -> None:
+    for name, adapter in adapters.items():
+        adapter.base.weight += adapter.change()
+        parent, _, last = name.rpartition(".")
+        setattr(model.get_submodule(parent), last, adapter.base)
+
+
+IMPORTANCE = "importance"
+"""Suffix: the importance of the weight `w`, as the optimizer `ewc` keeps it, is stored as `w.importance`."""
+
+
+class Based:
+    def __init__(self, model: LayeredModel, config: Model) -> None:
+        self._model, self._config = model, config
+        self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
+        self._file = File(config.base)
+        self._shared = _first_uses(self._specs)
+
+    def layers(self) -> list[LayerSpec]:
+        """The layers of the model; with adapters, they pass a penalty on after the activations."""
+        if not self._config.adapter_rank:
+            return [
+                LayerSpec(partial(self._filled, spec), ties=spec.ties, name=spec.name, cost=spec.cost)
+                for spec in self._specs
+            ]
+        shape = shape_of(self._config.model_copy(update={"adapter_rank": 0}))
+        costs = [spec.cost for spec in self._specs] if shape is None else shape.costs
+        return [
+            LayerSpec(partial(self._adapted, spec, first=number == 0), name=spec.name, cost=cost)
+            for number, (spec, cost) in enumerate(zip(self._specs, costs, strict=True))
+        ]
+
+    def loss_sum(self, output: Any, targets: torch.Tensor) -> torch.Tensor:
+        """The model's loss, plus the penalty times the number of targets: their mean has the penalty once."""
+        if not self._config.adapter_rank:
+            return self._model.loss_sum(output, targets)
+        *parts, held = output
+        return self._model.loss_sum(_one(parts), targets) + held.float().sum() * targets.numel()
+
+    def _filled(self, spec: LayerSpec) -> nn.Module:
+        layer = spec.build()
+        with torch.no_grad():
+            for name, parameter in layer.named_parameters():
+                parameter.copy_(self._file.read(self._stored(spec, name), parameter.shape))
+        return layer
+
+    def _stored(self, spec: LayerSpec, name: str) -> str:
+        return self._shared.get((spec.name, name), f"{spec.name}.{name}")
+
+    def _adapted(self, spec: LayerSpec, *, first: bool) -> nn.Module:
+        config, layer = self._config, self._filled(spec)
+        importance = {}
+        if config.adapter_hold:
+            for name, parameter in layer.named_parameters():
+                importance[name] = self._file.read(f"{self._stored(spec, name)}.{IMPORTANCE}", parameter.shape)
+        return Adapted(layer, importance, config, first=first)
+
+
+class Adapted(nn.Module):
+    """A layer with frozen weights, in buffers, and adapters; the `first` one gets no penalty with its input."""
+
+    def __init__(self, layer: nn.Module, importance: Mapping[str, torch.Tensor], config: Model, *, first: bool) -> None:
+        super().__init__()
+        self.layer, self.first, self._strength = layer, first, config.adapter_hold
+        targets = {name.rpartition(".")[2] for name, part in self.named_modules() if type(part) is nn.Linear}
+        self._adapters = adapt(self, targets, config.adapter_rank, config.adapter_rank * config.adapter_scale)
+        _freeze(self)
+        for number, name in enumerate(self._adapters if importance else ()):
+            self.register_buffer(f"importance_{number}", importance[f"{name}.weight".removeprefix("layer.")])
+
+    def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
+        """Activations, then the penalty of all layers up to this one, (1,)."""
+        *parts, held = (x, None) if self.first else x
+        output = self.layer(_one(parts))
+        parts = list(output) if isinstance(output, tuple | list) else [output]
+        own = self._penalty() if self._strength and self._adapters else parts[0].new_zeros(1)
+        return *parts, own if held is None else held + own
+
+    def _penalty(self) -> torch.Tensor:
+        fisher = {f"{name}.weight": self.get_buffer(f"importance_{n}") for n, name in enumerate(self._adapters)}
+        return penalty(self._adapters, fisher, self._strength).reshape(1)
+
+
+class File:
+    def __init__(self, path: str) -> None:
+        self._path = path
+        try:
+            with safe_open(path, "pt") as file:
+                self._names = frozenset(file.keys())
+        except (OSError, SafetensorError) as error:
+            raise ConfigError("model.base", path, f"cannot be read: {error}") from error
+
+    def read(self, name: str, shape: Sequence[int]) -> torch.Tensor:
+        if name not in self._names:
+            hint = "; export it with --state importance" if name.endswith(IMPORTANCE) else ""
+            raise ConfigError("model.base", self._path, f"lacks {name}{hint}")
+        with torch.device("cpu"), safe_open(self._path, "pt") as file:
+            found = file.get_tensor(name)
+        if found.shape != torch.Size(shape):
+            raise ConfigError("model.base", self._path, f"{name} is {tuple(found.shape)}, the model's {tuple(shape)}")
+        return found
+
+
+def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
+    """(layer, parameter) -> the name in the file, for shared weights: that of their first use."""
+    first: dict[str, str] = {}
+    shared = [(spec.name, name, key) for spec in specs for name, key in spec.ties.items()]
+    return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}
+
+
+def _freeze(module: nn.Module) -> None:
+    for part in module.modules():
+        for name, parameter in list(part.named_parameters(recurse=False)):
+            if not parameter.requires_grad:
+                delattr(part, name)
+                part.register_buffer(name, parameter.detach())
+
+
+def _one(parts: Sequence[Any]) -> Any:
+    return parts[0] if len(parts) == 1 else tuple(parts)
+
+
+KNOWN: Mapping[str, Callable[[Model], LayeredModel]] = Registry(
+    "model.name", {"encoder": Encoder, "gpt": GPT, "transformers": from_folder}
+)
+
+
+def build_model(config: Model, seed: int) -> LayeredModel:
+    """Build the model that `config.name` names; the same bits for the same seed, on any worker.
+
+    It is one of `KNOWN`, or `package.module:Class` of a class that takes (config, seed), (config) or nothing, and has
+    `layers()` and `loss_sum(output, targets)`.
+    """
+    if config.name in KNOWN:
+        model = KNOWN[config.name](config)
+        return Based(model, config) if config.base else model
+    own = made("model.name", config.name, named("model.name", config.name, KNOWN), config, seed)
+    if missing := [method for method in ("layers", "loss_sum") if not hasattr(own, method)]:
+        raise ConfigError("model.name", config.name, f"lacks {' and '.join(missing)}")
+    return own

@@ -1,0 +1,373 @@
+"""Causal language models of Hugging Face's `transformers`, cut into layers: embedding, blocks, norm, head.
+
+Each layer is a copy of the whole model in which all other layers are replaced by modules that pass activations on. So
+what the model does around its blocks (masks, rotary positions, scaled logits) remains its own code.
+"""
+
+import copy
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Self
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import nn
+from torch.nn import functional
+
+from elaswave.base import encoding
+from elaswave.config import Model
+from elaswave.engines.layers.models.transformer import LayerSpec, key_dropouts
+from elaswave.errors import ConfigError
+
+READABLE = (".safetensors", ".bin")
+UNREADABLE = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
+BESIDE = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
+"""Prefixes of files that transformers' Trainer leaves beside the weights."""
+MAX_NAMES = 3
+REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
+
+
+def find(folder: Path) -> list[Path]:
+    """The files with weights in a folder; none: the model begins with random values."""
+    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(BESIDE)]
+    found = [path for path in files if path.suffix in READABLE]
+    if not found and (others := [path.name for path in files if path.suffix in UNREADABLE]):
+        why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
+        raise ConfigError("model.path", str(folder), why)
+    return found
+
+
+class StoredWeights:
+    """Initial values by name, read when a layer is built; for older or merged names, transformers loads them all."""
+
+    def __init__(self, model: Any, files: Sequence[Path]) -> None:
+        self._model, self._files = model, files
+        self._places: dict[str, Path] | None = _places(model, files)
+        self._loaded: dict[str, torch.Tensor] = {}
+        if self._places is None:
+            self._load()
+
+    def fill(self, module: nn.Module, name: str) -> None:
+        inside = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
+        with torch.no_grad():
+            for key, value in self._values(inside.keys()).items():
+                inside[key].copy_(value)
+
+    def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
+        if self._places is not None:
+            found = {}
+            for name in names & self._places.keys():
+                with safe_open(self._places[name], "pt") as stored:
+                    found[name] = stored.get_tensor(name)
+            return found
+        if not names & self._loaded.keys():  # used before, and dropped to save memory
+            self._load()
+        return {name: self._loaded.pop(name) for name in names & self._loaded.keys()}
+
+    def _load(self) -> None:
+        from transformers.utils import logging
+
+        folder = self._files[0].parent
+        before, bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+        logging.set_verbosity_error()  # problems are reported once, below
+        logging.disable_progress_bar()
+        try:
+            model, found = type(self._model).from_pretrained(
+                folder,
+                config=self._model.config,
+                dtype=torch.float32,
+                local_files_only=True,
+                ignore_mismatched_sizes=True,  # reported below
+                output_loading_info=True,
+            )
+        except Exception as error:  # transformers passes on whatever its readers raise
+            raise ConfigError("model.path", str(folder), f"weights cannot be read: {error}") from error
+        finally:
+            logging.set_verbosity(before)
+            if bar:
+                logging.enable_progress_bar()
+        for key, problem in (
+            ("missing_keys", "the files have no values for"),
+            ("mismatched_keys", "the files have other shapes for"),
+            ("unexpected_keys", "the model has no place for"),
+        ):
+            if names := sorted(str(one[0] if isinstance(one, tuple) else one) for one in found[key]):
+                more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
+                why = f"{problem} {', '.join(names[:MAX_NAMES])}{more}; {REMEDY}"
+                raise ConfigError("model.path", str(folder), why)
+        self._loaded = dict(model.state_dict())
+
+
+def _places(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
+    """The file of each value; None if the files don't have exactly the names and shapes of the model."""
+    shapes = {name: tuple(value.shape) for name, value in model.state_dict().items()}
+    found: dict[str, Path] = {}
+    for path in files:
+        if path.suffix != ".safetensors":
+            return None
+        try:
+            with safe_open(path, "pt") as stored:
+                for name in stored.keys():  # noqa: SIM118  not a mapping
+                    if name in found or shapes.get(name) != tuple(stored.get_slice(name).get_shape()):
+                        return None
+                    found[name] = path
+        except SafetensorError:
+            return None
+    needed = {name for name, _ in model.named_parameters()}  # shared ones only once
+    return found if not files or needed <= found.keys() else None
+
+
+ATTENTION_DROPOUTS = ("attention_dropout", "attn_pdrop", "attention_probs_dropout_prob")
+"""Names of the setting for attention dropout, which models draw inside functions, out of our reach."""
+TOKEN = "token"
+FAILS = (ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError, ValueError)
+"""Errors that models raise at a config or an input they don't support."""
+
+
+def from_folder(config: Model) -> "CausalLM":
+    """The model described by `config.json` in the folder `model.path`, with the weights there, if any."""
+    folder = encoding.find(config.path)
+    if not (folder / "config.json").is_file():
+        raise ConfigError("model.path", config.path, "name a folder with the config.json of a transformers model")
+    try:
+        found = _transformers().AutoConfig.from_pretrained(folder, local_files_only=True)
+    except (OSError, ValueError, KeyError) as error:
+        raise ConfigError("model.path", config.path, f"cannot be read: {error}") from error
+    text = found.get_text_config()
+    if text.vocab_size != config.vocabulary:
+        raise ConfigError("model.vocabulary", config.vocabulary, f"{config.path} has {text.vocab_size}: use that")
+    longest = getattr(text, "max_position_embeddings", config.sequence_length)
+    if config.sequence_length > longest:
+        raise ConfigError("model.sequence_length", config.sequence_length, f"{config.path} goes up to {longest}")
+    return CausalLM(found, find(folder))
+
+
+class CausalLM:
+    """As transformers' `AutoModelForCausalLM`, with the same names of parameters, so that it loads what is exported."""
+
+    def __init__(self, config: Any, weights: Sequence[Path] = ()) -> None:
+        for name in ATTENTION_DROPOUTS:
+            if rate := getattr(config.get_text_config(), name, 0.0):
+                why = f"attention draws by call count; set {name} to 0 in the config of the model"
+                raise ConfigError("model.path", f"{name} = {rate}", why)
+        transformers = _transformers()
+        make = partial(transformers.AutoModelForCausalLM.from_config, config, dtype=torch.float32)
+        try:
+            with torch.device("meta"):
+                self._shapes = make().train()
+        except ValueError as error:
+            why = f"is no causal language model: {str(error).partition('.')[0]}"
+            raise ConfigError("model.path", type(config).__name__, why) from error
+        except FAILS as error:
+            why = f"transformers cannot make this model from its config.json: {type(error).__name__}: {error}"
+            raise ConfigError("model.path", type(config).__name__, why) from error
+        without_values = import_module("transformers.initialization").no_init_weights
+        with without_values():  # memory pages that are never written take no space
+            self._whole = make().train()
+        self._places = self._cut_up()
+        self._weights = StoredWeights(self._shapes, weights)
+
+    def layers(self) -> list[LayerSpec]:
+        """(batch, sequence) int64 -> logits (batch, sequence, vocabulary)."""
+        places, whole = self._places, self._shapes
+        tied = whole.get_submodule(places.head).weight is whole.get_submodule(places.token).weight
+        token = f"{places.token.removeprefix(places.trunk + '.')}.weight"
+        return [
+            LayerSpec(partial(self._build, places.trunk, 0), ties={token: TOKEN} if tied else {}, name=places.trunk),
+            *(
+                LayerSpec(partial(self._build, name, number), name=name)
+                for number, name in enumerate((*places.blocks, *places.behind), 1)
+            ),
+            LayerSpec(partial(self._build, places.head, 0), ties={"weight": TOKEN} if tied else {}, name=places.head),
+        ]
+
+    def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
+
+    def _build(self, name: str, number: int) -> "Part":
+        real = torch.get_default_device().type != "meta"
+        shell = self._cut(self._whole if real else self._shapes, name)
+        if real:
+            shell.initialize_weights()
+        key_dropouts(shell.get_submodule(name), number)
+        part = Part(shell, name, self._places)
+        if real:
+            self._weights.fill(part, name)
+        return part
+
+    def _cut_up(self) -> "Places":
+        """Find the layers of the model: embedding, blocks, norm and head, or else head and all the rest."""
+        try:
+            self._places = _places_of(self._whole)
+            self._check_between()
+        except (*FAILS, Uncut):
+            self._places = _trunk_and_head(self._whole)
+            self._check_head()
+        return self._places
+
+    def _cut(self, whole: nn.Module, name: str) -> Any:
+        """Copy the model without parameters, except for those of the module `name`."""
+        places = self._places
+        spare: dict[int, Any] = {}
+        if not places.blocks:
+            spare |= {} if name == places.trunk else {id(whole.get_submodule(places.trunk)): Hidden()}
+        elif name != places.trunk:
+            spare[id(whole.get_submodule(places.token))] = Pass()
+            spare |= {id(whole.get_submodule(before)): Nothing() for before in places.before}
+        for other in (*places.drops, *places.blocks, *places.behind, places.head):
+            if other != name and not (other in places.drops and name == places.trunk):
+                spare[id(whole.get_submodule(other))] = Pass()
+        with torch._C.DisableTorchFunction():  # see `pipeline.copies`
+            return copy.deepcopy(whole, spare)
+
+    def _check_between(self) -> None:
+        """Check that the model without its layers returns its input."""
+        x = self._activations()
+        if not torch.equal(_hidden(self._cut(self._whole, ""), x), x):
+            raise Uncut
+
+    def _check_head(self) -> None:
+        """Check that the head needs only the output of the layer below it."""
+        x = self._activations()
+        try:
+            fits = self._cut(self._whole, "")(inputs_embeds=x, use_cache=False).logits.shape == x.shape
+        except FAILS:
+            fits = False
+        if not fits:
+            raise _no_layers(self._whole)
+
+    def _activations(self) -> torch.Tensor:
+        width = self._whole.get_output_embeddings().weight.shape[1]
+        return torch.linspace(-2, 2, 3 * width).view(1, 3, -1)
+
+
+class Uncut(Exception):
+    """A model's blocks can't be separated."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Places:
+    """Names of a model's parts, as submodules."""
+
+    trunk: str  # module with the list of blocks; the first layer
+    token: str
+    before: tuple[str, ...]  # other embeddings, which are added to that of tokens, such as positions
+    drops: tuple[str, ...]  # dropouts between the embeddings and the first block
+    blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
+    behind: tuple[str, ...]  # norms between the last block and the head
+    head: str
+
+
+class Pass(nn.Module):
+    """Replaces a module: returns its first argument."""
+
+    def forward(self, x: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
+        return x
+
+
+class Nothing(nn.Module):
+    """Replaces an embedding whose output is added."""
+
+    def forward(self, *others: Any, **named: Any) -> torch.Tensor:
+        return torch.zeros(())
+
+
+class Hidden(nn.Module):
+    """Replaces everything below the head: returns its argument in the form of that module's output."""
+
+    def forward(self, *others: Any, inputs_embeds: torch.Tensor, **named: Any) -> Any:
+        return import_module("transformers.modeling_outputs").MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
+
+
+class Part(nn.Module):
+    """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
+
+    def __init__(self, shell: Any, name: str, places: Places) -> None:
+        super().__init__()
+        self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
+        self._entry, self._leaves = name == places.trunk, name == places.head
+        owner = shell.get_submodule(name)
+        self._parameters, self._buffers, self._modules = owner._parameters, owner._buffers, owner._modules
+
+    def train(self, mode: bool = True) -> Self:
+        """Also set the mode of the model around this layer, which may have dropouts of its own."""
+        for module in self._shell[0].modules():
+            module.training = mode
+        return super().train(mode)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        """Tokens (batch, sequence), or activations (batch, sequence, width) -> activations, or logits."""
+        (shell,) = self._shell
+        if self._leaves:
+            return shell(inputs_embeds=x, use_cache=False).logits
+        if self._entry:
+            return shell.base_model(input_ids=x, use_cache=False).last_hidden_state
+        return _hidden(shell, x)
+
+
+def _hidden(shell: Any, x: torch.Tensor) -> torch.Tensor:
+    return shell.base_model(inputs_embeds=x, use_cache=False).last_hidden_state
+
+
+def _places_of(whole: Any) -> Places:
+    token, head = whole.get_input_embeddings(), whole.get_output_embeddings()
+    names = {id(module): name for name, module in whole.named_modules()}
+    lists = [
+        (trunk, key)
+        for trunk, module in whole.named_modules()
+        for key, child in module.named_children()
+        if isinstance(child, nn.ModuleList)
+        and len(child) == whole.config.num_hidden_layers
+        and token in module.modules()
+    ]
+    if len(lists) != 1 or head is None:
+        raise Uncut
+    trunk, key = lists[0]
+    if _has_more(whole, trunk, names[id(head)]):
+        raise Uncut
+    children = list(whole.get_submodule(trunk).named_children())
+    middle = [name for name, _ in children].index(key)
+
+    def owned(part: Sequence[tuple[str, nn.Module]]) -> tuple[str, ...]:
+        found = [(name, child) for name, child in part if child is not token]
+        return tuple(f"{trunk}.{name}" for name, child in found if next(child.parameters(), None) is not None)
+
+    return Places(
+        trunk=trunk,
+        token=names[id(token)],
+        before=owned(children[:middle]),
+        drops=tuple(f"{trunk}.{name}" for name, child in children if isinstance(child, nn.Dropout)),
+        blocks=tuple(f"{trunk}.{key}.{number}" for number in range(whole.config.num_hidden_layers)),
+        behind=owned(children[middle + 1 :]),
+        head=names[id(head)],
+    )
+
+
+def _trunk_and_head(whole: Any) -> Places:
+    names = {id(module): name for name, module in whole.named_modules()}
+    trunk, head = whole.base_model_prefix, names.get(id(whole.get_output_embeddings()), "")
+    if not head or _has_more(whole, trunk, head):
+        raise _no_layers(whole)
+    token = names[id(whole.get_input_embeddings())]
+    return Places(trunk=trunk, token=token, before=(), drops=(), blocks=(), behind=(), head=head)
+
+
+def _has_more(whole: nn.Module, trunk: str, head: str) -> bool:
+    """Whether a model has weights that text doesn't use, such as those for images: they would be lost."""
+    return any(not name.startswith((f"{trunk}.", f"{head}.")) for name, _ in whole.named_parameters())
+
+
+def _no_layers(whole: nn.Module) -> ConfigError:
+    why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
+    return ConfigError("model.path", type(whole).__name__, why)
+
+
+def _transformers() -> Any:
+    try:
+        import transformers
+    except ImportError as error:
+        raise ConfigError("model.name", "transformers", "needs the package: pip install 'elaswave[hf]'") from error
+    return transformers

@@ -1,0 +1,246 @@
+"""The layers of transformers: embedding, pre-norm blocks, head. After GPT-2."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import nn
+from torch.nn import functional
+
+from elaswave.base.device import bring
+from elaswave.config import Model
+from elaswave.errors import ConfigError
+
+
+class MaskSource(Protocol):
+    """Draws masks that depend on (seed, step, sample, layer, site) and the element, never on rank or call count."""
+
+    def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
+        """Bool mask of `shape`, true with probability `keep`; dimension 0 runs over the samples."""
+        ...
+
+
+class Keyed(nn.Module):
+    """A module whose random draws come from an outside source."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.streams: MaskSource | None = None
+
+
+class KeyedDropout(Keyed):
+    """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate)."""
+
+    def __init__(self, rate: float, layer: int, site: int) -> None:
+        super().__init__()
+        self.rate, self.layer, self.site = rate, layer, site
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, ...)
+        if self.rate == 0.0 or not self.training or self.streams is None:
+            return x
+        keep = 1.0 - self.rate
+        mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)
+        return _Masked.apply(x, bring(mask, x.device), 1.0 / keep)
+
+
+class _Masked(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: torch.Tensor, mask: torch.Tensor, scale: float) -> torch.Tensor:
+        ctx.save_for_backward(mask)
+        ctx.scale = scale
+        return x * mask * scale
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor, None, None]:  # type: ignore[override]
+        (mask,) = ctx.saved_tensors
+        return gradient * mask * ctx.scale, None, None
+
+
+def connect(model: nn.Module, streams: MaskSource | None) -> None:
+    for module in model.modules():
+        if isinstance(module, Keyed):
+            module.streams = streams
+
+
+def key_dropouts(model: nn.Module, layer: int) -> None:
+    """Replace a module's plain dropouts with ones whose masks depend on sample and position."""
+    found = [(name, module.p) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0]
+    for site, (name, rate) in enumerate(found):
+        parent, _, last = name.rpartition(".")
+        setattr(model.get_submodule(parent), last, KeyedDropout(rate, layer=layer, site=site))
+
+
+@dataclass(frozen=True, slots=True)
+class LayerSpec:
+    """One layer of a model that is computed layer by layer.
+
+    Args:
+        build: builds a new layer at each call. Its initial values may be constants and draws from torch's global
+            generator, which is seeded per layer, so that every worker gets the same bits.
+        ties: parameter name inside the layer -> key of a weight that several layers share. The first layer that names
+            a key gives the initial value.
+        name: of the layer, as the prefix of its parameters' names; empty: its number.
+        cost: of a forward, in the unit of the estimates: elements of the matrices that the layer multiplies with, or
+            multiplications per row. If every layer gives a cost, any unit will do. None: estimated.
+
+    Raises:
+        ConfigError: the cost is not a positive number, or `build` is a layer instead of a function that makes one.
+    """
+
+    build: Callable[[], nn.Module]
+    ties: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    name: str = field(default="", kw_only=True)
+    cost: float | None = field(default=None, kw_only=True)
+
+    def __post_init__(self) -> None:
+        if isinstance(self.build, nn.Module):
+            raise ConfigError("LayerSpec.build", type(self.build).__name__, "give what makes the layer: lambda: layer")
+        if self.cost is not None and not (math.isfinite(self.cost) and self.cost > 0):
+            raise ConfigError("LayerSpec.cost", self.cost, "use a positive number, or None to have it estimated")
+
+
+class LayeredModel(Protocol):
+    """A model that is computed layer by layer."""
+
+    def layers(self) -> Sequence[nn.Module | LayerSpec]:
+        """The layers; each takes the output of the one before: a tensor, or a tuple of tensors."""
+        ...
+
+    def loss_sum(self, output: torch.Tensor, targets: torch.Tensor, /) -> torch.Tensor:
+        """The loss summed over all targets, not their mean."""
+        ...
+
+
+INIT_STD = 0.02
+
+
+class Embedding(nn.Module):
+    def __init__(self, config: Model) -> None:
+        super().__init__()
+        self.token = nn.Embedding(config.vocabulary, config.width)
+        self.position = nn.Embedding(config.sequence_length, config.width)
+        self.dropout = KeyedDropout(config.dropout, layer=0, site=0)
+
+    def forward(self, tokens: torch.Tensor) -> torch.Tensor:  # (batch, sequence) -> (batch, sequence, width)
+        return self.dropout(self.token(tokens) + self.position.weight[: tokens.shape[1]])
+
+
+class Block(nn.Module):
+    """Attention and a feed-forward network, each after a norm and with a residual."""
+
+    def __init__(self, config: Model, layer: int) -> None:
+        super().__init__()
+        self.heads = config.heads
+        self.norm_1 = nn.LayerNorm(config.width)
+        self.attend = nn.Linear(config.width, 3 * config.width)
+        self.project = nn.Linear(config.width, config.width)
+        self.norm_2 = nn.LayerNorm(config.width)
+        self.widen = nn.Linear(config.width, 4 * config.width)
+        self.narrow = nn.Linear(4 * config.width, config.width)
+        self.dropout_1 = KeyedDropout(config.dropout, layer=layer, site=0)
+        self.dropout_2 = KeyedDropout(config.dropout, layer=layer, site=1)
+
+    def forward(self, x: torch.Tensor, seen: torch.Tensor | None = None) -> torch.Tensor:
+        """(batch, sequence, width) -> the same shape; every position attends to those that are `seen`."""
+        x = x + self.dropout_1(self.project(self._attention(self.norm_1(x), seen)))
+        return x + self.dropout_2(self.narrow(functional.gelu(self.widen(self.norm_2(x)))))
+
+    def _attention(self, x: torch.Tensor, seen: torch.Tensor | None) -> torch.Tensor:
+        batch, sequence, width = x.shape
+        query, key, value = (
+            part.view(batch, sequence, self.heads, width // self.heads).transpose(1, 2)
+            for part in self.attend(x).split(width, dim=2)
+        )  # each (batch, heads, sequence, width / heads)
+        mask = None if seen is None else seen[:, None, None, :]
+        mixed = functional.scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None)
+        return mixed.transpose(1, 2).reshape(batch, sequence, width)
+
+
+class Head(nn.Module):
+    def __init__(self, config: Model) -> None:
+        super().__init__()
+        self.norm = nn.LayerNorm(config.width)
+        self.logits = nn.Linear(config.width, config.vocabulary, bias=False)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, sequence, width) -> (batch, sequence, vocabulary)
+        return self.logits(self.norm(x))
+
+
+def drawn(kind: Callable[..., nn.Module], config: Model, *place: int) -> nn.Module:
+    """Build a layer with initial weights from torch's global generator, smaller where it adds to the residual."""
+    layer = kind(config, *place)
+    residual_std = INIT_STD / math.sqrt(2 * config.layers)
+    with torch.no_grad():
+        for name, parameter in layer.named_parameters():
+            if parameter.dim() < 2:
+                parameter.fill_(1.0 if "norm" in name and name.endswith("weight") else 0.0)
+            else:
+                parameter.normal_(0.0, residual_std if name in ("project.weight", "narrow.weight") else INIT_STD)
+    return layer
+
+
+class GPT:
+    """Predicts the next token; `tied` in the config shares the token embedding with the output."""
+
+    parts: tuple[Callable[..., nn.Module], ...] = (Embedding, Block, Head)
+
+    def __init__(self, config: Model) -> None:
+        self._config, self._tied = config, config.tied
+
+    def layers(self) -> list[LayerSpec]:
+        """Embedding, blocks, head: (batch, sequence) int64 -> logits (batch, positions, vocabulary)."""
+        config, (embedding, block, head) = self._config, self.parts
+        first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if self._tied else ({}, {})
+        return [
+            LayerSpec(partial(drawn, embedding, config), ties=first, name="embedding"),
+            *(LayerSpec(partial(drawn, block, config, n + 1), name=f"blocks.{n}") for n in range(config.layers)),
+            LayerSpec(partial(drawn, head, config), ties=last, name="head"),
+        ]
+
+    def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
+        return functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
+
+
+# After BERT (https://arxiv.org/abs/1810.04805): layers pass on activations and a mask of visible positions. The output
+# shares its matrix with the token embedding.
+
+MASK = 0  # the token that stands for one to restore: NUL, which doesn't occur in text
+
+Parts = tuple[torch.Tensor, torch.Tensor]
+"""Activations (batch, sequence, width), and which positions are visible, (batch, sequence) bool."""
+
+
+class MaskedEmbedding(Embedding):
+    """Tokens to vectors; no position attends to masked ones."""
+
+    def forward(self, tokens: torch.Tensor) -> Parts:  # type: ignore[override]  # (batch, sequence)
+        return super().forward(tokens), tokens != MASK
+
+
+class EncoderBlock(Block):
+    """A block in which every position attends to all visible ones."""
+
+    def forward(self, parts: Parts) -> Parts:  # type: ignore[override]
+        x, seen = parts
+        return super().forward(x, seen), seen
+
+
+class MaskedHead(Head):
+    """Logits at the masked positions; every sample has the same number of them."""
+
+    def forward(self, parts: Parts) -> torch.Tensor:  # type: ignore[override]  # -> (batch, masked, vocabulary)
+        x, seen = parts
+        return super().forward(x[~seen].view(x.shape[0], -1, x.shape[2]))
+
+
+class Encoder(GPT):
+    """Restores masked tokens."""
+
+    parts = (MaskedEmbedding, EncoderBlock, MaskedHead)
+
+    def __init__(self, config: Model) -> None:
+        super().__init__(config)
+        self._tied = True

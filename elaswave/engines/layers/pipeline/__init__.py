@@ -1,0 +1,4 @@
+"""The layers on one worker: forward, backward, and the sums of their gradients.
+
+`stage` computes, `executor` runs a worker's list of operations.
+"""

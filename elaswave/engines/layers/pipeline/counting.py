@@ -1,0 +1,276 @@
+"""Sum a loss and count its targets, so that a step can divide by all of its targets, on whichever workers they are."""
+
+import copy
+import math
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import torch
+from torch import nn
+from torch.nn import functional
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from elaswave.base.device import CPU, bring, fetch
+from elaswave.errors import ConfigError, NumericsError
+
+IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another
+LEGACY = ("size_average", "reduce")  # deprecated arguments of torch's losses that override `reduction`
+BY_CLASS = ("cross_entropy", "nll_loss")
+"""Losses whose mean divides by the class weights of all targets that are not ignored."""
+BY_ROW = ("multi_margin_loss", "multilabel_margin_loss", "multilabel_soft_margin_loss")
+"""Losses with one value for each row of classes."""
+MODULES: Mapping[type[nn.Module], str] = {
+    nn.BCELoss: "binary_cross_entropy",
+    nn.BCEWithLogitsLoss: "binary_cross_entropy_with_logits",
+    nn.CrossEntropyLoss: "cross_entropy",
+    nn.HingeEmbeddingLoss: "hinge_embedding_loss",
+    nn.HuberLoss: "huber_loss",
+    nn.KLDivLoss: "kl_div",
+    nn.L1Loss: "l1_loss",
+    nn.MSELoss: "mse_loss",
+    nn.MultiLabelMarginLoss: "multilabel_margin_loss",
+    nn.MultiLabelSoftMarginLoss: "multilabel_soft_margin_loss",
+    nn.MultiMarginLoss: "multi_margin_loss",
+    nn.NLLLoss: "nll_loss",
+    nn.PoissonNLLLoss: "poisson_nll_loss",
+    nn.SmoothL1Loss: "smooth_l1_loss",
+    nn.SoftMarginLoss: "soft_margin_loss",
+}
+KNOWN = frozenset({*MODULES.values(), "gaussian_nll_loss"})
+
+
+class Count(NamedTuple):
+    """The targets of a micro-batch that count, and the divisor of their losses: a number, or class weights."""
+
+    targets: int
+    weight: float
+
+
+Measure = Callable[[Any, Any], tuple[torch.Tensor, Count]]
+"""Output of the last layer and targets -> the sum of the losses, and the targets that count in it."""
+
+
+def measure_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[Measure, bool]:
+    """How to sum and count a loss, and whether it is one of torch's."""
+    name, settings = _from_torch(loss)
+    if name not in KNOWN:
+        if name and settings.get("reduction", "mean") != "sum":
+            why = "its mean is not one over targets; use reduction='sum', or return (sum, count)"
+            raise ConfigError("loss", name, why)
+        return partial(_own, loss, device), False
+    there = _placed(loss, device)
+    summed = there if settings.get("reduction") == "sum" else _summed(there, _from_torch(there)[1])
+    count = partial(_count, name, settings)
+
+    def measure(output: Any, targets: Any) -> tuple[torch.Tensor, Count]:
+        return summed(output, bring(targets, device)), count(output, targets)
+
+    return measure, True
+
+
+def _placed(loss: Any, device: torch.device) -> Any:
+    if device == CPU:
+        return loss
+    if isinstance(loss, nn.Module):
+        return copy.deepcopy(loss).to(device)
+    return partial(loss.func, *loss.args, **bring(loss.keywords, device)) if isinstance(loss, partial) else loss
+
+
+def _from_torch(loss: Any) -> tuple[str, Mapping[str, Any]]:
+    """Name of torch's function behind a loss, empty for any other loss; and its arguments."""
+    if isinstance(loss, nn.Module):
+        kind = next((kind for kind in type(loss).__mro__ if kind in MODULES), None)
+        if kind is not None and type(loss).forward is kind.forward:
+            chosen = ("reduction", "weight", "ignore_index")
+            return MODULES[kind], {name: getattr(loss, name) for name in chosen if hasattr(loss, name)}
+        plain = type(loss).forward.__module__ == nn.MSELoss.__module__
+        return (type(loss).__name__, {"reduction": getattr(loss, "reduction", "sum")}) if plain else ("", {})
+    function, settings = (loss.func, loss.keywords) if isinstance(loss, partial) and not loss.args else (loss, {})
+    name = getattr(function, "__name__", "")
+    if getattr(functional, name, None) is not function:
+        return "", {}
+    legacy = any(settings.get(key) is not None for key in LEGACY)
+    return name, {**settings, "reduction": "legacy"} if legacy else settings
+
+
+def _summed(loss: Any, settings: Mapping[str, Any]) -> Callable[[Any, Any], torch.Tensor]:
+    if isinstance(loss, nn.Module):
+        summed = copy.copy(loss)
+        summed.reduction = "sum"  # type: ignore[bad-assignment]  # no tensor
+        return summed
+    function = loss.func if isinstance(loss, partial) else loss
+    others = {name: value for name, value in settings.items() if name not in LEGACY}
+    return partial(function, **{**others, "reduction": "sum"})
+
+
+def _count(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets: torch.Tensor) -> Count:
+    """Count targets as the divisor of torch's mean does."""
+    weight = settings.get("weight")
+    if settings.get("reduction") == "batchmean":
+        size = len(output)
+    elif name in BY_ROW:
+        size = output.numel() // output.shape[-1]
+    elif name not in BY_CLASS:
+        size = math.prod(torch.broadcast_shapes(output.shape, targets.shape))
+        if weight is not None and name in ("huber_loss", "l1_loss", "mse_loss"):
+            return Count(size, weight.double().sum().item())
+    elif targets.is_floating_point():  # class probabilities
+        size = output.numel() // output.shape[min(1, output.dim() - 1)]
+    else:
+        ignored = settings.get("ignore_index", IGNORED)
+        size = _all_but(ignored, targets)
+        if weight is not None:
+            return Count(size, weight[targets[targets != ignored]].double().sum().item())
+    return Count(size, float(size))
+
+
+def _all_but(ignored: int, targets: torch.Tensor) -> int:
+    size = targets.numel()
+    if not size or (ignored < 0 and int(targets.min()) > ignored):
+        return size  # the usual case, in one cheap pass
+    return size - int((targets == ignored).sum())
+
+
+def _own(loss: Callable[..., Any], device: torch.device, output: Any, targets: Any) -> tuple[torch.Tensor, Count]:
+    found = loss(output, bring(targets, device))
+    total, weight = found if isinstance(found, tuple) and len(found) == 2 else (found, None)
+    if not isinstance(total, torch.Tensor) or total.numel() != 1:
+        given = f"a tensor of shape {tuple(total.shape)}" if isinstance(total, torch.Tensor) else type(total).__name__
+        raise ConfigError("loss", name_of(loss), f"gives {given}; return the sum as one number, or (sum, count)")
+    if weight is not None:
+        weight = float(weight)
+        if not 0 <= weight < math.inf:
+            raise ConfigError("loss", name_of(loss), f"gives {weight} as the count; return how many targets count")
+        return total, Count(round(weight), weight)
+    size = numel(targets, IGNORED)
+    return total, Count(size, float(size))
+
+
+def numel(targets: Any, ignored: int | None = None) -> int:
+    parts = (targets,) if isinstance(targets, torch.Tensor) else tree_leaves(targets)
+    tensors = [part for part in parts if isinstance(part, torch.Tensor)]
+    return sum(
+        x.numel() if ignored is None or x.is_floating_point() or x.dtype is torch.bool else _all_but(ignored, x)
+        for x in tensors
+    )
+
+
+def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
+    """Whether two copies of a sample have the same loss as one; None if unknown, for instance when it is zero."""
+
+    def of(copies: int) -> float:
+        rows = [0] * copies
+        one, other = tree_map_only(torch.Tensor, lambda x: x.detach()[rows], (output, targets))
+        found = loss(one, other)
+        return float(found[0] if isinstance(found, tuple) else found)
+
+    with torch.no_grad():
+        try:
+            once, twice = of(1), of(2)
+        except Exception:  # the function may not accept another number of rows
+            return None
+    if once == 0 or not math.isfinite(once) or not math.isfinite(twice):
+        return None
+    return abs(twice / once - 1) < 1e-3
+
+
+def name_of(loss: object) -> str:
+    return getattr(loss, "__qualname__", type(loss).__name__)
+
+
+NAMED_MAX = 8
+
+
+def cause_of(ids: Sequence[int], inputs: Any, targets: Any, output: Any) -> str:
+    """Find out where a loss that is not finite comes from, and name a remedy."""
+    for is_bad in (torch.isnan, torch.isinf):  # infinite inputs may be intended, as in masks
+        for name, values in (("inputs", inputs), ("targets", targets)):
+            if found := _where(is_bad, values, ids):
+                return f"{name} of {found[0]} are {found[1]}; correct such samples in the data set, or leave them out"
+    if output is None:
+        text = f"inputs and targets of {_named(ids)} are finite; lower optimizer.lr"
+        return f"{text}, or check where the model or the loss divides or takes a root or logarithm"
+    for is_bad in (torch.isnan, torch.isinf):
+        if found := _where(is_bad, output, ids):
+            text = f"inputs and targets are finite, but the model gives {found[1]} values for {found[0]}"
+            return f"{text}; lower optimizer.lr, or check where the model divides or takes a root or logarithm"
+    return f"inputs, targets and the model's output of {_named(ids)} are finite; check the loss function"
+
+
+def samples_of(ids: Sequence[int]) -> str:
+    return f"The micro-batch has {_named(ids)}."
+
+
+def _where(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
+    """Samples with such values, and a word for the values; None if there are none."""
+    bad = set[int]()
+    for part in tree_leaves(values):
+        if isinstance(part, torch.Tensor) and part.is_floating_point() and bool((found := is_bad(part)).any()):
+            by_sample = part.dim() > 0 and len(part) == len(ids)
+            bad |= {ids[row] for row in found.reshape(len(ids), -1).any(1).nonzero()[:, 0]} if by_sample else set(ids)
+    return (_named(sorted(bad)), "nan" if is_bad is torch.isnan else "infinite") if bad else None
+
+
+def _named(ids: Sequence[int]) -> str:
+    more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
+    return f"sample{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids[:NAMED_MAX]))}{more}"
+
+
+LossSum = Callable[[Any, Any], Any]
+"""Output of the last layer and targets -> the sum over all targets except -100, or (sum, number that count)."""
+Number = TypeVar("Number", float, torch.Tensor)
+TRIES = 8  # maximum number of micro-batches in which to test whether a loss is a mean; zero losses don't tell
+
+
+class Loss:
+    """The loss of a step, micro-batch by micro-batch.
+
+    Each is divided by the nominal `targets_per_step`, the same on every worker. The vote gives the factor that corrects
+    this for the targets that really count.
+
+    Attributes:
+        single: every micro-batch is one sample; divide it by its own targets that count, as squared gradients can't be
+            corrected later.
+        load: samples -> inputs and targets, to explain a loss that is not finite.
+    """
+
+    def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
+        self._loss_sum, self.targets_per_step = loss_sum, targets_per_step
+        self._measure, known = measure_of(loss_sum)
+        self._tries = 0 if known else TRIES
+        self.samples_per_step, self.single = 1, False
+        self.count, self._divisor = Count(0, 0.0), float(targets_per_step)
+        self.load: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
+        self._output: Any = None
+
+    def place(self, device: torch.device) -> None:
+        """Set the device of outputs; targets are on the host."""
+        self._measure, _ = measure_of(self._loss_sum, device)
+
+    def part(self, output: Any, targets: Any) -> torch.Tensor:
+        """A micro-batch's part of the mean loss of the step, divided by the nominal number of targets."""
+        if self._tries:
+            self._look(output, targets)
+        total, self.count = self._measure(output, targets)
+        self._output = output
+        alone = self.single and self.count.weight > 0
+        self._divisor = self.count.weight * self.samples_per_step if alone else self.targets_per_step
+        return total / self._divisor
+
+    def to_nominal(self, part: Number) -> Number:
+        """Convert the last `part` to the sum of its losses divided by the nominal number of targets."""
+        self._output = None
+        return part * (self._divisor / self.targets_per_step)
+
+    def refuse(self, part: float, micro_batch: int, ids: Sequence[int]) -> NumericsError:
+        why = cause_of(ids, *self.load(ids), fetch(self._output))
+        return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
+
+    def _look(self, output: Any, targets: Any) -> None:
+        """Refuse a function that averages, as the step would be divided twice."""
+        found = is_mean(self._loss_sum, fetch(output), targets)
+        self._tries = self._tries - 1 if found is None else 0
+        if found:
+            why = "averages over the samples, but the job divides; return the sum (reduction='sum'), or (sum, count)"
+            raise ConfigError("loss", name_of(self._loss_sum), why)

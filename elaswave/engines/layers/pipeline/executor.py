@@ -1,0 +1,391 @@
+"""Turn a worker's part of the timetable into operations with messages, and execute them."""
+
+from collections import deque
+from collections.abc import Callable, Collection, Generator, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import asdict, dataclass, replace
+from functools import partial
+from itertools import product, zip_longest
+from math import prod
+from typing import Any
+
+import torch
+
+from elaswave.base.device import CPU, begin_to_fetch, mark
+from elaswave.base.encoding import Ranges, ranges_of, within
+from elaswave.engines.layers.pipeline.counting import Count, samples_of
+from elaswave.engines.layers.pipeline.stage import Stage, Tensors
+from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
+from elaswave.engines.layers.planner.timetable import Op, OpKind
+from elaswave.errors import ConfigError, NumericsError, PeerLost, ProtocolError
+from elaswave.links.group import Group
+from elaswave.links.inbox import Handle
+from elaswave.run.events import StepPart
+
+TAG_BASE = 1 << 20
+LEGS_MAX = 1 << 12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Operation:
+    """A worker's pass through one of its legs, with the messages that belong to it."""
+
+    kind: OpKind
+    micro_batch: int
+    leg: int
+    start: int
+    stop: int
+    missing: Ranges  # layers of the model whose gradient is needed
+    before: int | None  # the members that compute the legs before and behind this one
+    behind: int | None
+    weights_follow: bool  # the next operation computes the gradients of this leg's weights
+
+    @property
+    def sends_gradient(self) -> bool:
+        return self.before is not None and self.missing[0][0] < self.start
+
+    def tag(self, edge: int, *, back: bool) -> int:
+        """Of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt."""
+        return TAG_BASE + ((self.micro_batch * LEGS_MAX + edge) * 2 + back) * 2
+
+
+def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
+    """Add to a worker's part of the timetable what the other members have to do with it."""
+    by_id, found = {task.micro_batch: task for task in tasks}, list[Operation]()
+    for op, next_op in zip_longest(order, order[1:]):
+        task = by_id[op.micro_batch]
+        members = [None, *(leg.member for leg in task.legs), None]
+        others = {"before": members[op.leg], "behind": members[op.leg + 2]}
+        weights_follow = op.kind == "I" and next_op == replace(op, kind="W")
+        found.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
+    return tuple(found)
+
+
+Passes = set[tuple[int, int, int]]
+"""Computed passes: each as its kind, the micro-batch and the layer."""
+
+
+def passes_to_json(passes: Passes) -> list[dict[str, list[tuple[int, int]]]]:
+    found: list[dict[int, set[int]]] = [{} for _ in range(PASSES)]
+    for kind, micro_batch, layer in passes:
+        found[kind].setdefault(micro_batch, set()).add(layer)
+    return [{str(m): list(ranges_of(layers)) for m, layers in rows.items()} for rows in found]
+
+
+def passes_from_json(value: Any) -> Passes:
+    return {
+        (kind, int(micro_batch), layer)
+        for kind, rows in enumerate(value)
+        for micro_batch, spans in rows.items()
+        for start, stop in spans
+        for layer in range(start, stop)
+    }
+
+
+def everything(micro_batches: Iterable[int], num_layers: int) -> Passes:
+    return set(product(range(PASSES), micro_batches, range(num_layers)))
+
+
+def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> Passes:
+    """All passes of some tasks, or only those of these members."""
+    found = Passes()
+    for task in tasks:
+        for leg in task.legs:
+            if members is None or leg.member in members:
+                lowest = max(leg.start, task.missing[0][0])  # gradients of inputs are needed down to here
+                missing = within(task.missing, leg.start, leg.stop)
+                for kind, layers in enumerate((range(leg.start, leg.stop), range(lowest, leg.stop), missing)):
+                    found.update((kind, task.micro_batch, layer) for layer in layers)
+    return found
+
+
+def again(tasks: Sequence[Task], spent: Passes, costs: Sequence[float]) -> Mapping[int, float]:
+    """By micro-batch, the cost of those passes of `tasks` that have been computed before."""
+    found: dict[int, float] = {}
+    for _, micro_batch, layer in sorted(passes_of(tasks) & spent):
+        found[micro_batch] = found.get(micro_batch, 0.0) + costs[layer]
+    return found
+
+
+# The receiver of an activation needs a header to know its shape; the gradient that goes back needs none.
+
+DTYPES = (
+    torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64, torch.int32, torch.int16, torch.int8,
+    torch.uint8, torch.bool,
+)  # fmt: skip
+TENSORS_MAX = 16
+DIMS_MAX = 8
+ALIGNMENT = 64
+HEADER_WORDS = 2 + TENSORS_MAX * (3 + DIMS_MAX)
+SENT = HEADER_WORDS - 1  # index of the header's word with the time of sending
+PAYLOAD_BYTES_MAX = 1 << 34
+
+Received = tuple[torch.Tensor, ...]
+Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
+
+
+def describe(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The header, (HEADER_WORDS,) int64: count, then per tensor dtype, whether it takes a gradient, dims and shape."""
+    if len(tensors) > TENSORS_MAX:
+        raise ConfigError("model", f"{len(tensors)} tensors", f"a layer may pass at most {TENSORS_MAX} to the next")
+    words = [len(tensors)]
+    for tensor in tensors:
+        if tensor.dtype not in DTYPES or tensor.dim() > DIMS_MAX:
+            what = f"{tensor.dtype} of {tensor.dim()} dims"
+            raise ConfigError("model", what, "such an output of a layer can't be sent")
+        shape = [*tensor.shape, *[0] * (DIMS_MAX - tensor.dim())]
+        words += [DTYPES.index(tensor.dtype), int(tensor.requires_grad), tensor.dim(), *shape]
+    words += [0] * (HEADER_WORDS - len(words))
+    return torch.tensor(words, dtype=torch.int64)
+
+
+def empty_like(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
+    """A payload for what a header describes, (bytes,) uint8; views of it as tensors; and which take a gradient."""
+    words = header.tolist()
+    layout, flags = [], []
+    if not 0 <= words[0] <= TENSORS_MAX:
+        raise ProtocolError(f"a message of {words[0]} tensors")
+    for number in range(words[0]):
+        kind, flag, dims, *shape = words[1 + number * (3 + DIMS_MAX) : 1 + (number + 1) * (3 + DIMS_MAX)]
+        if not (0 <= kind < len(DTYPES) and 0 <= dims <= DIMS_MAX and all(size >= 0 for size in shape)):
+            raise ProtocolError(f"a message with a tensor of kind {kind} and shape {shape}")
+        if not 0 <= flag <= DTYPES[kind].is_floating_point:
+            raise ProtocolError(f"a message with a tensor of {DTYPES[kind]} that takes a gradient: {flag}")
+        layout.append((DTYPES[kind], tuple(shape[:dims])))
+        flags.append(bool(flag))
+    payload, views = room_for(layout, pinned=pinned)
+    return payload, views, tuple(flags)
+
+
+def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
+    return [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
+
+
+def room_for(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
+    starts, total = [], 0
+    for dtype, shape in shapes:
+        total = -(-total // ALIGNMENT) * ALIGNMENT
+        starts.append(total)
+        if prod(max(size, 1) for size in shape) > PAYLOAD_BYTES_MAX:  # also for a shape without elements
+            raise ProtocolError(f"a message with a tensor of shape {shape}; the bound is {PAYLOAD_BYTES_MAX} bytes")
+        total += prod(shape) * dtype.itemsize
+    if total > PAYLOAD_BYTES_MAX:
+        raise ProtocolError(f"a message of {total} bytes; the bound is {PAYLOAD_BYTES_MAX}")
+    payload = torch.empty(total, dtype=torch.uint8, pin_memory=pinned and total > 0)
+    views = tuple(
+        payload[start : start + prod(shape) * dtype.itemsize].view(dtype).view(shape)
+        for start, (dtype, shape) in zip(starts, shapes, strict=True)
+    )
+    return payload, views
+
+
+def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The payload; for a single contiguous tensor its own memory, which must not change until it is sent."""
+    if len(tensors) == 1 and tensors[0].is_contiguous():
+        return tensors[0].detach().reshape(-1).view(torch.uint8)
+    payload, views = room_for(shapes_of(tensors))
+    for view, tensor in zip(views, tensors, strict=True):
+        view.copy_(tensor.detach())
+    return payload
+
+
+Place = tuple[int, int]  # micro-batch, and the first layer of a leg
+
+
+Span = Callable[..., AbstractContextManager[None]]
+"""Marks a part of a step; see `member.member.Member.part`."""
+
+
+class Executor:
+    """One worker's computation in one attempt; `look_up` raises PeerLost when a member was lost."""
+
+    def __init__(
+        self,
+        stage: Stage,
+        group: Group,
+        step: int,
+        span: Span,
+        look_up: Callable[[], None],
+        spent: Passes | None = None,
+    ) -> None:
+        self._stage, self._group, self._step, self._span, self._look_up = stage, group, step, span, look_up
+        self._spent = Passes() if spent is None else spent
+        self._leaving = False
+        self._on_their_way: deque[tuple[torch.Event, Callable[[], None]]] = deque()
+        self._sends: list[Handle] = []
+        self._sent: dict[Place, Shapes] = {}
+        self._losses: dict[int, tuple[float | torch.Tensor, Count]] = {}
+        self._told: torch.Event | None = None  # the device has told all losses
+        stage.loss.single = stage.measures(step)
+        self._works: dict[int, float] = {}
+        self._postponed: deque[Operation] = deque()
+
+    def run(self, operations: Sequence[Operation]) -> None:
+        """Execute and send everything; if a member is lost, sums and records contain what was completed."""
+        actions = {"F": self._forward, "I": self._backward_input, "W": self._backward_weight}
+        done = 0
+        try:
+            for operation in operations:
+                actions[operation.kind](operation)
+                done += 1
+            self._post(wait=True)
+            self._group.wait(self._sends)
+            if self._told is not None:  # the device is still computing the last backward pass
+                self._group.mesh.await_device(self._told)
+                self._stage.take_losses(self._step)
+        except PeerLost:
+            self._save(operations[done : done + 2])
+            raise
+
+    def _save(self, operations: Sequence[Operation]) -> None:
+        """A member was lost: complete the work that needs no other member, as its gradients will be kept."""
+        self._leaving = True
+        match operations:
+            case (Operation(kind="F", before=None, behind=None) as forward, Operation(kind="I") as backward) if (
+                forward.micro_batch == backward.micro_batch
+            ):
+                if forward.micro_batch in self._losses:
+                    self._backward_input(backward)
+        while self._postponed:
+            self._compute_postponed()
+
+    # -- computing ---------------------------------------------------------------------------------------------
+
+    def _forward(self, op: Operation) -> None:
+        stage = self._stage
+        received, flags = ((), ()) if op.before is None else self._receive_activation(op, op.before)
+        began = stage.meter.now()
+        with self._span(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
+            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, flags, op.missing)
+        self._measure(FORWARD, op, began)
+        if op.behind is None:
+            if stage.device == CPU:
+                stage.check_loss(loss := outputs[0].item(), self._step, op.micro_batch)
+                self._losses[op.micro_batch] = stage.loss.to_nominal(loss), stage.loss.count
+            else:
+                there = stage.loss.to_nominal(outputs[0].detach().double())
+                self._losses[op.micro_batch] = begin_to_fetch(there), stage.loss.count
+                self._told = mark(stage.device)
+        self._count(FORWARD, op, range(op.start, op.stop))
+        self._pause()
+        if op.behind is not None:
+            self._send_tensors(outputs, op.behind, op.tag(op.leg, back=False) + 1, describe(outputs))
+            self._sent[op.micro_batch, op.start] = shapes_of([tensor for tensor in outputs if tensor.requires_grad])
+
+    def _backward_input(self, op: Operation) -> None:
+        gradients = () if op.behind is None else self._receive_gradient(op, op.behind)
+        began = self._stage.meter.now()
+        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming(op):
+            at_once = op.weights_follow and not op.sends_gradient  # so they need not be postponed
+            found = self._stage.backward_input(
+                self._step, op.micro_batch, op.start, op.stop, gradients, at_once=at_once
+            )
+        self._measure(INPUT, op, began)
+        if within(op.missing, op.start, op.stop):
+            self._postponed.append(op)
+        else:
+            self._stage.finish(op.micro_batch, op.start)
+        self._count(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
+        self._pause()
+        if op.before is not None and op.sends_gradient:
+            self._send_tensors(found, op.before, op.tag(op.leg - 1, back=True))
+
+    def _backward_weight(self, op: Operation) -> None:
+        """Compute the postponed gradients of weights up to this one, unless that was done while waiting."""
+        while any((put.micro_batch, put.start) == (op.micro_batch, op.start) for put in self._postponed):
+            self._compute_postponed()
+
+    def _compute_postponed(self) -> None:
+        op = self._postponed.popleft()
+        began = self._stage.meter.now()
+        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1), self._naming(op):
+            self._stage.backward_weight(op.micro_batch, op.start, op.stop)
+        self._measure(WEIGHTS, op, began)
+        num_layers = self._stage.layers.num_layers
+        if op.stop == num_layers and op.missing[-1][1] == num_layers:
+            loss, count = self._losses.pop(op.micro_batch)
+            gradients = self._stage.gradients
+            if isinstance(loss, torch.Tensor):
+                gradients.arriving[op.micro_batch] = loss, count
+            else:
+                gradients.losses[op.micro_batch], gradients.counts[op.micro_batch] = loss, count
+        self._count(WEIGHTS, op, within(op.missing, op.start, op.stop))
+        self._pause()
+
+    @contextmanager
+    def _naming(self, op: Operation) -> Generator[None]:
+        """In this context, errors about a gradient also name the samples of the micro-batch."""
+        try:
+            yield
+        except NumericsError as error:
+            samples = samples_of(self._stage.samples(self._step, op.micro_batch))
+            raise NumericsError(f"{error}. {samples}") from error
+
+    def _measure(self, kind: int, op: Operation, began: float) -> None:
+        self._stage.meter.add(kind, op.start, op.stop, began, self._work(op.micro_batch))
+
+    def _work(self, micro_batch: int) -> float:
+        if micro_batch not in self._works:
+            self._works[micro_batch] = self._stage.work(self._step, micro_batch)
+        return self._works[micro_batch]
+
+    def _count(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
+        self._spent.update((kind, op.micro_batch, layer) for layer in layers)
+
+    def _pause(self) -> None:
+        """Called between operations: make progress on messages, and detect lost members."""
+        self._post(wait=False)
+        self._sends = [handle for handle in self._sends if not handle.done]
+        if not self._leaving:
+            self._look_up()
+
+    # -- messages ----------------------------------------------------------------------------------------------
+
+    def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
+        header, tag = torch.empty(HEADER_WORDS, dtype=torch.int64), op.tag(op.leg - 1, back=False)
+        idle = self._wait(self._group.irecv(header, peer, tag))
+        payload, views, flags = empty_like(header, pinned=self._stage.leaving is not None)
+        self._wait(self._group.irecv(payload, peer, tag + 1))
+        if idle:
+            self._stage.meter.arrived(int(header[SENT]), self._work(op.micro_batch))
+        return views, flags
+
+    def _receive_gradient(self, op: Operation, peer: int) -> Received:
+        payload, views = room_for(self._sent.pop((op.micro_batch, op.start)), pinned=self._stage.leaving is not None)
+        self._wait(self._group.irecv(payload, peer, op.tag(op.leg, back=True)))
+        return views
+
+    def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
+        """Send tensors once the host has them; the header, if any, has the previous tag."""
+        if self._stage.leaving is None:
+            self._send_together(header, pack(tensors), peer, tag)
+            return
+        payload, views = room_for(shapes_of(tensors), pinned=True)
+        arrived = self._stage.leaving.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
+        self._on_their_way.append((arrived, partial(self._send_together, header, payload, peer, tag)))
+
+    def _send_together(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
+        if header is not None:
+            header[SENT] = self._stage.meter.wall_ns()
+            self._send(header, peer, tag - 1)
+        self._send(payload, peer, tag)
+
+    def _post(self, *, wait: bool) -> None:
+        """Send tensors that have arrived from the device; `wait`: all of them, as others may wait."""
+        while self._on_their_way and (wait or self._on_their_way[0][0].query()):
+            arrived, send = self._on_their_way.popleft()
+            self._group.mesh.await_device(arrived)
+            send()
+
+    def _send(self, tensor: torch.Tensor, peer: int, tag: int) -> None:
+        self._sends.append(self._group.isend(tensor, peer, tag))
+
+    def _wait(self, handle: Handle) -> bool:
+        """Wait for a message, computing postponed work in its order; returns whether the worker was idle by then."""
+        self._look_up()
+        idle = not (handle.done or self._postponed)
+        while self._postponed and not handle.done:
+            self._compute_postponed()
+        self._post(wait=True)
+        self._group.wait(handle)
+        return idle

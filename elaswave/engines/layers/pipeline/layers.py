@@ -1,0 +1,304 @@
+"""A model as a list of layers, computed one after another. Any worker can build any layer, with the same bits."""
+
+import contextlib
+import hashlib
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+import torch
+from torch import nn
+
+from elaswave.engines.layers.models.shape import SMALL_SHARE, Profile
+from elaswave.engines.layers.models.transformer import LayerSpec
+from elaswave.engines.layers.pipeline.copies import ListedModules, SkipInit, apart, check_layer, copy_of, refuse
+from elaswave.engines.layers.pipeline.counting import LossSum
+from elaswave.engines.layers.pipeline.modules import limits_of
+from elaswave.engines.layers.pipeline.table import Slot, Table, tabulate
+from elaswave.errors import ConfigError
+
+
+class Layers:
+    """The layers of a model; `limits` has the `max_norm` of embeddings, by index of the parameter.
+
+    Args:
+        model: an object with `layers()`, which lists modules or LayerSpecs, and `loss_sum(output, targets)`; or the
+            list itself, or an `nn.Sequential`, together with `loss`. A parameter or module that occurs in several
+            listed modules is one weight with several uses.
+        loss: used instead of the model's `loss_sum`; a loss of torch, or a function that returns the sum.
+    """
+
+    def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
+        self._model, self.seed = model, seed
+        self._entries = _listed(model)
+        self.loss_sum = loss or _loss_of(model)
+        self.num_layers = len(self._entries)
+        given = [entry.name if isinstance(entry, LayerSpec) else "" for entry in self._entries]
+        self.names = tuple(name or str(number) for number, name in enumerate(given))
+        if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
+            raise refuse(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
+        modules = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, nn.Module)}
+        self.listed = ListedModules(modules, self.names)
+        skeletons = [self._skeleton(number) for number in range(self.num_layers)]
+        self._products = tuple(_elements_multiplied(skeleton) for skeleton in skeletons)
+        slots = [self._slots(number, skeleton) for number, skeleton in enumerate(skeletons)]
+        self._measured: tuple[float, ...] | None = None
+        self._always_filled: set[int] = set()
+        _check_owned(model, skeletons)
+        try:
+            self.table: Table = tabulate(slots, self.names)
+            self.limits = limits_of(skeletons, self.names, self.table)
+        except ValueError as error:
+            raise refuse(model, str(error)) from error
+
+    def build(self, number: int) -> nn.Module:
+        """A new layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
+        module = self._make(number)
+        own = dict(module.named_parameters())
+        for name, index in self.table.of_layer(number):
+            if index in self.listed.loaded:
+                own[name].data.copy_(self.listed.loaded[index])
+        for first, pairs in self._defined_elsewhere(number).items():
+            source = dict(self._make(first).named_parameters())
+            for name, name_there in pairs:
+                own[name].data.copy_(source[name_there].data)
+        return module
+
+    def given(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
+        module = self.listed.modules.get(number)
+        return iter(()) if module is None else module.named_parameters()
+
+    def unlisted(self) -> list[int]:
+        """Indices of the parameters that no listed module defines."""
+        return [i for i, one in enumerate(self.table.parameters) if one.uses[0][0] not in self.listed.modules]
+
+    def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
+        """Start with these values of parameters, and of buffers of listed modules."""
+        buffers, parameters = self.listed.persistent(), self.table.parameters
+        shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
+        if strict and (different := sorted(shapes.keys() ^ state.keys())):
+            problem = "the state lacks" if different[0] in shapes else "the model has no"
+            raise refuse(self._model, f"load_state_dict: {problem} {different[0]}")
+        for name in shapes.keys() & state.keys():
+            if tuple(state[name].shape) != shapes[name]:
+                why = f"load_state_dict: {name} is {tuple(state[name].shape)}, in the model it is {shapes[name]}"
+                raise refuse(self._model, why)
+        for name in buffers.keys() & state.keys():
+            buffers[name].detach().copy_(state[name])
+        for one in parameters:
+            (number, inside), values = one.uses[0], state.get(one.name)
+            if values is not None and number in self.listed.modules:
+                self.listed.initial(self.listed.modules[number].get_parameter(inside)).copy_(values)
+        unlisted = self.unlisted()
+        if any(parameters[index].name in state for index in unlisted):
+            self.listed.loaded = {index: self._loaded(index, state) for index in unlisted}
+
+    def build_uninitialised(self, number: int) -> nn.Module:
+        """Layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec) and number not in self._always_filled:
+            # real errors are raised again when the layer is built with its values
+            with contextlib.suppress(Exception), _seeded(self.seed, number):
+                with SkipInit() as skipped:
+                    module = self._built(number, entry)
+                if skipped.sound:
+                    return self._checked(number, module)
+            self._always_filled.add(number)
+        return self.build(number)
+
+    def build_computing(self, number: int, dtype: torch.dtype) -> nn.Module:
+        """Layer `number` for training; in float32 a listed one has the script's parameters, but for later uses."""
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec):
+            return self.build_uninitialised(number).to(dtype)
+        if self.listed.changed(number):
+            why = f"the script changed buffers of layer {self.names[number]} while the job trains"
+            raise refuse(self._model, f"{why}; they must stay constant")
+        self.listed.keep_initial()
+        first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
+        own = {id(one) for name, one in entry.named_parameters() if (number, name) in first and dtype is one.dtype}
+        copied = self._copied(number, lambda one: one if id(one) in own else apart(one, torch.empty_like(one.data)))
+        return self._checked(number, copied).to(dtype)
+
+    def initial(self, unit: int) -> torch.Tensor:
+        """Initial values of a unit, flat float32; builds the layer that defines it, unless the script has listed it."""
+        parameters = self.table.of_unit(unit)
+        if not parameters:
+            return torch.empty(0, dtype=torch.float32)
+        number = parameters[0].uses[0][0]
+        if (given := self.listed.modules.get(number)) is not None:
+            values = {name: self.listed.initial(one) for name, one in given.named_parameters()}
+        elif self.listed.loaded:
+            values = {name: self.listed.loaded[i] for name, i in self.table.of_layer(number) if i in self.listed.loaded}
+        else:
+            values = {name: one.detach() for name, one in self._make(number).named_parameters()}
+        return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
+
+    def weigh(self, costs: Sequence[float]) -> None:
+        """Use these costs of the layers' forwards from now on, such as measured ones; the same on every worker."""
+        if len(costs) != self.num_layers:
+            raise ValueError(f"{len(costs)} costs for {self.num_layers} layers")
+        self._measured = tuple(costs)
+
+    def profile(self) -> Profile:
+        """A layer's estimated cost is the number of elements in matrices that it multiplies with, and a small share."""
+        small = SMALL_SHARE * max(self._products) or 1.0
+        given = [entry.cost if isinstance(entry, LayerSpec) else None for entry in self._entries]
+        costs = self._measured or tuple(
+            elements + small if cost is None else float(cost)
+            for elements, cost in zip(self._products, given, strict=True)
+        )
+        return Profile(costs=costs, unit_elements=self.table.unit_sizes(), users=self.table.users)
+
+    def _loaded(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
+        parameter = self.table.parameters[index]
+        if (values := state.get(parameter.name)) is not None:
+            return values.detach().float().clone()
+        start = self.table.unit_bounds[parameter.unit][0]
+        return self.initial(parameter.unit)[parameter.start - start : parameter.stop - start].view(parameter.shape)
+
+    def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
+        """Shared weights that an earlier layer defines: that layer -> (name in this layer, name in that one)."""
+        found: dict[int, list[tuple[str, str]]] = {}
+        for name, index in self.table.of_layer(number):
+            first, name_there = self.table.parameters[index].uses[0]
+            if first != number:
+                found.setdefault(first, []).append((name, name_there))
+        return found
+
+    def _make(self, number: int) -> nn.Module:
+        """Layer `number` with its initial values, as if it shared no weights."""
+        return self._checked(number, self._real(number))
+
+    def _checked(self, number: int, module: nn.Module) -> nn.Module:
+        shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
+        known = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
+        if shapes != known:
+            raise refuse(self._model, f"layer {self.names[number]} was built with other parameters than before")
+        return module.train()
+
+    def _real(self, number: int) -> nn.Module:
+        entry = self._entries[number]
+        if isinstance(entry, LayerSpec):
+            with _seeded(self.seed, number):
+                module = self._built(number, entry)
+            if any(parameter.is_meta for parameter in module.parameters()):
+                raise self._not_anew(number)
+            return module
+        return self._copied(number, lambda one: apart(one, self.listed.initial(one).clone()))
+
+    def _copied(self, number: int, parameter: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+        try:
+            return copy_of(self.listed.modules[number], parameter).cpu()
+        except (RuntimeError, TypeError) as error:
+            why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
+            raise refuse(self._model, why) from error
+
+    def _skeleton(self, number: int) -> nn.Module:
+        """Layer `number` with its shapes, if possible without allocated memory."""
+        entry = self._entries[number]
+        module = entry if isinstance(entry, nn.Module) else self._shapes_of(number, entry)
+        check_layer(self._model, self.names[number], module)
+        return module
+
+    def _shapes_of(self, number: int, spec: LayerSpec) -> nn.Module:
+        try:
+            # SkipInit: otherwise torch would import its compiler for random numbers on the meta device
+            with _seeded(self.seed, number), torch.device("meta"), SkipInit():
+                module = self._built(number, spec)
+        except Exception:  # some layers can't be built without values
+            module = self._real(number)
+        if any(not parameter.is_meta for parameter in module.parameters()):
+            before = set(map(id, module.parameters()))
+            if before & set(map(id, self._real(number).parameters())):
+                raise self._not_anew(number)
+        return module
+
+    def _not_anew(self, number: int) -> ConfigError:
+        why = "LayerSpec.build must make a new layer at each call; list the module itself to have it copied"
+        return refuse(self._model, f"layer {self.names[number]}: {why}")
+
+    def _built(self, number: int, spec: LayerSpec) -> nn.Module:
+        module = spec.build()
+        if not isinstance(module, nn.Module):
+            raise refuse(self._model, f"layer {self.names[number]}: build made {type(module).__name__}, not a module")
+        return module
+
+    def _slots(self, number: int, skeleton: nn.Module) -> tuple[Slot, ...]:
+        entry = self._entries[number]
+        ties = self._ties(number, skeleton, entry.ties) if isinstance(entry, LayerSpec) else None
+        return tuple(
+            Slot(
+                name,
+                tuple(parameter.shape),
+                id(parameter) if ties is None else ties.get(id(parameter)),
+                parameter.requires_grad,
+            )
+            for name, parameter in skeleton.named_parameters()
+        )
+
+    def _ties(self, number: int, skeleton: nn.Module, ties: Mapping[str, str]) -> dict[int, Hashable]:
+        """Key by id of the parameter; one with several names in the layer may be tied by any of them."""
+        named = dict(skeleton.named_parameters(remove_duplicate=False))
+        layer = f"layer {self.names[number]}"
+        found: dict[int, Hashable] = {}
+        for name, key in ties.items():
+            if name not in named:
+                raise refuse(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
+            if key in found.values() or id(named[name]) in found:
+                why = f"{layer} uses {key!r} twice; let both names in it hold one Parameter object"
+                raise refuse(self._model, why)
+            if named[name]._backward_hooks:
+                why = f"{layer}: a hook on {name!r} would see the gradient of this use alone, as other layers share it"
+                raise refuse(self._model, f"{why}; list modules that hold one Parameter object")
+            found[id(named[name])] = key
+        return found
+
+
+@contextmanager
+def _seeded(seed: int, number: int) -> Iterator[None]:
+    """In this context the global generator is seeded by (seed, layer) only; its state is restored afterwards."""
+    digest = hashlib.blake2b(f"{seed} {number}".encode(), digest_size=8).digest()  # the generator uses 32 bits of it
+    with torch.random.fork_rng(devices=[]), torch.device("cpu"):
+        torch.default_generator.manual_seed(int.from_bytes(digest))
+        yield
+
+
+def _listed(model: object) -> tuple[nn.Module | LayerSpec, ...]:
+    if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
+        entries = list(model)
+    elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
+        entries = list(list_layers())
+    else:
+        raise refuse(model, "give it a method layers() that lists its layers, or pass the list")
+    if not entries:
+        raise refuse(model, "it has no layers; list at least one")
+    for number, entry in enumerate(entries):
+        if not isinstance(entry, nn.Module | LayerSpec):
+            raise refuse(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
+    return tuple(entries)
+
+
+def _loss_of(model: object) -> LossSum:
+    found = getattr(model, "loss_sum", None)
+    if found is None:
+        raise refuse(model, "give it a method loss_sum(output, targets), or pass loss=")
+    return found
+
+
+def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
+    if not isinstance(model, nn.Module):
+        return
+    owned = {id(parameter) for layer in layers for parameter in layer.parameters()}
+    if missing := [name for name, parameter in model.named_parameters() if id(parameter) not in owned]:
+        raise refuse(model, f"parameters {missing} belong to no layer of layers()")
+
+
+def _elements_multiplied(layer: nn.Module) -> int:
+    matrices = {
+        id(parameter): parameter.numel()
+        for module in layer.modules()
+        if not isinstance(module, nn.Embedding | nn.EmbeddingBag)
+        for parameter in module.parameters(recurse=False)
+        if parameter.dim() >= 2
+    }
+    return sum(matrices.values())

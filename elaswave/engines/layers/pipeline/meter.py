@@ -1,0 +1,159 @@
+"""Measure the layers of this worker while it trains, with two clock readings per pass.
+
+Times are wall times: a worker counts as slow if its work is late, for whatever reason. Messages contain the time of
+sending: if a host's clock is ahead, messages from it seem faster, and those to it slower.
+"""
+
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.engines.layers.planner.plan import FORWARD, PASSES
+
+LAYER_WORDS = PASSES + 1  # integers reported per layer: nanoseconds by kind of pass, and the work
+
+Leg = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
+
+
+class Meter:
+    """Sums the time of passes per leg, over committed steps, until they are reported."""
+
+    def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
+        self._now, self._wall = clock.monotonic, clock.wall
+        self._open: list[tuple[Leg, float, float]] = []
+        self._sums: dict[Leg, list[float]] = {}
+        self._shares = [[0.0] * num_layers for _ in range(PASSES)]
+        self._stamps: list[tuple[int, float]] = []
+        self._sampled: set[int] = set()
+        self._on = False
+        self._came: list[tuple[int, float]] = []
+        self._messages = [0.0, 0.0]
+
+    # -- while computing ---------------------------------------------------------------------------------------
+
+    def begin(self, *, whole: bool) -> None:
+        """Start an attempt: discard measurements of an interrupted one, and measure only a whole step."""
+        self._open.clear()
+        self._came.clear()
+        self._stamps.clear()
+        self._sampled.clear()
+        self._on = whole
+
+    def now(self) -> float:
+        return self._now()
+
+    def looks_at(self, start: int) -> bool:
+        """Whether to measure layers singly in this pass: in one micro-batch per step, so that others need no hooks."""
+        return self._on and start not in self._sampled
+
+    def passed(self, layer: int, output: torch.Tensor | None) -> None:
+        self._stamps.append((layer, self._now()))
+        if output is not None and output.requires_grad:
+            output.register_hook(partial(self._arrived, layer))
+
+    def _arrived(self, layer: int, gradient: torch.Tensor) -> None:
+        self._stamps.append((layer + 1, self._now()))
+
+    def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+        if not self._on:
+            return
+        ended = self._now()
+        self._open.append(((kind, start, stop), ended - began, work))
+        if self._stamps:
+            self._share(kind, start, stop, began, ended)
+        if kind == FORWARD:
+            self._sampled.add(start)
+
+    def wall_ns(self) -> int:
+        return round(1e9 * self._wall())
+
+    def arrived(self, sent_ns: int, work: float) -> None:
+        """Record a message that this worker was waiting for."""
+        if self._on:
+            self._came.append((self.wall_ns() - sent_ns, work))
+
+    def _share(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
+        """Assign the time between two stamps to the layer of the later one; the rest to the last layer of the pass."""
+        stamps = [(layer, at) for layer, at in self._stamps if start <= layer < stop and at >= began]
+        self._stamps.clear()
+        before = began
+        for layer, at in stamps:
+            self._shares[kind][layer] += at - before
+            before = at
+        self._shares[kind][stop - 1 if kind == FORWARD else start] += ended - before
+
+    # -- between steps -----------------------------------------------------------------------------------------
+
+    def keep(self) -> None:
+        for leg, seconds, work in self._open:
+            sums = self._sums.setdefault(leg, [0.0, 0.0])
+            sums[0] += seconds
+            sums[1] += work
+        self._open.clear()
+        for took_ns, work in self._came:
+            self._messages[0] += took_ns
+            self._messages[1] += work
+        self._came.clear()
+
+    def tell_messages(self) -> list[int]:
+        """Nanoseconds that messages took since the last report, and the work of their micro-batches."""
+        took_ns, work = self._messages
+        self._messages = [0.0, 0.0]
+        return [max(0, round(took_ns)), round(work)]
+
+    def tell(self, held: Sequence[int], weights: Sequence[float], width: int, slower: float = 1.0) -> list[int]:
+        """`LAYER_WORDS` integers per layer since the last report; `weights` split times not measured by layer."""
+        place = {layer: number for number, layer in enumerate(held)}
+        table = [[0.0] * LAYER_WORDS for _ in range(width)]
+        for (kind, start, stop), (seconds, work) in self._sums.items():
+            shares = self._shares[kind][start:stop]
+            if not all(share > 0 for share in shares):
+                shares = list(weights[start:stop])
+            for layer, share in zip(range(start, stop), shares, strict=True):
+                if layer in place:
+                    table[place[layer]][kind] += seconds * share / sum(shares) * 1e9 / slower
+                    table[place[layer]][PASSES] += work if kind == FORWARD else 0
+        self._sums.clear()
+        return [round(value) for row in table for value in row]
+
+
+class DeviceMeter(Meter):
+    """See `Meter`. Times are indices of events until the step is committed."""
+
+    def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
+        super().__init__(num_layers, clock)
+        self._device, self._now = device, self._mark
+        self._marks: list[torch.Event] = []
+        self._passes: list[tuple[int, int, int, int, int, float, list[tuple[int, float]]]] = []
+
+    def _mark(self) -> float:
+        if not self._on:
+            return 0.0
+        self._marks.append(torch.Event(self._device, enable_timing=True))
+        self._marks[-1].record()
+        return float(len(self._marks) - 1)
+
+    def begin(self, *, whole: bool) -> None:
+        super().begin(whole=whole)
+        self._marks, self._passes = [], []
+
+    def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+        if not self._on:
+            return
+        self._passes.append((kind, start, stop, int(began), int(self._now()), work, self._stamps.copy()))
+        self._stamps.clear()
+        if kind == FORWARD:
+            self._sampled.add(start)
+
+    def keep(self) -> None:
+        """The device must have finished the step."""
+        at = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
+        for kind, start, stop, began, ended, work, stamps in self._passes:
+            self._open.append(((kind, start, stop), at[ended] - at[began], work))
+            if stamps:
+                self._stamps = [(layer, at[int(mark)]) for layer, mark in stamps]
+                self._share(kind, start, stop, at[began], at[ended])
+        self._marks, self._passes = [], []
+        super().keep()

@@ -1,0 +1,386 @@
+"""Make the modules of a layer compute the same bits for a micro-batch on any worker."""
+
+import hashlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol, TypeVar
+
+import torch
+from torch import nn
+from torch.autograd.graph import GradientEdge, _engine_run_backward
+from torch.nn import functional
+
+from elaswave.base.encoding import Range, intersect
+from elaswave.engines.layers.pipeline.table import Parameter, Table
+from elaswave.errors import ConfigError
+
+T = TypeVar("T")
+Place = tuple[int, Sequence[int]]  # a step, and the samples of a micro-batch
+
+
+class Draws:
+    """Seeds the given generators for step, samples and layer, before each layer that was found to draw."""
+
+    def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
+        self._seed, self._generators = seed, generators
+        self._quiet: set[int] = set()
+
+    def call(self, number: int, place: Place, layer: Callable[..., T], *inputs: object) -> T:
+        if number in self._quiet:
+            return layer(*inputs)
+        before = self._states()
+        key = hashlib.blake2b(repr((self._seed, number, *place)).encode(), digest_size=8).digest()
+        own = [generator.manual_seed(int.from_bytes(key)).get_state() for generator in self._generators]
+        try:
+            output = layer(*inputs)
+            if _equal(own, self._states()):
+                self._quiet.add(number)
+            return output
+        finally:
+            self._set(before)
+
+    def settled(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
+        """Compute some layers; again if one draws that has not drawn before, such as a dropout just turned on."""
+        before, versions = self._states(), [tensor._version for tensor in inputs]
+        output = compute()
+        if _equal(before, self._states()):
+            return output
+        self._set(before)
+        if versions != [tensor._version for tensor in inputs]:
+            why = "start to draw random numbers late, and change their input; leave out inplace=True"
+            raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
+        self._quiet.difference_update(numbers)
+        output = compute()
+        if not _equal(before, self._states()):
+            raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
+        return output
+
+    def _states(self) -> list[torch.Tensor]:
+        return [generator.get_state() for generator in self._generators]
+
+    def _set(self, states: Sequence[torch.Tensor]) -> None:
+        for generator, state in zip(self._generators, states, strict=True):
+            generator.set_state(state)
+
+
+def _equal(one: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> bool:
+    return all(map(torch.equal, one, other))
+
+
+Tensors = tuple[torch.Tensor, ...]
+
+
+def many(x: Any) -> Tensors:
+    parts = tuple(x) if isinstance(x, tuple | list) else (x,)
+    if not all(isinstance(part, torch.Tensor) for part in parts):
+        kinds = ", ".join(type(part).__name__ for part in parts)
+        raise ConfigError("model", kinds, "a layer must give a tensor or a tuple of tensors to the next")
+    return parts
+
+
+def one(parts: Tensors) -> Any:
+    """The argument of a layer: a single tensor without its tuple, as in nn.Sequential."""
+    return parts[0] if len(parts) == 1 else parts
+
+
+def first_wanted(x: Any) -> torch.Tensor | None:
+    return next((part for part in (x if isinstance(x, tuple | list) else (x,)) if part.requires_grad), None)
+
+
+def cast(inputs: Any, dtype: torch.dtype) -> Any:
+    if isinstance(inputs, Mapping):
+        return {name: cast(value, dtype) for name, value in inputs.items()}
+    if isinstance(inputs, torch.Tensor):
+        return inputs.to(dtype) if inputs.is_floating_point() else inputs
+    return one(tuple(cast(value, dtype) for value in inputs)) if isinstance(inputs, tuple | list) else inputs
+
+
+def flat(inputs: Any) -> list[torch.Tensor]:
+    if isinstance(inputs, torch.Tensor):
+        return [inputs]
+    parts = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, tuple | list) else ()
+    return [tensor for part in parts for tensor in flat(part)]
+
+
+# Backward in two halves: gradients of inputs at once, and those of linear weights when there is time, as in zero-bubble
+# pipelines (https://arxiv.org/abs/2401.10241). If a schedule doesn't split the backward, the second half follows at
+# once: with the same products in the same order, so that no schedule changes bits.
+
+_Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
+"""Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
+
+
+class Sink(Protocol):
+    """Receives the gradients of weights, or parts of them; that of a product is `rows.t() @ columns`."""
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None: ...
+
+
+class Deferred:
+    """Postponed products, with their inputs; a sink receives each at once, while its inputs are in the cache."""
+
+    def __init__(self, sink: Sink | None = None) -> None:
+        self._sink = sink
+        self._products: list[_Product] = []
+
+    def put(self, product: _Product) -> None:
+        if self._sink is None:
+            self._products.append(product)
+        else:
+            _compute(*product, self._sink)
+
+    def __len__(self) -> int:
+        return len(self._products)
+
+    @torch.no_grad()
+    def compute(self, sink: Sink) -> None:
+        while self._products:
+            _compute(*self._products.pop(0), sink)
+
+
+_active: Deferred | None = None
+"""Receives the weight gradients of the current backward, which on a CPU runs in the calling thread."""
+
+
+def split_linears(model: nn.Module) -> int:
+    """Let the backward of every plain `nn.Linear` be split, except for weights with hooks; returns their number."""
+    layers = [module for module in model.modules() if type(module) is nn.Linear and "forward" not in vars(module)]
+    for layer in layers:
+        layer.forward = partial(_forward, layer)
+    return len(layers)
+
+
+def backward(
+    outputs: Sequence[torch.Tensor] | Sequence[GradientEdge],
+    gradients: Sequence[torch.Tensor | None] | None,
+    wanted: Sequence[torch.Tensor],
+    deferred: Deferred,
+) -> list[torch.Tensor | None]:
+    """The first half: gradients of `wanted` tensors; None for one that has only postponed products."""
+    global _active
+    before, _active = _active, deferred
+    try:
+        if gradients is None or any(one is None for one in gradients):
+            return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
+        # `torch.autograd.grad` would import sympy first, to compare shapes: for half a second, in which other stages
+        # wait for this worker
+        keeps_graph = creates_graph = False
+        found = _engine_run_backward(
+            tuple(outputs), tuple(gradients), keeps_graph, creates_graph, tuple(wanted), True, accumulate_grad=False
+        )
+        return list(found)
+    finally:
+        _active = before
+
+
+def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+    own = layer._parameters
+    weight, bias = own.get("weight"), own.get("bias")
+    if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in own:
+        return functional.linear(inputs, layer.weight, layer.bias)
+    if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
+        return functional.linear(inputs, weight, bias)
+    return _apply(inputs, weight, bias)
+
+
+def _compute(
+    weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: Sink
+) -> None:
+    rows = _rows(gradient)
+    sink.add_product(weight, rows, _rows(inputs))
+    if bias is not None:
+        sink.add(bias, _cast(rows.sum(0), bias.dtype))
+
+
+def _rows(x: torch.Tensor) -> torch.Tensor:
+    return x.reshape(-1, x.shape[-1])
+
+
+def _cast(x: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
+    """As `x.to(dtype)`, which is slow even if there is nothing to do."""
+    return x if x.dtype is dtype else x.to(dtype)
+
+
+class _Linear(torch.autograd.Function):
+    """`functional.linear` whose backward can omit the weight's gradient."""
+
+    @staticmethod
+    def forward(ctx: Any, inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
+        ctx.weight, ctx.bias, ctx.inputs_dtype = weight, bias, inputs.dtype
+        if torch.is_autocast_enabled(inputs.device.type):
+            dtype = torch.get_autocast_dtype(inputs.device.type)
+            inputs, weight = inputs.to(dtype), weight.to(dtype)
+            bias = None if bias is None else bias.to(dtype)
+        ctx.save_for_backward(inputs, weight)
+        return functional.linear(inputs, weight, bias)
+
+    @staticmethod
+    def backward(
+        ctx: Any, *gradients: torch.Tensor
+    ) -> tuple[torch.Tensor | None, torch.Tensor | None, torch.Tensor | None]:
+        (gradient,) = gradients
+        inputs, weight = ctx.saved_tensors
+        wants_inputs, wants_weight, _ = ctx.needs_input_grad
+        towards = _cast(gradient @ weight, ctx.inputs_dtype) if wants_inputs else None
+        if not wants_weight:
+            return towards, None, None
+        if _active is not None:
+            _active.put((ctx.weight, ctx.bias, inputs, gradient))
+            return towards, None, None
+        rows = _rows(gradient)
+        bias = None if ctx.bias is None else rows.sum(0).to(ctx.bias.dtype)
+        return towards, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
+
+
+_apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, _Linear).apply  # type: ignore[misc]
+"""`_Linear.apply` without its check for functorch transforms, which takes as long as a small layer."""
+
+
+# The forward of an embedding with `max_norm` renormalises the rows that it looks up. A micro-batch does so in its own
+# copy, so that the next one finds the weights as the last step left them, whichever worker computes it. The update of a
+# step starts with all rows renormalised that any of its micro-batches has.
+
+Note = Callable[[nn.Parameter, torch.Tensor], None]
+"""Called with a parameter, and the rows that a micro-batch has renormalised, (rows,) bool."""
+
+OPEN = "_elaswave_limited"  # attribute of a listed module while it is being called
+EPSILON = 1e-7  # `torch.embedding_renorm_` adds this to a norm
+
+
+@dataclass(frozen=True, slots=True)
+class Limit:
+    max_norm: float
+    norm_type: float
+
+
+def limits_of(layers: Sequence[nn.Module], names: Sequence[str], table: Table) -> dict[int, Limit]:
+    found: dict[int, dict[int, set[Limit | None]]] = {}
+    for number, layer in enumerate(layers):
+        index_of = {id(one): at for one, (_, at) in zip(layer.parameters(), table.of_layer(number), strict=True)}
+        for owner in layer.modules():
+            for name, parameter in owner._parameters.items():
+                if parameter is not None:
+                    uses = found.setdefault(index_of[id(parameter)], {}).setdefault(number, set())
+                    uses.add(_limit(owner) if name == "weight" else None)
+    limits = {}
+    for index, users in found.items():
+        together = set[Limit | None]().union(*users.values())
+        some = [limit for limit in together if limit is not None]
+        if len(some) > 1 or (some and len(users) > 1 and None in together):
+            sharing = " and ".join(names[number] for number in users)
+            raise ValueError(
+                f"{table.parameters[index].name} has a max_norm, and layers {sharing} also use it in other ways: they "
+                "would not see which rows a micro-batch has renormalised; leave max_norm out, or use a loop of "
+                "your own (job.keep)"
+            )
+        if some:
+            limits[index] = some[0]
+    return limits
+
+
+def _limit(module: nn.Module) -> Limit | None:
+    """The limit of an embedding whose weight is a parameter; a weight computed in each forward may be changed."""
+    if not isinstance(module, nn.Embedding | nn.EmbeddingBag) or module.max_norm is None:
+        return None
+    return None if module._parameters.get("weight") is None else Limit(module.max_norm, module.norm_type)
+
+
+# -- in a micro-batch ----------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _own_rows(layer: nn.Module, note: Note | None) -> Iterator[None]:
+    """In this context a layer computes with copies of its limited embeddings; gradients go to the original ones."""
+    tables = {id(one._parameters["weight"]) for one in layer.modules() if _limit(one) is not None}
+    places = [
+        (owner._parameters, name, parameter)
+        for owner in layer.modules()
+        for name, parameter in owner._parameters.items()
+        if id(parameter) in tables and parameter is not None
+    ]
+    copies = {id(parameter): parameter.clone() for *_, parameter in places}
+    for parameters, name, parameter in places:
+        parameters[name] = copies[id(parameter)]  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        for parameters, name, parameter in places:
+            parameters[name] = parameter
+    if note is not None:
+        for parameter in {id(parameter): parameter for *_, parameter in places}.values():
+            note(parameter, (copies[id(parameter)].detach() != parameter.detach()).any(1))
+
+
+class _Apart:
+    """Forward of a layer that renormalises rows only in its own copies."""
+
+    def __init__(self, layer: nn.Module, note: Note | None) -> None:
+        self._layer, self._forward, self._note = layer, layer.forward, note
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        with _own_rows(self._layer, self._note):
+            return self._forward(*args, **kwargs)
+
+
+def keep_rows(layer: nn.Module, note: Note | None = None) -> None:
+    """Keep a layer for computation from changing its embeddings; `note` gets the rows that it would renormalise."""
+    if any(_limit(one) is not None for one in layer.modules()):
+        layer.forward = _Apart(layer, note)
+
+
+# Modules of the script are only changed by hooks, which are functions, so that they can still be copied and pickled.
+
+
+def watch_calls(module: nn.Module) -> None:
+    """Keep calls of a script's module from changing its embeddings, while the job trains them."""
+    if any(_limit(one) is not None for one in module.modules()):
+        module.register_forward_pre_hook(_begin)
+        module.register_forward_hook(_end, always_call=True)
+
+
+def release_calls(module: nn.Module) -> None:
+    vars(module).pop(OPEN, None)
+    for hooks in (module._forward_pre_hooks, module._forward_hooks):
+        for key in [key for key, hook in hooks.items() if hook in (_begin, _end)]:
+            del hooks[key]
+            module._forward_hooks_always_called.pop(key, None)
+
+
+def _begin(module: nn.Module, inputs: object) -> None:
+    if not isinstance(vars(module).get("forward"), _Apart):  # copies for computation have the same hooks
+        stack = ExitStack()
+        stack.enter_context(_own_rows(module, None))
+        vars(module).setdefault(OPEN, []).append(stack)
+
+
+def _end(module: nn.Module, inputs: object, output: object) -> None:
+    if stacks := vars(module).get(OPEN):
+        stacks.pop().close()
+
+
+# -- in the update of a step ---------------------------------------------------------------------------------------
+
+
+def shorten(
+    master: torch.Tensor,
+    ranges: Sequence[Range],
+    parameter: Parameter,
+    weights: torch.Tensor,
+    rows: torch.Tensor,
+    limit: Limit,
+) -> None:
+    """Renormalise rows of an embedding in a shard, `master`, which may contain only a part of a row."""
+    norms = weights[rows].float().norm(limit.norm_type, dim=1).double()
+    factors = torch.ones(len(weights), dtype=torch.float64, device=weights.device)
+    factors[rows] = torch.where(norms > limit.max_norm, limit.max_norm / (norms + EPSILON), 1.0)
+    width, local = weights.shape[1], 0
+    for start, stop in ranges:
+        for first, last in intersect([(start, stop)], [(parameter.start, parameter.stop)]):
+            low, high = (first - parameter.start) // width, -((parameter.start - last) // width)
+            begin = first - parameter.start - low * width
+            each = factors[low:high].float().repeat_interleave(width)[begin : begin + last - first]
+            master[local + first - start : local + last - start] *= each
+        local += stop - start

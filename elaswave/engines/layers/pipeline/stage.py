@@ -1,0 +1,336 @@
+"""The layers that one worker holds; each micro-batch is computed separately, so that any worker gets the same bits."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from itertools import chain
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+from torch.autograd.graph import GradientEdge, get_gradient_edge
+from torch.utils.checkpoint import checkpoint
+
+from elaswave.base.device import CPU, HostCopies, bring, generators, pinned
+from elaswave.base.encoding import Range, within
+from elaswave.engines.layers.pipeline import modules
+from elaswave.engines.layers.pipeline.copies import Watch, unchanged
+from elaswave.engines.layers.pipeline.counting import Loss
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
+from elaswave.engines.layers.pipeline.modules import Deferred, Draws, Place, Tensors, cast, one
+from elaswave.engines.layers.pipeline.table import Buckets, Key
+from elaswave.engines.layers.pipeline.weights import (
+    Accumulator,
+    DeviceWeights,
+    Gradients,
+    Mirror,
+    Squares,
+    Sums,
+    Target,
+    Weights,
+    move,
+)
+from elaswave.errors import ConfigError
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.build import MicroBatches
+    from elaswave.state.rng import Streams
+
+
+@dataclass(slots=True, kw_only=True)
+class Pass:
+    """A micro-batch that was computed forward through a leg, but not completely backward."""
+
+    inputs: Tensors  # received activations, detached; those that take a gradient require one
+    ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
+    missing: tuple[Range, ...]
+    squared: bool = False  # sum the squares of gradients instead
+    found: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
+    deferred: Deferred = field(default_factory=Deferred)
+
+
+class Stage:
+    """The layers that a worker holds in one layout."""
+
+    def __init__(
+        self,
+        layers: Layers,
+        source: "MicroBatches",
+        streams: "Streams",
+        *,
+        make_accumulator: Callable[..., Accumulator],
+        connect: Callable[[nn.Module], None],
+        dtype: torch.dtype,
+        targets_per_step: int,
+        checkpointing: bool = False,
+    ) -> None:
+        """Losses and gradients are divided by `targets_per_step`, those of the global batch."""
+        self.layers, self._source, self._streams, self._connect = layers, source, streams, connect
+        self._dtype, self._checkpointing, self.device = dtype, checkpointing, CPU
+        self.loss = Loss(layers.loss_sum, targets_per_step)
+        self.measures: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
+        self._square_scale = 1.0
+        empty = Buckets(layers.table, ())
+        self.held: tuple[int, ...] = ()
+        self.meter = Meter(layers.num_layers)
+        self.weights = Weights(empty, dtype)
+        self.gradients = Gradients(empty, make_accumulator)
+        self._make_accumulator = make_accumulator
+        self._draws = Draws(layers.seed)
+        self._shown: DeviceWeights | None = None
+        self.leaving: HostCopies | None = None  # copies activations to the host; None if they are there
+        self.mirror = Mirror(layers.listed, layers.table)
+        self._mirrored: tuple[int, ...] | None = None
+        self._modules: dict[int, nn.Module] = {}
+        self._parameters: dict[int, list[tuple[nn.Parameter, int]]] = {}  # used in computation
+        self._bound: dict[int, list[tuple[nn.Parameter, int]]] = {}  # of the host; the same ones if the host computes
+        self._watches: dict[int, Watch] = {}
+        self._passes: dict[tuple[int, int], Pass] = {}
+        self._targets = lru_cache(maxsize=256)(self._targets_of)
+
+    def place(self, device: torch.device) -> None:
+        """Compute on a device, before any layer is held; messages and the optimizer's weights stay on the host."""
+        if device == CPU:
+            return
+        self.device, self._shown, self.leaving = device, DeviceWeights(), HostCopies(device)
+        self.loss.place(device)
+        self.meter = DeviceMeter(self.layers.num_layers, device)
+        self._draws = Draws(self.layers.seed, generators(device))
+        self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
+        self.weights.shown = self._shown.parts
+        self.gradients = Gradients(self.weights.buckets, partial(self._make_accumulator, device=device))
+
+    # -- what is held ------------------------------------------------------------------------------------------
+
+    def hold(self, held: Sequence[int], keys: Sequence[Key], version: int) -> None:
+        """Hold these layers from now on, with the weights of this version that are here; `bind` puts them to use."""
+        self._passes = {}
+        if self.held == tuple(held) and self.weights.buckets.keys == tuple(keys):
+            return
+        buckets = Buckets(self.layers.table, keys)
+        self.weights = Weights.carried_over(self.weights, buckets, version)
+        self.gradients.hold(buckets)
+        for number in [number for number in self._modules if number not in held]:
+            del self._modules[number], self._parameters[number], self._bound[number], self._watches[number]
+        for number in held:
+            if number not in self._modules:
+                self._add(number)
+        self.held = tuple(held)
+        self._targets.cache_clear()
+        if self._shown is not None:
+            self._shown.hold(self._parameters, self.weights)
+
+    def _add(self, number: int) -> None:
+        module = self.layers.build_computing(number, self._dtype)
+        modules.split_linears(module)
+        self._connect(module)
+        self._parameters[number] = self._bound[number] = self._places(number, module)
+        if self._shown is not None:
+            move(module, self.device)
+            self._parameters[number] = self._places(number, module)
+        if self.layers.limits:
+            indices = dict(self._parameters[number])
+            modules.keep_rows(module, lambda parameter, rows: self.gradients.shorten(indices[parameter], rows))
+        self._watches[number] = Watch(self.layers.names[number], module)
+        self._modules[number] = module
+
+    def _places(self, number: int, module: nn.Module) -> list[tuple[nn.Parameter, int]]:
+        named = dict(module.named_parameters())
+        return [(named[name], index) for name, index in self.layers.table.of_layer(number)]
+
+    def bind(self) -> None:
+        if not self.weights.moved:
+            return
+        if self._shown is not None:
+            self._shown.forget()
+        for parameter, index in chain.from_iterable(self._bound.values()):
+            values = self.weights.parameter(index)
+            if values is not None:
+                parameter.data = values
+        self.weights.moved = False
+        if not self.layers.listed.modules:
+            return
+        if self._mirrored is self.held:
+            self.mirror.note()
+        else:
+            self.mirror.follow(self._bound)
+            self._mirrored = self.held
+
+    def show(self) -> None:
+        if self._shown is not None:
+            self._shown.refresh(self.weights)
+
+    def put(self, key: Key, there: torch.Tensor, version: int, arrived: torch.Event | None) -> None:
+        """Compute with new weights of a bucket on the device; after the event `arrived`, they are on the host, too."""
+        assert self._shown is not None
+        for unit in key:
+            place = self.weights.buckets.of_unit(unit)
+            self._shown.put(unit, there[place.start : place.stop], version)
+        if arrived is not None:
+            self.weights.expect(arrived)
+        self.weights.filled(key, version)
+
+    def bind_again(self) -> None:
+        """As `bind`, after the script's modules got other memory."""
+        self.weights.moved, self._mirrored = True, None
+        self.bind()
+
+    def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
+        """Copy these values, by index in the table, into the script's modules; `bind` connects them again."""
+        self.mirror.fill(values)
+        self.mirror.release()
+        self.weights.moved, self._mirrored = True, None
+
+    def is_whole(self, version: int) -> bool:
+        held_all = len(self.held) == self.layers.num_layers and self._dtype is torch.float32
+        return held_all and not self.weights.lacking(version)
+
+    def drop_passes(self) -> None:
+        self._passes = {}
+
+    def samples(self, step: int, micro_batch: int) -> tuple[int, ...]:
+        return self._source.ids(step, micro_batch)
+
+    def check_loss(self, loss: float, step: int, micro_batch: int) -> None:
+        if not math.isfinite(loss):
+            raise self.loss.refuse(loss, micro_batch, self.samples(step, micro_batch))
+
+    def take_losses(self, step: int) -> None:
+        gradients = self.gradients
+        found, gradients.arriving = gradients.arriving, {}
+        for micro_batch, (there, count) in found.items():
+            self.check_loss(loss := there.item(), step, micro_batch)
+            gradients.losses[micro_batch], gradients.counts[micro_batch] = loss, count
+
+    def work(self, step: int, micro_batch: int) -> float:
+        return self._source.work(self._source.ids(step, micro_batch))
+
+    def measure(self, measures: Callable[[int], bool], samples_per_step: int) -> None:
+        """In steps that `measures` names, the same on every worker, sum squared gradients of single samples."""
+        if len(self.layers.table.users) > self.layers.num_layers:
+            why = "squared gradients per sample don't support shared weights; use false"
+            raise ConfigError("model.tied", True, why)
+        self.measures, self._square_scale = measures, samples_per_step**0.5
+
+    # -- forward -----------------------------------------------------------------------------------------------
+
+    def forward(
+        self,
+        step: int,
+        micro_batch: int,
+        start: int,
+        stop: int,
+        received: Tensors,
+        takes_gradient: Sequence[bool],
+        missing: tuple[Range, ...],
+    ) -> Tensors:
+        """Activations for the next leg; after the last layer, the micro-batch's part of the mean loss per token.
+
+        `received` is ignored for the first layer; `missing` are layers of the whole model whose gradient is needed.
+        """
+        self.show()
+        ids = self._source.ids(step, micro_batch)
+        self._streams.at(step, ids)
+        wanted = any(low < stop for low, _ in missing)
+        last = stop == self.layers.num_layers
+        inputs, targets = self._source.batch(ids) if start == 0 or last else ((), torch.empty(0))
+        if start:
+            flags = [flag and wanted for flag in takes_gradient]
+            received = bring(received, self.device)
+            incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
+            x = one(incoming)
+        else:  # no input of the model takes a gradient
+            incoming, x = (), cast(bring(inputs, self.device), self._dtype)
+
+        def compute() -> Tensors:
+            output = self._compute((step, ids), start, stop, x)
+            if not last:
+                return modules.many(output)
+            output = output if isinstance(output, Mapping) else one(modules.many(output))
+            return (self.loss.part(output, targets),)
+
+        watches = [self._watches[number] for number in range(start, stop)]
+        with unchanged(watches), torch.set_grad_enabled(wanted):
+            outputs = self._draws.settled(range(start, stop), modules.flat(x), compute)
+        if wanted:
+            self._passes[micro_batch, start] = Pass(
+                inputs=incoming,
+                ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
+                missing=missing,
+                squared=self.measures(step),
+            )
+        return outputs
+
+    def _compute(self, place: Place, start: int, stop: int, x: Any) -> Any:
+        looks = self.meter.looks_at(start)
+        for number in range(start, stop):
+            layer = partial(self._draws.call, number, place, self._modules[number])
+            if self._checkpointing and torch.is_grad_enabled():
+                x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
+            else:
+                x = layer(x)
+            if looks:
+                self.meter.passed(number, modules.first_wanted(x) if number < stop - 1 else None)
+        return x
+
+    # -- backward ----------------------------------------------------------------------------------------------
+
+    def backward_input(
+        self,
+        step: int,
+        micro_batch: int,
+        start: int,
+        stop: int,
+        gradients: Sequence[torch.Tensor | None],
+        *,
+        at_once: bool = False,
+    ) -> Tensors:
+        """The first half, for the previous leg; `at_once` postpones nothing, but `backward_weight` must follow."""
+        leg = self._passes[micro_batch, start]
+        if self._checkpointing:
+            self._streams.at(step, self._source.ids(step, micro_batch))
+        last = stop == self.layers.num_layers
+        inputs = [x for x in leg.inputs if x.requires_grad]
+        layers = within(leg.missing, start, stop)
+        parameters = [one for layer in layers for one, _ in self._parameters[layer] if one.requires_grad]
+        if not leg.ends or not (inputs or parameters):
+            return tuple(torch.zeros_like(x) for x in inputs)
+        if at_once and not leg.squared:
+            leg.deferred = Deferred(self._sums(micro_batch, start, stop, leg.missing))
+        towards = None if last else bring(gradients, self.device)
+        found = modules.backward(leg.ends, towards, [*inputs, *parameters], leg.deferred)
+        for parameter, gradient in zip(parameters, found[len(inputs) :], strict=True):
+            if gradient is not None:
+                leg.found[parameter] = gradient
+        leg.inputs = leg.ends = ()
+        pairs = zip(inputs, found, strict=False)
+        return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
+
+    def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
+        """The second half: add the gradients of the weights to the sums."""
+        leg = self._passes.pop((micro_batch, start))
+        sums = self._sums(micro_batch, start, stop, leg.missing)
+        sink = Squares(sums, self._square_scale) if leg.squared else sums
+        leg.deferred.compute(sink)
+        for parameter, gradient in leg.found.items():
+            sink.add(parameter, gradient)
+        if isinstance(sink, Squares):
+            sink.close()
+        self.gradients.record(micro_batch, within(leg.missing, start, stop))
+
+    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> Sums:
+        return Sums(self.gradients, self._targets(start, stop, missing), micro_batch)
+
+    def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, Target]:
+        table, buckets = self.layers.table, self.weights.buckets
+        return {
+            parameter: Target(index, table.parameters[index].name, buckets.of_parameter(index))
+            for number in within(missing, start, stop)
+            for parameter, index in self._parameters[number]
+        }
+
+    def finish(self, micro_batch: int, start: int) -> None:
+        """End a pass that needs no gradients of weights."""
+        self._passes.pop((micro_batch, start), None)

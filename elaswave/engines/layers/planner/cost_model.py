@@ -1,0 +1,214 @@
+"""What the planner knows from measurements: times of layers and links, and slow members.
+
+Medians of several steps count, so that a single outlier changes nothing. Plans must be equal on every member, so all
+of this is a function of reports that the members receive in the same commit.
+"""
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median, median_low
+
+from elaswave.engines.layers.planner.plan import Profile
+from elaswave.engines.layers.planner.timetable import KINDS
+
+WINDOW = 64  # measurements kept per layer, and per member for messages
+FADING = 0.9  # share of a slow member's excess time that is left after each step in which it computed nothing
+DRIFT = 1.1
+"""The planner's costs are replaced when one of them has changed by more than this factor, relative to the others."""
+GRAIN = 20  # slowdowns are rounded to multiples of 1 / GRAIN
+NEWS = 1.25  # a slowdown must change by more than this factor before a better plan is looked for
+REPORTS_MIN = 2  # reports of a layer that are needed before measured costs are used
+
+Pass = str  # a kind of pass, and the layer, such as F12
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """A member becomes slow at `slow`, and is cleared below `cleared`, after so many reports in a row."""
+
+    slow: float
+    cleared: float
+    steps: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    """Measured times of one member's layers since its last report; work is what they are proportional to."""
+
+    worker_id: str
+    rows: tuple[tuple[int, int, int, int, int], ...]  # layer; ns of forward, backward for inputs, for weights; work
+    messages: tuple[int, int] = (0, 0)  # nanoseconds taken by some to it, and the work of their micro-batches
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Suspicion:
+    """What is known of a member's speed: its time relative to the others' in the last steps, and their median."""
+
+    slowdown: float = 1.0
+    recent: tuple[float, ...] = ()
+    slow: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Agreed:
+    """What members know after a report, and what the last plan was made from; equal after equal reports."""
+
+    profile: Profile
+    step: int = 0
+    history: str = ""  # digest of all reports
+    paces: Mapping[Pass, tuple[float, ...]] = field(default_factory=dict)  # last seconds per work at ordinary speed
+    suspicions: Mapping[str, Suspicion] = field(default_factory=dict)
+    links: Mapping[str, tuple[float, ...]] = field(default_factory=dict)  # last seconds per work of messages to it
+    costs: tuple[float, ...] | None = None  # of each layer in the last plan; None for the profile's
+    slowdowns: Mapping[str, float] = field(default_factory=dict)  # by worker id, as in the last plan
+    considered: Mapping[str, float] = field(default_factory=dict)  # when a better plan was last looked for
+    relieved: tuple[int, ...] = ()  # ranks whose slow worker was replaced once
+
+    @property
+    def token(self) -> str:
+        slow = sorted(self.slowdowns.items()), sorted(self.considered.items())
+        return _digest(self.history, self.costs, *slow, self.relieved)
+
+
+def fold(agreed: Agreed, step: int, reports: Sequence[Report], rules: Rules) -> Agreed:
+    """Take in the reports of all members from the commit of a step, and forget former members.
+
+    If all members are slow, none counts as slow; times of a slow member do not make its layers seem more expensive.
+    """
+    members = {report.worker_id for report in reports}
+    rows = [
+        (report.worker_id, f"{kind}{layer}", ns / 1e9, work)
+        for report in reports
+        for layer, *times, work in report.rows
+        for kind, ns in zip(KINDS, times, strict=True)
+        if work > 0 and ns > 0
+    ]
+    before = {worker: each for worker, each in agreed.suspicions.items() if worker in members}
+    suspicions = _judge(agreed.paces, before, rows, rules)
+    paces = dict(agreed.paces)
+    for worker, key, seconds, work in rows:
+        pace = seconds / work / _excess(suspicions[worker], rules)
+        paces[key] = (*paces.get(key, ()), pace)[-WINDOW:]
+    links = {worker: known for worker, known in agreed.links.items() if worker in members}
+    for report in reports:
+        took_ns, work = report.messages
+        if work > 0:
+            links[report.worker_id] = (*links.get(report.worker_id, ()), took_ns / 1e9 / work)[-WINDOW:]
+    history = _digest(agreed.history, step, [(report.worker_id, report.rows, report.messages) for report in reports])
+    return replace(agreed, step=step, history=history, paces=paces, suspicions=suspicions, links=links)
+
+
+def _judge(
+    paces: Mapping[Pass, Sequence[float]],
+    before: Mapping[str, Suspicion],
+    rows: Sequence[tuple[str, Pass, float, float]],
+    rules: Rules,
+) -> dict[str, Suspicion]:
+    """Update what is known of each member's speed after a step, from rows of (worker id, pass, seconds, work).
+
+    A new layer is expected to take what the faster half of members takes now: if two members share it and one is slow,
+    their mean would make neither stand out.
+    """
+    now: dict[Pass, list[float]] = {}
+    for _, key, seconds, work in rows:
+        now.setdefault(key, []).append(seconds / work)
+    expected = {key: median(paces[key]) if key in paces else median_low(measured) for key, measured in now.items()}
+    took, usual = dict[str, float](), dict[str, float]()
+    for worker, key, seconds, work in rows:
+        took[worker] = took.get(worker, 0.0) + seconds
+        usual[worker] = usual.get(worker, 0.0) + expected[key] * work
+    if not took:
+        return dict(before)
+    judged = {worker: each if worker in took else _faded(each) for worker, each in before.items()}
+    ratios = {worker: took[worker] / usual[worker] for worker in took}
+    ordinary = median_low(ratios.values())
+    for worker, ratio in ratios.items():
+        judged[worker] = _next(judged.get(worker, Suspicion()), ratio / ordinary, rules)
+    return judged
+
+
+def _excess(suspicion: Suspicion, rules: Rules) -> float:
+    """Factor by which to divide a member's last times; even a first sign of slowness counts, to learn no slow times."""
+    return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
+
+
+def _next(before: Suspicion, slowdown: float, rules: Rules) -> Suspicion:
+    """Mark a member as slow, or clear it, only after enough consecutive steps agree."""
+    recent = (*before.recent, slowdown)[-rules.steps :]
+    slow = before.slow
+    if len(recent) == rules.steps:
+        slow = min(recent) >= rules.slow or (slow and max(recent) >= rules.cleared)
+    return Suspicion(slowdown=median(recent), recent=recent, slow=slow)
+
+
+def _faded(before: Suspicion) -> Suspicion:
+    """Forget the times of a slow member without work, or its next work would be taken away at once."""
+    if not before.slow:
+        return before
+    slowdown = 1 + (before.slowdown - 1) * FADING
+    return replace(before, slowdown=slowdown, recent=(slowdown,) * len(before.recent))
+
+
+def freeze(agreed: Agreed) -> Agreed:
+    """Fix costs and slowdowns for the next plan; costs only change by `DRIFT` or more, so that layers rarely move."""
+    used, measured = agreed.costs or agreed.profile.costs, _measured(agreed)
+    changed = measured is not None and _drift(used, measured) > DRIFT
+    slow = slowdowns(agreed)
+    return replace(agreed, costs=measured if changed else agreed.costs, slowdowns=slow, considered=slow)
+
+
+def message_of(agreed: Agreed) -> float:
+    """Duration of a message, in units of the planner's costs; 0 until messages and all layers were measured."""
+    took, measured = message_s(agreed), _measured(agreed)
+    if took is None or measured is None:
+        return 0.0
+    return took * len(KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
+
+
+def slowdowns(agreed: Agreed) -> dict[str, float]:
+    """Rounded slowdown of slow members; it fades while one has no work, so that it is measured again."""
+    slow = sorted((worker, each.slowdown) for worker, each in agreed.suspicions.items() if each.slow)
+    return {worker: round(times * GRAIN) / GRAIN for worker, times in slow}
+
+
+def has_news(agreed: Agreed) -> bool:
+    now = slowdowns(agreed)
+    if now.keys() != agreed.considered.keys():
+        return True
+    return any(_apart(now[worker], agreed.considered[worker]) > NEWS for worker in now)
+
+
+def pass_times(agreed: Agreed) -> list[list[float | None]]:
+    """Per layer, seconds per unit of work for each kind of pass; None if not measured."""
+    times = {key: median(measured) for key, measured in agreed.paces.items()}
+    return [[times.get(f"{kind}{layer}") for kind in KINDS] for layer in range(agreed.profile.num_layers)]
+
+
+def message_s(agreed: Agreed) -> float | None:
+    """Seconds per unit of work for a message to an ordinary member; None if not measured."""
+    known = [median(paces) for paces in agreed.links.values()]
+    return median(known) if known else None
+
+
+def _measured(agreed: Agreed) -> tuple[float, ...] | None:
+    """Per layer, seconds per unit of work for all passes; None until every layer was reported often enough."""
+    times = [[agreed.paces.get(f"{kind}{layer}", ()) for kind in KINDS] for layer in range(agreed.profile.num_layers)]
+    if any(len(measured) < REPORTS_MIN for layer in times for measured in layer):
+        return None
+    return tuple(sum(map(median, layer)) for layer in times)
+
+
+def _drift(used: Sequence[float], measured: Sequence[float]) -> float:
+    """The largest factor by which a cost has changed, relative to the median change."""
+    ratios = [new / old for old, new in zip(used, measured, strict=True)]
+    usual = median(ratios)
+    return max(_apart(ratio, usual) for ratio in ratios)
+
+
+def _apart(one: float, other: float) -> float:
+    return max(one / other, other / one)
+
+
+def _digest(*values: object) -> str:
+    return hashlib.blake2b(repr(values).encode(), digest_size=8).hexdigest()

@@ -1,0 +1,274 @@
+"""Axis 1 of ElasWave (https://arxiv.org/abs/2510.00606), dataflow: distribute micro-batches over live workers."""
+
+import heapq
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import lru_cache
+from itertools import accumulate, pairwise
+
+from elaswave.base.encoding import Ranges, ranges_of
+from elaswave.engines.layers.planner.plan import Leg, Plan, Task
+
+# A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker
+# distributes its layers again and gets fewer micro-batches, as in Oobleck (https://arxiv.org/abs/2309.08125), but with
+# cuts that differ per micro-batch.
+
+Groups = tuple[tuple[int, ...], ...]  # per stage its members, or the layers they hold; ascending
+
+CROWDING = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
+
+
+def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
+    return (tuple(tuple(i for i, rank in enumerate(ranks) if rank % num_stages == s) for s in range(num_stages)),)
+
+
+def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
+    """A team per replica, of P consecutive ranks; one whose members would have too many layers joins another."""
+    return _joined([_groups(row, num_stages) for row in _replicas(ranks, num_stages)])
+
+
+def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
+    """Teams if replicas lend each other workers: either as many complete ones as possible, or equal ones."""
+    whole, rest = divmod(len(ranks), num_stages)
+    many = whole + (rest > 0)
+    even = [len(ranks) // many + (i < len(ranks) % many) for i in range(many)]
+    return tuple(
+        _joined([_groups(row, num_stages) for row in _lent(_replicas(ranks, num_stages), num_stages, sizes)])
+        for sizes in ([num_stages] * whole + [rest] * (rest > 0), even)
+    )
+
+
+def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
+    found: dict[int, dict[int, int]] = {}
+    for member, rank in enumerate(ranks):
+        found.setdefault(rank // num_stages, {})[rank % num_stages] = member
+    return list(found.values())
+
+
+def _lent(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
+    """Replicas of the given sizes, largest to largest; members of those that are too large fill up the others."""
+    order = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
+    targets = dict(zip(order, [*sizes, *[0] * (len(order) - len(sizes))], strict=True))
+    spare: list[tuple[int, int]] = []
+    for i in sorted(targets, key=lambda i: targets[i]):
+        while len(replicas[i]) > targets[i]:
+            spare.append(replicas[i].popitem())
+    for i in order:
+        while len(replicas[i]) < targets[i]:
+            holes = [stage for stage in range(num_stages) if stage not in replicas[i]]
+            fitting = [place for place, (stage, _) in enumerate(spare) if stage in holes]
+            stage, member = spare.pop(fitting[0] if fitting else 0)
+            replicas[i][stage if stage in holes else holes[0]] = member
+    return [row for row in replicas if row]
+
+
+def _groups(row: Mapping[int, int], num_stages: int) -> Groups:
+    return tuple((row[stage],) if stage in row else () for stage in range(num_stages))
+
+
+def _joined(teams: list[Groups]) -> tuple[Groups, ...]:
+    """Merge teams whose members would have too many layers, each with the partner that gives the lowest crowding."""
+    while len(teams) > 1:
+        worst = max(range(len(teams)), key=lambda i: crowding(teams[i]))
+        if crowding(teams[worst]) <= CROWDING:
+            break
+        joined = {i: _join(teams[worst], teams[i]) for i in range(len(teams)) if i != worst}
+        partner = min(joined, key=lambda i: crowding(joined[i]))
+        teams[min(worst, partner)] = joined[partner]
+        del teams[max(worst, partner)]
+    return tuple(teams)
+
+
+def _join(one: Groups, other: Groups) -> Groups:
+    return tuple(tuple(sorted(a + b)) for a, b in zip(one, other, strict=True))
+
+
+def crowding(team: Groups) -> float:
+    """Layers of the busiest member, relative to its share of a full grid, if layers go to stages by their members."""
+    return len(team) * max(map(len, team)) / size(team)
+
+
+def size(team: Groups) -> int:
+    return sum(map(len, team))
+
+
+def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
+    """Micro-batches of each team, so that the last team finishes as early as possible; lower indices first on ties."""
+    found, queue = [0] * len(paces), [(pace, team) for team, pace in enumerate(paces)]
+    heapq.heapify(queue)
+    for _ in range(num_micro_batches):
+        team = queue[0][1]
+        found[team] += 1
+        heapq.heapreplace(queue, (paces[team] * (found[team] + 1), team))
+    return tuple(found)
+
+
+def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
+    """Per micro-batch, its team: that with the least work relative to its share; lower indices first on ties."""
+    loads = [0.0] * len(shares)
+    queue = [(0.0, team) for team, share in enumerate(shares) if share]
+    heapq.heapify(queue)
+    chosen = []
+    for work in works:
+        team = queue[0][1]
+        chosen.append(team)
+        loads[team] += work
+        heapq.heapreplace(queue, (loads[team] / shares[team], team))
+    return chosen
+
+
+def deal_ids(shares: Sequence[int]) -> list[list[int]]:
+    """Per team, the ids of its micro-batches, if all are alike."""
+    found: list[list[int]] = [[] for _ in shares]
+    for micro_batch, team in enumerate(deal([1.0] * sum(shares), shares)):
+        found[team].append(micro_batch)
+    return found
+
+
+Way = tuple[tuple[int, int, int], ...]
+"""The stages that compute a micro-batch, before workers are chosen: (stage, start, stop) in order of layers."""
+
+
+def route(
+    cuts: Sequence[Sequence[int]],
+    stages: Sequence[Sequence[int]],
+    costs: Sequence[float],
+    speeds: Sequence[float] | None = None,
+) -> tuple[Task, ...]:
+    """Assign every leg to the member of its stage with the least work; chunk c of a cut is computed by stage c % P.
+
+    Among equal members this is round-robin, so on a full grid a micro-batch stays within one replica.
+    """
+    whole = ((0, len(costs)),)
+    rows = ((micro_batch, way_through(bounds, len(stages)), whole) for micro_batch, bounds in enumerate(cuts))
+    return assign(rows, stages, costs, speeds)
+
+
+def retask(
+    plan: Plan,
+    missing: Mapping[int, Collection[int]],
+    costs: Sequence[float] | None = None,
+    speeds: Sequence[float] | None = None,
+) -> tuple[Task, ...]:
+    """Distribute the layers whose gradient no member has, by micro-batch; they stay at their stage of the plan."""
+    num_layers = plan.tasks[0].legs[-1].stop
+    costs = costs or [1.0] * num_layers
+    total = list(accumulate(costs, initial=0.0))
+    ways = _ways(plan)
+    wanted: dict[int, Ranges] = {}
+    for micro_batch in sorted(missing):
+        ranges = ranges_of(missing[micro_batch])
+        if not ranges:
+            continue
+        if not 0 <= micro_batch < len(plan.tasks) or ranges[0][0] < 0 or ranges[-1][1] > num_layers:
+            raise ValueError(f"micro-batch {micro_batch}, layers {ranges}: not in a plan of {num_layers} layers")
+        wanted[micro_batch] = ranges
+    works = [sum(passes(0, num_layers, ranges, total)) for ranges in wanted.values()]
+    turns = deal(works, [len(mine) for mine in ways])
+    rows: list[list[tuple[int, Way, Ranges]]] = [[] for _ in plan.teams]
+    for (micro_batch, ranges), turn in zip(wanted.items(), turns, strict=True):
+        rows[turn].append((micro_batch, ways[turn][len(rows[turn]) % len(ways[turn])], ranges))
+    stages = plan.stages_by_team()
+    tasks = [task for team, mine in enumerate(rows) for task in assign(mine, stages[team], costs, speeds)]
+    return tuple(sorted(tasks, key=lambda task: task.micro_batch))
+
+
+def _ways(plan: Plan) -> list[list[Way]]:
+    stage_of = plan.stage_of()
+    team_of = plan.team_of()
+    ways: list[list[Way]] = [[] for _ in plan.teams]
+    for task in plan.tasks:
+        way = tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs)
+        ways[team_of[task.legs[0].member]].append(way)
+    return ways
+
+
+def way_through(bounds: Sequence[int], num_stages: int) -> Way:
+    """The way through chunks with these bounds; empty chunks are skipped, and adjacent ones of a stage merged."""
+    legs: list[tuple[int, int, int]] = []
+    for chunk, (start, stop) in enumerate(pairwise(bounds)):
+        stage = chunk % num_stages
+        if start == stop:
+            continue
+        if legs and legs[-1][0] == stage:
+            legs[-1] = (stage, legs[-1][1], stop)
+        else:
+            legs.append((stage, start, stop))
+    return tuple(legs)
+
+
+def passes(start: int, stop: int, missing: Ranges, total: Sequence[float]) -> tuple[float, float, float]:
+    """Cost of a leg of layers [start, stop) by pass; `total` is the cost of all layers below each bound.
+
+    Gradients of inputs are needed down to the lowest layer whose gradient is missing.
+    """
+    lowest = max(start, missing[0][0])
+    wanted = sum(total[min(b, stop)] - total[max(a, start)] for a, b in missing if a < stop and b > start)
+    return total[stop] - total[start], total[stop] - total[lowest] if lowest < stop else 0.0, wanted
+
+
+def assign(
+    rows: Iterable[tuple[int, Way, Ranges]],
+    stages: Sequence[Sequence[int]],
+    costs: Sequence[float],
+    speeds: Sequence[float] | None = None,
+) -> tuple[Task, ...]:
+    """Assign micro-batches (id, way, missing layers), in order, to the member of each stage that finishes first."""
+    total = list(accumulate(costs, initial=0.0))
+    speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
+    queues = [_Queue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
+    alone = all(len(members) < 2 for members in stages)
+    same: dict[Way, tuple[Leg, ...]] = {}
+    works: dict[tuple[Way, Ranges], dict[int, float]] = {}
+    tasks = []
+    for micro_batch, way, missing in rows:
+        legs = same.get(way) if alone else None
+        if legs is None:
+            work = works.get((way, missing))
+            if work is None:
+                work = works[way, missing] = _work(way, missing, total)
+            chosen: dict[int, int] = {}
+            for stage, amount in work.items():
+                if not queues[stage]:
+                    why = "but no member to compute them"
+                    raise ValueError(f"stage {stage} has layers of micro-batch {micro_batch}, {why}")
+                chosen[stage] = queues[stage].take(amount)
+            legs = tuple(_leg(chosen[stage], start, stop) for stage, start, stop in way)
+            same[way] = legs
+        tasks.append(Task(micro_batch=micro_batch, legs=legs, missing=missing))
+    return tuple(tasks)
+
+
+class _Queue:
+    """Members of a stage; those of equal speed share a heap, ordered by their load."""
+
+    def __init__(self, speeds: Mapping[int, float]) -> None:
+        self._heaps: dict[float, list[tuple[float, int]]] = {}
+        for member, speed in speeds.items():
+            self._heaps.setdefault(speed, []).append((0.0, member))
+        for heap in self._heaps.values():
+            heapq.heapify(heap)
+        self._order = sorted(self._heaps, reverse=True)
+
+    def __len__(self) -> int:
+        return len(self._heaps)
+
+    def take(self, amount: float) -> int:
+        speed = self._order[0]
+        if len(self._order) > 1:
+            speed = min(self._order, key=lambda one: self._heaps[one][0][0] + amount / one)
+        load, member = self._heaps[speed][0]
+        heapq.heapreplace(self._heaps[speed], (load + amount / speed, member))
+        return member
+
+
+@lru_cache(maxsize=1 << 16)
+def _leg(member: int, start: int, stop: int) -> Leg:
+    """The same object for the same leg: a large plan has few different ones."""
+    return Leg(member=member, start=start, stop=stop)
+
+
+def _work(way: Way, missing: Ranges, total: Sequence[float]) -> dict[int, float]:
+    work: dict[int, float] = {}
+    for stage, start, stop in way:
+        work[stage] = work.get(stage, 0.0) + sum(passes(start, stop, missing, total))
+    return work

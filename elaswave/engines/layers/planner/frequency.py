@@ -1,0 +1,271 @@
+"""Axis 3, frequency: raise the clocks of members that limit the step, and lower those of members that wait.
+
+As in ElasWave (https://arxiv.org/abs/2510.00606) clocks are set once per plan; lowering what is not critical is after
+Perseus (https://arxiv.org/abs/2312.06902), which does it per instruction.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import reduce
+
+from elaswave.base.encoding import extent
+from elaswave.config import Dvfs, Parallelism
+from elaswave.engines.layers.planner.plan import Plan
+from elaswave.engines.layers.planner.timetable import Timetable, ends_of, plan_timetable
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClockProfile:
+    """How time and power of a device depend on its clock; `config.Dvfs` has the formulas."""
+
+    nominal_mhz: int
+    compute_share: float = 0.9
+    static_w: float = 100.0
+    dynamic_w: float = 300.0
+    knee: float = 0.625
+    knee_voltage: float = 0.7
+
+    def slowdown(self, mhz: float) -> float:
+        return 1.0 - self.compute_share + self.compute_share * self.nominal_mhz / mhz
+
+    def voltage(self, mhz: float) -> float:
+        slope = (1.0 - self.knee_voltage) / (1.0 - self.knee)
+        return max(self.knee_voltage, 1.0 + slope * (mhz / self.nominal_mhz - 1.0))
+
+    def power_w(self, mhz: float) -> float:
+        """Power of a busy device; an idle one takes `static_w`."""
+        return self.static_w + self.dynamic_w * mhz / self.nominal_mhz * self.voltage(mhz) ** 2
+
+    def energy_j(self, mhz: float, load_s: float, step_s: float) -> float:
+        """Energy of a step in which a device is busy for `load_s` at the nominal clock, and idle otherwise."""
+        busy_s = load_s * self.slowdown(mhz)
+        return (self.power_w(mhz) - self.static_w) * busy_s + self.static_w * max(step_s, busy_s)
+
+
+def profile_of(settings: Dvfs, nominal_mhz: int) -> ClockProfile:
+    """The clock profile in the settings; `nominal_mhz` applies unless the settings name another nominal clock."""
+    shares = settings.model_dump(include={"compute_share", "static_w", "dynamic_w", "knee", "knee_voltage"})
+    return ClockProfile(nominal_mhz=settings.nominal_mhz or nominal_mhz, **shares)
+
+
+EPSILON = 1e-9  # relative difference up to which times count as equal
+
+LOWERED = (1.0, 0.75, 0.5, 0.25)  # tried reductions of a clock, as shares of the way to its lowest useful value
+TRIALS_MAX = 96  # maximum number of simulated steps in the search for clocks to lower
+
+StepTime = Callable[[Sequence[float]], float]
+"""Slowdown of each member relative to its nominal clock -> seconds of a step; must not fall when one rises."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """Everything that clocks are chosen from."""
+
+    loads_s: tuple[float, ...]  # per member, seconds of work per step at the nominal clock
+    counts: tuple[int, ...]
+    range_mhz: tuple[int, ...]
+    profile: ClockProfile
+    boost: float
+    tolerance: float
+    step_s: StepTime | None = field(default=None, compare=False)
+    applied: tuple[int | None, ...]  # fixed clocks of members that did not apply a requested one
+
+    def step_of(self, clocks: Sequence[int]) -> float:
+        slowdowns = [self.profile.slowdown(mhz) for mhz in clocks]
+        if self.step_s is not None:
+            return self.step_s(slowdowns)
+        return max(load * slowdown for load, slowdown in zip(self.loads_s, slowdowns, strict=True))
+
+    def energy_of(self, clocks: Sequence[int], step_s: float) -> float:
+        rows = zip(clocks, self.loads_s, self.counts, strict=True)
+        return sum(self.profile.energy_j(mhz, load, step_s) * count for mhz, load, count in rows)
+
+    def at_most(self, mhz: float) -> int:
+        """The highest available clock up to `mhz`; the lowest if all are above."""
+        return self.range_mhz[max(bisect_right(self.range_mhz, mhz) - 1, 0)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Clocks:
+    """A clock for every member, with the predicted effect; `before`: seconds and joules of a step at nominal clocks."""
+
+    mhz: tuple[int, ...]
+    step_s: float
+    energy_j: float
+    before: tuple[float, float]
+    reason: str
+    request: Request
+
+
+def choose(
+    loads_s: Sequence[float],
+    range_mhz: Sequence[int],
+    profile: ClockProfile,
+    *,
+    boost: float = 1.0,
+    tolerance: float = 0.0,
+    counts: Sequence[int] | None = None,
+    step_s: StepTime | None = None,
+) -> Clocks:
+    """Raise clocks of members that limit the step, and lower those of members that wait, without making it longer.
+
+    A clock is raised up to `boost`, and only as far as a balanced plan would need. `tolerance` is the share by
+    which lowering may make a step longer: while a pipeline fills, every member delays it by its first micro-batch.
+    Without `step_s`, a step takes as long as its slowest member.
+    """
+    numbers = tuple(counts) if counts is not None else (1,) * len(loads_s)
+    if not loads_s or min(loads_s) < 0 or len(numbers) != len(loads_s) or min(numbers) < 0:
+        raise ValueError(f"loads_s = {tuple(loads_s)}, counts = {numbers}: give one each that is not negative")
+    if not range_mhz or min(range_mhz) <= 0 or boost < 1 or tolerance < 0:
+        why = f"range_mhz = {tuple(range_mhz)}, boost = {boost}, tolerance = {tolerance}"
+        raise ValueError(f"{why}: give positive clocks, a boost of 1 or more, and a tolerance of 0 or more")
+    request = Request(
+        loads_s=tuple(loads_s),
+        counts=numbers,
+        range_mhz=tuple(sorted(set(range_mhz))),
+        profile=profile,
+        boost=boost,
+        tolerance=tolerance,
+        step_s=step_s,
+        applied=(None,) * len(loads_s),
+    )
+    return _solve(request)
+
+
+def recost(plan: Clocks, applied: Sequence[int]) -> Clocks:
+    """Choose again after some members applied another clock than requested; each round fixes at least one member."""
+    if len(applied) != len(plan.mhz) or min(applied) <= 0:
+        raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
+    rows = zip(plan.request.applied, plan.mhz, applied, strict=True)
+    settled = tuple(have if known is not None or have != asked else None for known, asked, have in rows)
+    return _solve(replace(plan.request, applied=settled))
+
+
+def _solve(request: Request) -> Clocks:
+    nominal = [request.at_most(request.profile.nominal_mhz) if own is None else own for own in request.applied]
+    untouched = [request.at_most(request.profile.nominal_mhz)] * len(nominal)
+    without_s = request.step_of(untouched)
+    before = (without_s, request.energy_of(untouched, without_s))
+    raised, pace_s = _raise(request, nominal)
+    if raised != nominal and request.step_of(raised) > request.step_of(nominal) * (1 - EPSILON):
+        raised, pace_s = nominal, max(_times(request, nominal))
+    # available clocks are discrete, so raised members may finish earlier than requested
+    mhz = _lower(request, raised, min(pace_s, max(_times(request, raised))))
+    step_s = request.step_of(mhz)
+    energy_j = request.energy_of(mhz, step_s)
+    return Clocks(
+        mhz=tuple(mhz),
+        step_s=step_s,
+        energy_j=energy_j,
+        before=before,
+        reason=_reason(request, mhz, before, (step_s, energy_j)),
+        request=request,
+    )
+
+
+def _times(request: Request, clocks: Sequence[int]) -> list[float]:
+    return [load * request.profile.slowdown(mhz) for load, mhz in zip(request.loads_s, clocks, strict=True)]
+
+
+def _raise(request: Request, nominal: Sequence[int]) -> tuple[list[int], float]:
+    """Clocks after raising those that limit the step, and the seconds in which every member then finishes."""
+    top = request.at_most(request.profile.nominal_mhz * request.boost)
+    fastest = [top if own is None else own for own in request.applied]
+    times = _times(request, nominal)
+    mean_s = sum(time * count for time, count in zip(times, request.counts, strict=True)) / max(sum(request.counts), 1)
+    pace_s = max(mean_s, *_times(request, fastest))
+    rows = zip(request.loads_s, nominal, times, request.applied, strict=True)
+    return [
+        mhz if time <= pace_s or own is not None else max(mhz, _lowest(request, load, pace_s, top))
+        for load, mhz, time, own in rows
+    ], pace_s
+
+
+def _lower(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
+    """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
+    goal_s = request.step_of(clocks) * (1 + EPSILON + request.tolerance)
+    rows = list(zip(request.loads_s, clocks, request.applied, strict=True))
+    lowest = [mhz if own is not None else _lowest(request, load, pace_s, mhz) for load, mhz, own in rows]
+    if request.step_of(lowest) <= goal_s:
+        return lowest
+    alike: dict[tuple[float, int], list[int]] = {}
+    for member, (load, mhz, _) in enumerate(rows):
+        if lowest[member] < mhz:
+            alike.setdefault((load * (mhz - lowest[member]), mhz), []).append(member)
+    found, trials = list(clocks), 0
+    groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
+    while groups and trials < TRIALS_MAX:
+        group = groups.pop(0)
+        for share in LOWERED:
+            trials += 1
+            tried = list(found)
+            for member in group:
+                tried[member] = request.at_most(share * lowest[member] + (1 - share) * clocks[member])
+            if request.step_of(tried) <= goal_s:
+                found = tried
+                break
+        else:
+            groups += [[member] for member in group] if len(group) > 1 else []
+    return found
+
+
+def _lowest(request: Request, load_s: float, deadline_s: float, top: int) -> int:
+    """The lowest clock at which the work is done in time, which always saves energy; `top` if there is none."""
+    limit = deadline_s * (1 + EPSILON)
+    allowed = request.range_mhz[: bisect_right(request.range_mhz, top)]
+    place = bisect_left(allowed, True, key=lambda mhz: load_s * request.profile.slowdown(mhz) <= limit)
+    return allowed[place] if place < len(allowed) else top
+
+
+def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]) -> str:
+    usual = request.at_most(request.profile.nominal_mhz)
+    rows = [(clock, count) for clock, count in zip(mhz, request.counts, strict=True) if count]
+    moved = {"raised": [row for row in rows if row[0] > usual], "lowered": [row for row in rows if row[0] < usual]}
+    parts = [
+        f"{sum(count for _, count in some)} {word} to {extent([clock for clock, _ in some])} MHz"
+        for word, some in moved.items()
+        if some
+    ]
+    if other := sum(own is not None for own in request.applied):
+        parts.append(f"{other} at clocks of their own")
+    if not parts:
+        return f"all stay at {usual} MHz"
+    time, energy = (100 * (new / old - 1) if old else 0.0 for new, old in zip(after, before, strict=True))
+    return f"{', '.join(parts)}: step time {time:+.1f} %, energy {energy:+.1f} %"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Offer:
+    nominal_mhz: int
+    range_mhz: tuple[int, ...]
+
+
+def common(offers: Sequence[Offer]) -> Offer:
+    """Clocks that all devices can be set to; if there are none, those of any, as they are chosen again if refused."""
+    ranges = [frozenset(offer.range_mhz) for offer in offers]
+    shared = reduce(frozenset.intersection, ranges) or reduce(frozenset.union, ranges)
+    return Offer(nominal_mhz=min(offer.nominal_mhz for offer in offers), range_mhz=tuple(sorted(shared)))
+
+
+def clocks_of(
+    plan: Plan,
+    costs: Sequence[float],
+    parallelism: Parallelism,
+    settings: Dvfs,
+    offer: Offer,
+    table: Timetable | None = None,
+    slowdowns: Sequence[float] | None = None,
+) -> Clocks:
+    """A clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
+    known = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
+    slow = slowdowns or [1.0] * len(known.busy)
+    ends = ends_of(known, plan.tasks, costs, plan.message)
+    return choose(
+        [busy * times for busy, times in zip(known.busy, slow, strict=True)],
+        offer.range_mhz,
+        profile_of(settings, offer.nominal_mhz),
+        boost=settings.boost,
+        tolerance=settings.tolerance,
+        step_s=lambda clocks: ends([own * times for own, times in zip(clocks, slow, strict=True)]),
+    )

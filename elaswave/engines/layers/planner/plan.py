@@ -1,0 +1,320 @@
+"""The plan of a view: which member computes what, has which layers, and sums gradients with which others."""
+
+import math
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import astuple, dataclass
+from enum import StrEnum
+from functools import lru_cache
+
+import numpy as np
+
+from elaswave.engines.layers.models.shape import Profile
+from elaswave.errors import ConfigError
+
+WHOLE = Profile(costs=(1.0,), unit_elements=(0,), users=((0,),))  # a model about which nothing is known: a single layer
+BYTES = 16  # bytes per parameter on each worker that holds its layer: two versions of the weight, and the gradient sum
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Room:
+    """Memory that layers need, and the limit per worker; shared weights count for every layer that uses them."""
+
+    layer_bytes: tuple[int, ...] = ()
+    limit_bytes: float = math.inf
+
+    def holds(self, held: Iterable[Sequence[int]]) -> bool:
+        return not self.layer_bytes or all(
+            sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in held
+        )
+
+
+BOUNDLESS = Room()
+
+
+def room_of(profile: Profile, limit_gib: float) -> Room:
+    """Limits for workers with `limit_gib` for their layers; 0 for no limit."""
+    if not limit_gib:
+        return BOUNDLESS
+    sizes = [0] * profile.num_layers
+    for elements, users in zip(profile.unit_elements, profile.users, strict=True):
+        for layer in users:
+            sizes[layer] += elements * BYTES
+    return Room(layer_bytes=tuple(sizes), limit_bytes=limit_gib * 2**30)
+
+
+def limit_of(memory_bytes: int, bytes_each: int) -> float:
+    """The `planner.layers_gib` that would fill a device, 0 if its size is unknown; a parameter needs `bytes_each`."""
+    return memory_bytes / bytes_each * BYTES / 2**30
+
+
+FORWARD, INPUT, WEIGHTS = range(3)  # passes through a layer: forward, backward for its inputs, backward for its weights
+PASSES = 3  # number of passes; each is assumed to cost the same
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leg:
+    """A run of layers that one worker computes for a micro-batch."""
+
+    member: int
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Task:
+    """A micro-batch to be computed in an attempt."""
+
+    micro_batch: int
+    legs: tuple[Leg, ...]  # in order of layers, together exactly [0, L); adjacent legs have different members
+    missing: tuple[tuple[int, int], ...]  # ascending ranges (start, stop) of the layers whose gradient is needed
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Bucket:
+    """Units that the same members hold: one flat buffer, reduced and gathered at once."""
+
+    units: tuple[int, ...]
+    members: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """What the members of one view compute and hold until the next view."""
+
+    epoch: int
+    worker_ids: tuple[str, ...]  # in order of rank; a member's index here identifies it in the plan
+    domains: tuple[str, ...]
+    stages: tuple[tuple[int, ...], ...]  # members of each, ascending; () for a stage without members
+    teams: tuple[tuple[int, ...], ...]  # members of each; a team computes all legs of its micro-batches
+    layers: tuple[tuple[int, ...], ...]  # per member, ascending: all that its stage of its team computes
+    buckets: tuple[Bucket, ...]  # every unit is in exactly one
+    tasks: tuple[Task, ...]  # of a whole step, by id of micro-batch
+    reason: str
+    message: float = 0.0  # duration of one between two members, in units of the costs
+
+    @property
+    def micro_batches(self) -> tuple[tuple[int, ...], ...]:
+        return micro_batches(self.tasks, len(self.worker_ids))
+
+    def stages_by_team(self) -> tuple[tuple[tuple[int, ...], ...], ...]:
+        team_of = self.team_of()
+        found: list[list[list[int]]] = [[[] for _ in self.stages] for _ in self.teams]
+        for stage, members in enumerate(self.stages):
+            for member in members:
+                found[team_of[member]][stage].append(member)
+        return tuple(tuple(map(tuple, stages)) for stages in found)
+
+    def team_of(self) -> dict[int, int]:
+        return {member: team for team, members in enumerate(self.teams) for member in members}
+
+    def stage_of(self) -> dict[int, int]:
+        return {member: stage for stage, members in enumerate(self.stages) for member in members}
+
+    def index_of(self, worker_id: str) -> int:
+        return self.worker_ids.index(worker_id)
+
+
+def by_team(tasks: Sequence[Task], teams: int, team_of: Mapping[int, int]) -> list[list[Task]]:
+    found: list[list[Task]] = [[] for _ in range(teams)]
+    for task in tasks:
+        found[team_of[task.legs[0].member]].append(task)
+    return found
+
+
+NOBODY = Plan(
+    epoch=0, worker_ids=(), domains=(), stages=(), teams=(), layers=(), buckets=(), tasks=(), reason="no members"
+)
+"""The plan before the first view."""
+
+
+def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int, ...], ...]:
+    """Per member, the ids of the micro-batches of which it computes any leg, in the order of `tasks`."""
+    ids: list[list[int]] = [[] for _ in range(num_members)]
+    for task in tasks:
+        for member in sorted({leg.member for leg in task.legs}):
+            ids[member].append(task.micro_batch)
+    return tuple(tuple(mine) for mine in ids)
+
+
+def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
+    """Group units by the members that hold them, in order of the first unit."""
+    groups: dict[tuple[int, ...], list[int]] = {}
+    for member, held in enumerate(layers):
+        groups.setdefault(held, []).append(member)
+    holders: list[set[int]] = [set() for _ in range(profile.num_layers)]
+    for group, held in enumerate(groups):
+        for layer in held:
+            holders[layer].add(group)
+    units: dict[tuple[int, ...], list[int]] = {}
+    for unit, users in enumerate(profile.users):
+        units.setdefault(tuple(sorted(set().union(*(holders[layer] for layer in users)))), []).append(unit)
+    members = list(groups.values())
+    return tuple(
+        Bucket(units=tuple(mine), members=tuple(sorted(member for group in where for member in members[group])))
+        for where, mine in units.items()
+    )
+
+
+# Cuts are P + 1 bounds for P stages: stage p computes layers [cuts[p], cuts[p + 1]).
+
+
+def cut(
+    costs: Sequence[float],
+    capacities: Sequence[float],
+    *,
+    memory: Sequence[float] = (),
+    limit: float = math.inf,
+    delays: Sequence[float] = (),
+) -> tuple[int, ...]:
+    """Contiguous stages that minimise the maximum of delay + cost / capacity; exact, O(P L^2).
+
+    Of equally good cuts, the one with the leftmost last bound is taken, then the leftmost bound before it, and so on. A
+    stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;
+    `delays` has, per layer, that of a stage which begins with it.
+    """
+    _check(costs, capacities)
+    num_layers, bounds = len(costs), np.arange(len(costs) + 1)
+    total, held = _prefix(costs), _prefix(memory or [0.0] * num_layers)
+    may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
+    width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
+    cost, size = total[:, None] - total, held[:, None] - held
+    load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
+    late = np.array([*delays, 0.0]) if delays else 0.0
+    best = np.where(bounds == 0, 0.0, np.inf)
+    reach = np.empty_like(cost)
+    choices: list[np.ndarray] = []
+    for capacity in capacities:
+        if capacity > 0:
+            np.divide(load, capacity, out=reach)
+            reach += late
+            np.maximum(reach, best, out=reach)
+            choices.append(reach.argmin(axis=1))
+            best = reach[bounds, choices[-1]]
+        else:
+            choices.append(bounds)
+    if not np.isfinite(best[-1]):
+        why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
+        if max(memory, default=0) > limit:
+            why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
+        raise ConfigError("limit", limit, why)
+    cuts = [num_layers]
+    for choice in reversed(choices):
+        cuts.append(int(choice[cuts[-1]]))
+    return tuple(reversed(cuts))
+
+
+def fluid(costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int) -> tuple[tuple[int, ...], ...]:
+    """Cuts of each micro-batch whose mean is the ideal fractional cut, within 1 / micro-batches.
+
+    Each bound is the floor or the ceiling of its ideal. The micro-batches that get the ceiling are spread evenly (bit
+    reversal), and are the same for all bounds as far as possible, so that bounds within one layer never cross.
+    """
+    low, num_high = fractions(costs, capacities, num_micro_batches)
+    bounds = list(zip(low.tolist(), num_high.tolist(), strict=True))
+    known: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
+    steps = sorted(set(num_high.tolist()))
+    found = []
+    for rank in _bit_reversed(num_micro_batches):
+        step = bisect_right(steps, rank)
+        if step not in known:
+            known[step] = tuple(floor + (rank < high) for floor, high in bounds)
+        found.append(known[step])
+    return tuple(found)
+
+
+@lru_cache(maxsize=64)
+def _bit_reversed(count: int) -> tuple[int, ...]:
+    """Per number below `count`, its position when they are sorted by their reversed binary digits."""
+    digits = max(count - 1, 1).bit_length()
+    ranks = [0] * count
+    for place, number in enumerate(sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))):
+        ranks[number] = place
+    return tuple(ranks)
+
+
+def fractions(
+    costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
+) -> tuple[np.ndarray, np.ndarray]:
+    """Per bound the floor of its ideal, and the number of micro-batches that get the ceiling; (P + 1,) int64 each."""
+    _check(costs, capacities)
+    if min(costs) <= 0:
+        raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
+    total, cumulated = _prefix(costs), _prefix(capacities)
+    ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total), dtype=np.float64))
+    low = np.floor(ideal).astype(np.int64)
+    return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)
+
+
+def _prefix(values: Sequence[float]) -> np.ndarray:
+    return np.concatenate([[0.0], np.cumsum(np.asarray(values, dtype=np.float64))])
+
+
+def _check(costs: Sequence[float], capacities: Sequence[float]) -> None:
+    if not len(costs) or min(costs) < 0:
+        raise ConfigError("costs", tuple(costs), "give one cost that is not negative for each layer")
+    if not len(capacities) or min(capacities) < 0 or max(capacities) <= 0:
+        raise ConfigError("capacities", tuple(capacities), "at least one stage needs a capacity, and none a negative")
+
+
+# What to do about a lost or slow member while a spare is on its way: that with which the run ends first.
+
+
+class Choice(StrEnum):
+    """What the job does now; less disruptive choices first."""
+
+    STAY = "stay"  # keep the current plan
+    SWAP = "swap"  # the spare is here, and takes the place at once
+    SHRINK = "shrink"  # continue without the member; admit the spare later if that pays
+    WAIT = "wait"  # pause until the spare is here
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outlook:
+    """What a decision depends on; times in seconds, infinite for what is impossible."""
+
+    steps_left: int
+    arrival_s: float  # until the spare is here; 0 when it is, infinite when none is coming
+    step_full_s: float
+    step_now_s: float  # with the current plan and the slow member; infinite when a member is lost
+    step_shrunk_s: float  # with a plan without the member; infinite when too few would be left
+    shrink_s: float
+    admit_s: float  # to admit the spare, from either plan
+
+
+def decide(outlook: Outlook) -> tuple[Choice, str]:
+    """The choice with which the run ends first, the less disruptive one on ties, and a one-line reason."""
+    if not all(value >= 0 for value in astuple(outlook)):
+        raise ValueError(f"{outlook}: give times that are not negative")
+    full_s = _steps(outlook.steps_left, outlook.step_full_s)
+    done = {
+        Choice.STAY: _steps(outlook.steps_left, outlook.step_now_s),
+        Choice.SWAP: math.inf if outlook.arrival_s > 0 else outlook.admit_s + full_s,
+        Choice.SHRINK: _shrunk(outlook),
+        Choice.WAIT: outlook.arrival_s + outlook.admit_s + full_s,
+    }
+    best = min(done, key=lambda choice: done[choice])
+    if math.isinf(done[best]):
+        raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
+    others = ", ".join(f"{choice} {_seconds(done[choice])}" for choice in done if choice is not best)
+    return best, f"{best}: {outlook.steps_left} steps are done in {_seconds(done[best])} ({others})"
+
+
+def _shrunk(outlook: Outlook) -> float:
+    """Without the spare to the end, or until the first step boundary after its arrival."""
+    alone = outlook.shrink_s + _steps(outlook.steps_left, outlook.step_shrunk_s)
+    if math.isinf(alone) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
+        return alone
+    before = min(math.ceil(max(outlook.arrival_s - outlook.shrink_s, 0.0) / outlook.step_shrunk_s), outlook.steps_left)
+    rest = outlook.steps_left - before
+    grown = outlook.shrink_s + before * outlook.step_shrunk_s + outlook.admit_s + _steps(rest, outlook.step_full_s)
+    return min(alone, grown)
+
+
+def _steps(count: int, step_s: float) -> float:
+    """Duration of the steps; zero steps take no time, even if a step would take forever."""
+    return count * step_s if count else 0.0
+
+
+def _seconds(value: float) -> str:
+    return "never" if math.isinf(value) else f"{value:.3g} s" if value < 1000 else f"{value:.0f} s"

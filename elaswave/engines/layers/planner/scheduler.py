@@ -1,0 +1,371 @@
+"""Make a plan from an agreed view: a pure function, which chooses the division of work with the shortest step."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from itertools import accumulate, pairwise, repeat
+
+from elaswave.base.encoding import runs
+from elaswave.base.plugins import Registry
+from elaswave.base.topology import View, absent_from, failure_domains
+from elaswave.config import Config, Parallelism, Schedule
+from elaswave.engines.layers.planner import dataflow
+from elaswave.engines.layers.planner.dataflow import Groups, assign, passes, route
+from elaswave.engines.layers.planner.plan import (
+    BOUNDLESS,
+    PASSES,
+    WHOLE,
+    Plan,
+    Profile,
+    Room,
+    Task,
+    buckets,
+    by_team,
+    cut,
+    fluid,
+    room_of,
+)
+from elaswave.engines.layers.planner.timetable import end_of, ends_of, timetable
+from elaswave.errors import ConfigError
+
+LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
+WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
+EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
+SHAPES_KEPT = 256
+
+Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
+
+
+class Kind(IntEnum):
+    """How a team cuts its layers."""
+
+    WHOLE = 0  # whole layers, in proportion to the members of each stage
+    EARLY = 1  # the same, but allowing for the time in which the pipeline fills and drains
+    FLUID = 2  # fractions of layers: cuts differ per micro-batch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Division:
+    """The tasks of a step, and the members that compute them; `held` are the layers per team and stage."""
+
+    teams: tuple[Groups, ...]
+    held: tuple[Groups, ...]
+    tasks: tuple[Task, ...]
+
+
+@lru_cache(maxsize=SHAPES_KEPT)
+def cuts_of(
+    capacities: tuple[float, ...],
+    count: int,
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    kind: Kind,
+    room: Room = BOUNDLESS,
+) -> Cuts:
+    """The cuts of each of a team's micro-batches; at least one. Memory is not checked for fractional cuts."""
+    chunks, count = capacities * parallel.virtual_stages, max(count, 1)
+    if kind is Kind.FLUID:
+        return fluid(costs, chunks, count)
+    turns = 1 if parallel.schedule is Schedule.SPLIT else 2
+    delays = [turns * cost / (PASSES * count) for cost in accumulate(costs[:-1], initial=0.0)]
+    limit = room.limit_bytes / parallel.virtual_stages
+    found = cut(costs, chunks, memory=room.layer_bytes, limit=limit, delays=delays if kind is Kind.EARLY else ())
+    return (found,) * count
+
+
+def _held(cuts: Cuts, num_stages: int) -> Groups:
+    found: list[set[int]] = [set() for _ in range(num_stages)]
+    for bounds in set(cuts):
+        for chunk, (start, stop) in enumerate(pairwise(bounds)):
+            found[chunk % num_stages].update(range(start, stop))
+    return tuple(tuple(sorted(layers)) for layers in found)
+
+
+@lru_cache(maxsize=SHAPES_KEPT)
+def _best_cut(
+    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], room: Room
+) -> tuple[float, Kind]:
+    """When a team with so many members at its stages is done with its micro-batches, and how it cuts its layers."""
+    found = [(math.inf, Kind.WHOLE)]
+    stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
+    for kind in Kind if count else ():
+        try:
+            cuts = cuts_of(sizes, count, parallel, costs, kind, room)
+        except ConfigError:
+            continue
+        layers = _held(cuts, len(sizes))
+        if all(layers) and room.holds(layers):  # a share below one layer may leave a stage without any
+            tasks = route(cuts, stages, costs)
+            found.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
+    return min(found) if count else (0.0, Kind.WHOLE)
+
+
+def divide(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    ranks: Sequence[int],
+    num_micro_batches: int,
+    room: Room = BOUNDLESS,
+) -> Division:
+    whole = dataflow.one_team(ranks, parallel.stages)
+    if not parallel.fluid:
+        return _division(parallel, costs, whole, (num_micro_batches,), (Kind.WHOLE,), room)
+
+    def best(team: Groups, count: int) -> tuple[float, Kind]:
+        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, room)
+
+    chosen, end = (whole, (num_micro_batches,)), math.inf
+    replicas, lent = dataflow.replica_teams(ranks, parallel.stages), dataflow.lending_teams(ranks, parallel.stages)
+    for teams, limit in ((replicas, 1.0), *((teams, WORTH_MOVING) for teams in lent), (whole, 1.0)):
+        if teams == whole and num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX and end < math.inf:
+            continue
+        shares, last = _shares(teams, num_micro_batches, lambda team, count: best(team, count)[0])
+        if last < end * limit:
+            chosen, end = (teams, shares), last
+    if math.isinf(end):
+        raise ConfigError("limits", room.limit_bytes, "the layers fit in no cut")
+    kinds = [best(team, count)[1] for team, count in zip(*chosen, strict=True)]
+    return _division(parallel, costs, *chosen, kinds, room)
+
+
+def _shares(
+    teams: Sequence[Groups], num_micro_batches: int, time: Callable[[Groups, int], float]
+) -> tuple[tuple[int, ...], float]:
+    """Micro-batches of each team, and when the last team finishes."""
+    shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.size(team) for team in teams]))
+    ends = [time(team, count) for team, count in zip(teams, shares, strict=True)]
+    for _ in range(EXCHANGES_MAX):
+        last, first = ends.index(max(ends)), ends.index(min(ends))
+        changed = {last: shares[last] - 1, first: shares[first] + 1}
+        found = {team: time(teams[team], count) for team, count in changed.items()}
+        if last == first or max(found.values()) >= ends[last]:
+            break
+        for team, count in changed.items():
+            shares[team], ends[team] = count, found[team]
+    return tuple(shares), max(ends)
+
+
+def _division(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    teams: tuple[Groups, ...],
+    shares: Sequence[int],
+    kinds: Sequence[Kind],
+    room: Room = BOUNDLESS,
+    weights: Sequence[float] | None = None,
+    speeds: Sequence[float] | None = None,
+) -> Division:
+    """Stages get layers in proportion to their members, or to the sums of their `weights`."""
+    whole, tasks, layers = ((0, len(costs)),), list[Task](), list[Groups]()
+    for team, ids, kind in zip(teams, dataflow.deal_ids(shares), kinds, strict=True):
+        capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
+        cuts = cuts_of(capacities, len(ids), parallel, costs, kind, room)
+        layers.append(_held(cuts, len(team)))
+        ways = [dataflow.way_through(bounds, len(team)) for bounds in cuts]
+        tasks += assign(zip(ids, ways, repeat(whole)), team, costs, speeds)
+    tasks.sort(key=lambda task: task.micro_batch)
+    return Division(teams=teams, held=tuple(layers), tasks=tuple(tasks))
+
+
+# A slow member has less capacity: either its stage gets fewer layers, or it gets fewer micro-batches of its stage.
+# Each step is simulated to find out which is better, and how to cut the layers.
+
+UNEVEN_LEGS_SIMULATED_MAX = 2048  # larger steps are compared by the work of the busiest member
+
+
+def divide_unevenly(
+    parallel: Parallelism,
+    costs: tuple[float, ...],
+    ranks: Sequence[int],
+    num_micro_batches: int,
+    speeds: Sequence[float],
+    message: float = 0.0,
+    room: Room = BOUNDLESS,
+) -> Division:
+    """Of several divisions, the one with the shortest step; considering speeds never makes a step longer."""
+    found = [divide(parallel, costs, ranks, num_micro_batches, room)]
+    grounds, ways = [dataflow.one_team(ranks, parallel.stages)], [(None, Kind.WHOLE), (speeds, Kind.WHOLE)]
+    if parallel.fluid:
+        grounds.insert(0, dataflow.replica_teams(ranks, parallel.stages))
+        ways.append((speeds, Kind.FLUID))
+    for teams in grounds:
+        paces = [1 / sum(speeds[member] for stage in team for member in stage) for team in teams]
+        shares = dataflow.team_shares(num_micro_batches, paces)
+        for weights, kind in ways:
+            one = _division(parallel, costs, teams, shares, [kind] * len(teams), BOUNDLESS, weights, speeds)
+            fits = [list(map(bool, team)) for team in teams] == [list(map(bool, layers)) for layers in one.held]
+            if fits and all(map(room.holds, one.held)) and one not in found:
+                found.append(one)
+    return min(found, key=lambda one: _ends(parallel, costs, one.teams, one.tasks, speeds, message))
+
+
+def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
+    """When a step of a plan ends, in units of the costs, if workers with these ids are slower than others."""
+    speeds = [1 / slowdowns.get(worker_id, 1.0) for worker_id in plan.worker_ids]
+    return _ends(parallel, costs, plan.stages_by_team(), plan.tasks, speeds, plan.message)
+
+
+def _ends(
+    parallel: Parallelism,
+    costs: Sequence[float],
+    teams: Sequence[Groups],
+    tasks: Sequence[Task],
+    speeds: Sequence[float],
+    message: float,
+) -> float:
+    """When the last team finishes; for a step too large to simulate, the work of the busiest member."""
+    if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
+        return _busiest(tasks, costs, speeds)
+    team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
+    slowdowns = [1 / speed for speed in speeds]
+    ends = [0.0]
+    for stages, own in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
+        order = timetable(own, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
+        ends.append(ends_of(order, own, costs, message)(slowdowns))
+    return max(ends)
+
+
+def _busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
+    total = list(accumulate(costs, initial=0.0))
+    loads = [0.0] * len(speeds)
+    for task in tasks:
+        for leg in task.legs:
+            loads[leg.member] += sum(passes(leg.start, leg.stop, task.missing, total))
+    return max(load / speed for load, speed in zip(loads, speeds, strict=True))
+
+
+def make_plan(
+    config: Config,
+    previous: View | None,
+    view: View,
+    profile: Profile = WHOLE,
+    slowdowns: Mapping[str, float] | None = None,
+) -> Plan:
+    """Re-plan the job for the members of `view`; `slowdowns`, by worker id, must be equal on every worker.
+
+    A member belongs to the stage of its rank. The previous view only changes the plan's `reason`, so members that have
+    just joined make the same plan.
+    """
+    parallel = config.parallelism
+    check_stages(parallel, profile.num_layers)
+    ranks = view.ranks()
+    slow = {worker_id: times for worker_id, times in (slowdowns or {}).items() if worker_id in view.worker_ids()}
+    speeds = [1 / slow.get(worker_id, 1.0) for worker_id in view.worker_ids()] if slow else []
+    division = _divide(config, profile, ranks, speeds)
+    stages = tuple(
+        tuple(sorted(member for team in division.teams for member in team[stage])) for stage in range(parallel.stages)
+    )
+    layers: list[tuple[int, ...]] = [()] * len(ranks)
+    for team, layers_of in zip(division.teams, division.held, strict=True):
+        for members, mine in zip(team, layers_of, strict=True):
+            for member in members:
+                layers[member] = mine
+    return Plan(
+        epoch=view.epoch,
+        worker_ids=view.worker_ids(),
+        domains=failure_domains(view.members),
+        stages=stages,
+        teams=tuple(tuple(sorted(member for members in team for member in members)) for team in division.teams),
+        layers=tuple(layers),
+        buckets=buckets(profile, layers),
+        tasks=division.tasks,
+        reason=changes(previous, view) + _work(division, stages, layers) + _slow(view, slow),
+        message=profile.message,
+    )
+
+
+def _divide(config: Config, profile: Profile, ranks: Sequence[int], speeds: Sequence[float]) -> Division:
+    limits = (config.planner.layers_gib, profile.limit_gib)
+    limit_gib = min(filter(None, limits), default=0.0)
+    room = room_of(profile, limit_gib)
+    what = (config.parallelism, profile.costs, ranks, config.micro_batches)
+    try:
+        return divide_unevenly(*what, speeds, profile.message, room) if speeds else divide(*what, room)
+    except ConfigError as error:
+        if not limit_gib:
+            raise
+        who = f"{len(ranks)} workers in {config.parallelism.stages} stages"
+        why = f"layers of {sum(room.layer_bytes) / 2**30:.3g} GiB do not fit {who}; use more of them, and"
+        why += " let the job wait for so many by elasticity.min_workers"
+        if limit_gib != config.planner.layers_gib:
+            why += f"; a device has room for {limit_gib:.3g} GiB of layers at most"
+            raise ConfigError("parallelism.stages", config.parallelism.stages, why) from error
+        raise ConfigError("planner.layers_gib", limit_gib, why) from error
+
+
+def check_stages(parallel: Parallelism, num_layers: int) -> None:
+    chunks = parallel.stages * parallel.virtual_stages
+    if chunks > num_layers:
+        pieces = f" of {parallel.virtual_stages} pieces" if parallel.virtual_stages > 1 else ""
+        most = num_layers // parallel.virtual_stages or 1
+        why = f"the model has {num_layers} layers; use at most {most} stages{pieces}"
+        raise ConfigError("parallelism.stages", parallel.stages, why)
+
+
+def changes(previous: View | None, view: View) -> str:
+    if previous is None:
+        return ""
+    gone = [member.rank for member in absent_from(previous, view)]
+    come = [member.rank for member in absent_from(view, previous)]
+    changes = [f"another worker as rank {rank}" for rank in gone if rank in come]
+    changes += [f"without rank {rank}" for rank in gone if rank not in come]
+    changes += [f"with rank {rank}" for rank in come if rank not in gone]
+    return f"{', '.join(changes) or 'same members'}: "
+
+
+def _work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+    tasks = division.tasks
+    counts = _counts(division.tasks, len(layers))
+    each = f"{min(counts)} each" if min(counts) == max(counts) else f"{min(counts)}-{max(counts)} each"
+    if len(stages) == 1:
+        return f"{len(tasks)} micro-batches over {len(layers)} workers ({each})"
+    workers = "+".join(str(len(members)) for members in stages)
+    spans = [sorted({layers[member] for member in members}) for members in stages]
+    cuts = " | ".join("; ".join(map(runs, each)) or "none" if len(each) < 4 else f"{len(each)} ways" for each in spans)
+    sizes = sorted((dataflow.size(team) for team in division.teams), reverse=True)
+    teams = f" in teams of {'+'.join(map(str, sizes))}" if len(set(sizes)) > 1 and len(sizes) < 9 else ""
+    return f"stages of {workers} workers{teams}, layers {cuts}, {len(tasks)} micro-batches ({each})"
+
+
+def _slow(view: View, slowdowns: Mapping[str, float]) -> str:
+    slow = [
+        f"; rank {member.rank} computes {slowdowns[member.worker_id]:.3g}x slower than its peers"
+        for member in view.members
+        if member.worker_id in slowdowns
+    ]
+    return "".join(slow[:3]) + (f"; and {len(slow) - 3} more" if len(slow) > 3 else "")
+
+
+def _counts(tasks: Sequence[Task], num_members: int) -> list[int]:
+    """Number of micro-batches of each member; counted by shared legs, as a large plan has few different ones."""
+    counts = [0] * num_members
+    same = {id(task.legs): task.legs for task in tasks}
+    for identity, count in Counter(id(task.legs) for task in tasks).items():
+        for member in {leg.member for leg in same[identity]}:
+            counts[member] += count
+    return counts
+
+
+Planner = Callable[[Config, View | None, View, Profile], Plan]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Policy:
+    """How a job continues after its workers have changed."""
+
+    make_plan: Planner
+    schedule: Schedule | None = None  # that of the policy's authors; None: the job's own
+    staggered: bool = False  # each stage steps, and begins the next step, without waiting for the others
+
+    def config(self, config: Config) -> Config:
+        if self.schedule is None:
+            return config
+        parallel = config.parallelism.model_copy(update={"schedule": self.schedule})
+        return config.model_copy(update={"parallelism": parallel})
+
+
+POLICIES: Mapping[str, Policy] = Registry("planner.policy", {"elaswave": Policy(make_plan=make_plan)})
+"""All policies that a job can use and that benchmarks compare."""

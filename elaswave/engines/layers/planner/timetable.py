@@ -1,0 +1,412 @@
+"""The order in which each member runs its forwards and backwards, found by simulating the pipeline once.
+
+An idle member starts the most urgent operation that is ready, within the rules of a schedule. Members that run these
+lists in order can't deadlock: in the simulation every operation started after all its dependencies.
+
+Schedules: GPipe (https://arxiv.org/abs/1811.06965), 1F1B and interleaved 1F1B (PipeDream-Flush as in Megatron-LM,
+https://arxiv.org/abs/2104.04473), backward in two halves (zero bubble, https://arxiv.org/abs/2401.10241).
+"""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from heapq import heapify, heappop, heappush
+from itertools import accumulate, pairwise
+from operator import add
+from typing import Literal
+
+from elaswave.base.encoding import Ranges
+from elaswave.base.kernels import library
+from elaswave.config import Schedule
+from elaswave.engines.layers.planner.dataflow import passes
+from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team
+
+# The inner loop of every plan; `elaswave/base/kernels/scheduling.c`, if compiled, does the same in a third of the time.
+# Messages take no time here, on purpose: otherwise gradients of weights would start while those of inputs are still on
+# their way, which makes real steps longer.
+
+IDLE = -1  # no operation; an operation is `PASSES * leg + pass`
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Legs:
+    """The legs to compute, those of one micro-batch adjacent; every attribute has one entry per leg."""
+
+    member: Sequence[int]
+    times: Sequence[tuple[int, int, int]]  # ticks of forward, backward for inputs, and for weights; 0 if not needed
+    is_first: Sequence[bool]
+    forward: Sequence[int]  # position in the order of all forwards: a member starts the first that is ready
+    backward: Sequence[int]  # the same for backwards
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rules:
+    """Limits that a schedule sets."""
+
+    waiting: Sequence[int] | None  # legs per member that may wait for their `I`; None: no limit, but all forwards first
+    held: Sequence[int] | None  # likewise, for their `W`
+    split: bool  # `W` may be postponed
+    in_order: bool  # a member starts its forwards strictly in order, even if a later one is ready earlier
+
+
+def simulate(legs: Legs, num_members: int, rules: Rules) -> tuple[float, list[int]]:
+    """The end in ticks, and the operations in order of their start."""
+    columns = (legs.member, legs.times, legs.is_first, legs.forward, legs.backward)
+    found = library.simulate(columns, num_members, (rules.waiting, rules.held), rules.split, rules.in_order)
+    return found or Pipeline(legs, num_members, rules).run()
+
+
+class Pipeline:
+    """State of the simulation; every list has one entry per member, unless it says otherwise."""
+
+    def __init__(self, legs: Legs, num_members: int, rules: Rules) -> None:
+        self._legs, self._rules = legs, rules
+        self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
+        self._waiting, self._held = [0] * num_members, [0] * num_members
+        self._running = [IDLE] * num_members
+        self._forwards: list[list[int]] = [[] for _ in range(num_members)]  # positions of those not started, last first
+        for member, place in zip(legs.member, legs.forward, strict=True):
+            self._forwards[member].append(place)
+        for places in self._forwards:
+            places.sort(reverse=True)
+        for leg, first in enumerate(legs.is_first):
+            if first:
+                self._ready[legs.member[leg]][FORWARD].append((legs.forward[leg], leg))
+        for queues in self._ready:
+            heapify(queues[FORWARD])
+        self._is_last = [second for _, second in pairwise([*legs.is_first, True])]  # per leg
+        self._ends: list[tuple[int, int]] = []  # of running operations, with their members
+        self._began: list[int] = []
+
+    def run(self) -> tuple[float, list[int]]:
+        now, woken = 0, list(range(len(self._running)))
+        while True:
+            for member in woken:
+                if self._running[member] == IDLE and (operation := self._choose(member)) != IDLE:
+                    self._begin(member, operation, now)
+            if not self._ends:
+                break
+            now, woken = self._ends[0][0], []
+            while self._ends and self._ends[0][0] == now:
+                _, member = heappop(self._ends)
+                woken += [member, *self._end(member, now)]
+        assert not any(self._forwards), "the pipeline has come to a halt"
+        assert not any(self._held), "something has not been computed backward"
+        return now, self._began
+
+    def _choose(self, member: int) -> int:
+        """The operation that an idle member starts next; `IDLE` if it can't start any."""
+        forwards, inputs, weights = self._ready[member]
+        if forwards and self._may_begin_forward(member):
+            _, leg = heappop(forwards)
+            self._forwards[member].pop()
+            if self._legs.times[leg][INPUT]:
+                self._waiting[member] += 1
+                self._held[member] += 1
+            return PASSES * leg + FORWARD
+        if inputs and (self._rules.waiting is not None or not self._forwards[member]):
+            return PASSES * heappop(inputs)[1] + INPUT
+        return PASSES * heappop(weights)[1] + WEIGHTS if weights else IDLE
+
+    def _may_begin_forward(self, member: int) -> bool:
+        rules = self._rules
+        if rules.in_order and self._ready[member][FORWARD][0][0] != self._forwards[member][-1]:
+            return False
+        if rules.waiting is None or rules.held is None:
+            return True
+        return self._waiting[member] < rules.waiting[member] and self._held[member] < rules.held[member]
+
+    def _begin(self, member: int, operation: int, now: int) -> None:
+        took = self._legs.times[operation // PASSES][operation % PASSES]
+        self._running[member] = operation
+        self._began.append(operation)
+        heappush(self._ends, (now + took, member))
+
+    def _end(self, member: int, now: int) -> list[int]:
+        """End a member's operation; returns the other members that may be able to continue."""
+        leg, kind = divmod(self._running[member], PASSES)
+        self._running[member] = IDLE
+        if kind == FORWARD:
+            if not self._is_last[leg]:
+                return [self._hand_over(leg + 1, FORWARD)]
+            if self._legs.times[leg][INPUT]:
+                self._hand_over(leg, INPUT)
+            return []
+        if kind == WEIGHTS:
+            self._held[member] -= 1
+            self._waiting[member] -= not self._rules.split
+            return []
+        wanted = not self._legs.is_first[leg] and self._legs.times[leg - 1][INPUT] > 0
+        woken = [self._hand_over(leg - 1, INPUT)] if wanted else []
+        if not self._legs.times[leg][WEIGHTS]:
+            self._waiting[member] -= 1
+            self._held[member] -= 1
+        elif self._rules.split:
+            self._waiting[member] -= 1
+            self._hand_over(leg, WEIGHTS)
+        else:
+            self._begin(member, PASSES * leg + WEIGHTS, now)
+        return woken
+
+    def _hand_over(self, leg: int, kind: int) -> int:
+        """Mark an operation of a leg as ready; returns its member."""
+        member = self._legs.member[leg]
+        place = self._legs.forward[leg] if kind == FORWARD else self._legs.backward[leg]
+        heappush(self._ready[member][kind], (place, leg))
+        return member
+
+
+DIGITS = 24  # binary digits of the largest layer time. Times are integers, so that sums don't depend on their order.
+
+OpKind = Literal["F", "I", "W"]
+"""Forward; backward for inputs, which the previous worker waits for; backward for weights, which none waits for."""
+
+KINDS: tuple[OpKind, ...] = ("F", "I", "W")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Op:
+    kind: OpKind
+    micro_batch: int
+    leg: int
+    start: int
+    stop: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Timetable:
+    """The operations of every member in an attempt, and their duration if messages took no time.
+
+    A leg has an `I` if a gradient is missing in it or below it, and a `W` if one is missing in it.
+    """
+
+    order: tuple[tuple[int, Op], ...]  # (member, operation) in order of their start
+    finish: float  # in units of the costs
+    busy: tuple[float, ...]
+
+    @property
+    def ops(self) -> tuple[tuple[Op, ...], ...]:
+        found: list[list[Op]] = [[] for _ in self.busy]
+        for member, op in self.order:
+            found[member].append(op)
+        return tuple(map(tuple, found))
+
+
+def timetable(
+    tasks: Sequence[Task],
+    stages: Sequence[Sequence[int]],
+    costs: Sequence[float],
+    schedule: Schedule,
+    num_members: int,
+    virtual_stages: int = 1,
+) -> Timetable:
+    """Simulate the pipeline under a schedule.
+
+    `gpipe`: a member's backwards follow all its forwards. `1f1b`: a member starts forwards until it holds as many legs
+    as it needs on a full grid to stay busy; then each backward makes room for one more. `1f1b-split`: the same with `I`
+    in place of the backward, and `W` runs when nothing else can; on a full grid this is ZB-H1 of the zero bubble paper.
+    """
+    (end, began), legs, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
+    order, busy = list[tuple[int, Op]](), [0] * num_members
+    places = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
+    for operation in began:
+        number, kind = divmod(operation, PASSES)
+        micro_batch, index, leg = places[number]
+        op = Op(kind=KINDS[kind], micro_batch=micro_batch, leg=index, start=leg.start, stop=leg.stop)
+        order.append((leg.member, op))
+        busy[leg.member] += legs.times[number][kind]
+    return Timetable(order=tuple(order), finish=end * unit, busy=tuple(each * unit for each in busy))
+
+
+def end_of(
+    tasks: Sequence[Task],
+    stages: Sequence[Sequence[int]],
+    costs: Sequence[float],
+    schedule: Schedule,
+    virtual_stages: int,
+) -> float:
+    """The `finish` of their timetable."""
+    (end, _), _, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
+    return end * unit
+
+
+def _simulated(
+    tasks: Sequence[Task],
+    stages: Sequence[Sequence[int]],
+    costs: Sequence[float],
+    schedule: Schedule,
+    virtual_stages: int,
+) -> tuple[tuple[float, list[int]], Legs, float]:
+    members = sorted(member for group in stages for member in group)
+    ticks, unit = ticks_of(costs)
+    legs, early = legs_of(tasks, stages, members, ticks, virtual_stages)
+    return simulate(legs, len(members), rules_of(schedule, stages, members, early, virtual_stages)), legs, unit
+
+
+def plan_timetable(
+    plan: Plan,
+    tasks: Sequence[Task],
+    costs: Sequence[float],
+    schedule: Schedule,
+    virtual_stages: int = 1,
+    member: int | None = None,
+) -> Timetable:
+    """The timetable for some tasks of a plan, or only for the team of a member. No team ever waits for another one."""
+    team_of = plan.team_of()
+    mine = by_team(tasks, len(plan.teams), team_of)
+    order, busy, finish = list[tuple[int, Op]](), [0.0] * len(plan.worker_ids), 0.0
+    wanted = range(len(plan.teams)) if member is None else [team_of[member]] if member in team_of else []
+    stages = plan.stages_by_team()
+    for team in wanted:
+        found = timetable(mine[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
+        order += found.order
+        finish, busy = max(finish, found.finish), list(map(add, busy, found.busy))
+    return Timetable(order=tuple(order), finish=finish, busy=tuple(busy))
+
+
+def ends_of(
+    table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
+) -> Callable[[Sequence[float]], float]:
+    """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
+    total = list(accumulate(costs, initial=0.0))
+    missing = {task.micro_batch: task.missing for task in tasks}
+    place: dict[tuple[OpKind, int, int], int] = {}
+    rows: list[tuple[int, float, tuple[tuple[int, float], ...]]] = []
+    for member, op in table.order:
+        amount = passes(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
+        waits = [place[kind, op.micro_batch, leg] for kind, leg in _before(op) if (kind, op.micro_batch, leg) in place]
+        rows.append((member, amount, tuple((other, message * (rows[other][0] != member)) for other in waits)))
+        place[op.kind, op.micro_batch, op.leg] = len(place)
+
+    def ends(slowdowns: Sequence[float]) -> float:
+        free, done = [0.0] * len(table.busy), [0.0] * len(rows)
+        for number, (member, amount, waits) in enumerate(rows):
+            begin = max([free[member], *(done[other] + travels for other, travels in waits)])
+            done[number] = free[member] = begin + amount * slowdowns[member]
+        return max(free, default=0.0)
+
+    return ends
+
+
+def _before(op: Op) -> list[tuple[OpKind, int]]:
+    """Kinds and legs that an operation may depend on; gradients of inputs don't depend on those of weights."""
+    if op.kind == "F":
+        return [("F", op.leg - 1)]
+    return [("I", op.leg)] if op.kind == "W" else [("F", op.leg), ("I", op.leg + 1)]
+
+
+def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
+    """Costs of layers in ticks, and the length of a tick in units of the costs."""
+    unit = 2.0 ** (math.frexp(max(costs))[1] - DIGITS)
+    return [max(1, round(cost / unit)) for cost in costs], unit
+
+
+def rules_of(
+    schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "Early", virtual_stages: int
+) -> Rules:
+    """The limits that a schedule sets for each of these members."""
+    if schedule is Schedule.GPIPE:
+        return Rules(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
+    waiting, held = _caps(early, stages, members, virtual_stages)
+    return Rules(waiting=waiting, held=held, split=schedule is Schedule.SPLIT, in_order=virtual_stages > 1)
+
+
+Early = Mapping[tuple[int, int], int]
+"""By member and group of micro-batches, the number of legs before the last round of the group."""
+
+
+def legs_of(
+    tasks: Sequence[Task],
+    stages: Sequence[Sequence[int]],
+    members: Sequence[int],
+    ticks: Sequence[int],
+    virtual_stages: int,
+) -> tuple[Legs, Early]:
+    """All legs, those of a task adjacent, with members numbered by their position in `members`."""
+    place_of = {member: place for place, member in enumerate(members)}
+    total = list(accumulate(ticks, initial=0))
+    known: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
+    member: list[int] = []
+    times: list[tuple[int, int, int]] = []
+    is_first: list[bool] = []
+    for task in tasks:
+        missing = task.missing
+        for index, leg in enumerate(task.legs):
+            key = (leg.start, leg.stop, missing)
+            if (found := known.get(key)) is None:
+                forward, inputs, weights = passes(leg.start, leg.stop, missing, total)
+                found = known[key] = (int(forward), int(inputs), int(weights))
+            member.append(place_of[leg.member])
+            times.append(found)
+            is_first.append(not index)
+    if virtual_stages == 1:
+        in_order = range(len(member))
+        return Legs(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
+    forward_keys, backward_keys, early = _rounds(tasks, stages, place_of)
+    forward, backward = _ranked(forward_keys), _ranked(backward_keys)
+    return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
+
+
+def _rounds(
+    tasks: Sequence[Task], stages: Sequence[Sequence[int]], place_of: Mapping[int, int]
+) -> tuple[list[int], list[int], Early]:
+    """Urgency of each leg's forward and backward, if micro-batches come to each stage several times.
+
+    They go through these rounds in groups, just large enough to keep all stages busy; backwards do so in reverse.
+    """
+    stage_of = {member: stage for stage, members in enumerate(stages) for member in members}
+    count = max(len(tasks), 1)
+    group_size = sum(map(bool, stages)) * max(map(len, stages))
+    laps: list[list[int]] = []
+    for task in tasks:
+        lap, before, mine = 0, -1, []
+        for leg in task.legs:
+            stage = stage_of[leg.member]
+            lap, before = lap + (stage <= before), stage
+            mine.append(lap)
+        laps.append(mine)
+    most = 1 + max((mine[-1] for mine in laps), default=0)
+    last = [max(mine[-1] for mine in laps[at : at + group_size]) for at in range(0, len(laps), group_size)]
+    forward: list[int] = []
+    backward: list[int] = []
+    early: Counter[tuple[int, int]] = Counter()
+    for place, (task, mine) in enumerate(zip(tasks, laps, strict=True)):
+        group = place // group_size
+        for leg, lap in zip(task.legs, mine, strict=True):
+            forward.append((group * most + lap) * count + place)
+            backward.append((group * most + most - 1 - lap) * count + place)
+            if lap < last[group]:
+                early[place_of[leg.member], group] += 1
+    return forward, backward, early
+
+
+def _ranked(keys: Sequence[int]) -> list[int]:
+    """The position of each key in sorted order; equal keys keep their order."""
+    places = [0] * len(keys)
+    for place, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__)):
+        places[index] = place
+    return places
+
+
+def _caps(
+    early: Early, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
+) -> tuple[list[int], list[int]]:
+    """How many legs of each member may wait for their `I`, and how many it may hold until their `W`.
+
+    As many as on a full grid, scaled to the members of its stage, but more than a group has before its last round. So
+    the first forward in order that has not started can always start, which prevents a deadlock.
+    """
+    live = [group for group in stages if group]
+    depth, largest = len(live), max(map(len, live))
+    least = [0] * len(members)
+    for (member, _), count in early.items():
+        least[member] = max(least[member], count + 1)
+
+    def room(stage: int, members: int) -> int:
+        warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
+        return max(1, math.ceil(warmup * largest / members))
+
+    place = {member: (stage, len(group)) for stage, group in enumerate(live) for member in group}
+    rows = [(*place[member], mine) for member, mine in zip(members, least, strict=True)]
+    return [max(room(stage, size), mine) for stage, size, mine in rows], [max(room(0, size), m) for _, size, m in rows]

@@ -1,0 +1,403 @@
+"""Bring the sharded state into the layout of a new view: find the newest whole version, and start to transfer it.
+
+The old layout is only read. Until every member has proved that its part of the new layout has arrived, another fault
+goes back to the old one.
+"""
+
+import contextlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.device import CPU, Scalars
+from elaswave.base.encoding import Range, count, intersect, join
+from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
+from elaswave.core.carrier import gather_json, signed, unsigned
+from elaswave.core.checkpoints import differs, find_whole, go_on_from, made
+from elaswave.core.engine import settle_denormals
+from elaswave.engines.layers.holding import Holding, Migration, bring_together, holders_of, prove
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.survey import (
+    Survey,
+    align_buffers,
+    align_weights,
+    compare_impressions,
+    damaged_holdings,
+    give_up_damaged_weights,
+    load_buffers,
+    take,
+)
+from elaswave.engines.layers.vote import Salvage, salvage
+from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
+from elaswave.links.group import Group
+from elaswave.run.event_fields import Error
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.folders import Manifest
+from elaswave.state.numerics.digests import combine, impression
+from elaswave.state.numerics.scales import Scales
+from elaswave.state.zero.layout import Bucket, Layout, cut, route, supply
+from elaswave.state.zero.optimizer import FRESH, ShardedOptimizer, make_shard
+from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.ring import Decision, Lost, choose
+from elaswave.state.zero.ring import Holding as Offer
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.engine import LayersEngine
+
+
+def source(engine: "LayersEngine") -> Path | None:
+    """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
+    wanted = engine.member.config.checkpoint.resume
+    if not wanted:
+        if engine.member.index == 0:
+            engine.checkpoints.warn_of_others()
+        return None
+    if wanted != folders.AUTO:
+        from elaswave.state.checkpoint import export  # imports torch's compiler
+
+        def newest(damage: folders.Damage) -> Path:
+            return export.newest(wanted, damage) or folders.resolve(wanted, engine.member.run_folder, damage)
+
+        return find_whole(engine.member.world(), newest)
+    shapes = {name: tuple(shape) for name, shape in engine.stage.layers.table.shapes().items()}
+
+    def other(whole: Manifest) -> str:
+        same_model = {name: tuple(one) for name, one in whole.shapes.items()} == shapes
+        return differs(engine.member, whole, made(engine.member), same_model=same_model)
+
+    find = partial(folders.find_resumable, engine.member.config, engine.member.run_folder, other, 0)
+    return go_on_from(engine.member, find_whole(engine.member.world(), find))
+
+
+def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int | None]:
+    """Fill this worker's new shard from a checkpoint, also a universal one of DeepSpeed; returns step and digest."""
+    from elaswave.state.checkpoint import export
+    from elaswave.state.checkpoint.tensors import pieces, read_into
+
+    if (theirs := export.newest(str(folder))) is not None:
+        return _load_universal(engine, held, theirs), None
+    found, engine.checkpoints.origin = folders.read_manifest(folder), folder
+    settle_denormals(engine.member, Denormals(found.setting("training", "denormals")))
+    changed = folders.check_manifest(found, engine.member.config, folder)
+    if found.corpus != engine.member.corpus:
+        changed = (*changed, f"data.corpus = {engine.member.corpus!r}, was {found.corpus!r}")
+    for text in changed if held.index == 0 else ():
+        engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
+    target = held.optimizer.staging()
+    read_into(
+        folder, list(pieces(engine.stage.layers.table.named_spans(), held.layout.ranges(held.index), target.tensors))
+    )
+    held.optimizer.adopt(found.step, found.scalars)
+    return found.step, int(found.digest, 16)
+
+
+def _load_universal(engine: "LayersEngine", held: Holding, folder: Path) -> int:
+    from elaswave.state.checkpoint import export
+    from elaswave.state.checkpoint.tensors import pieces
+
+    assert engine.optimizer is not None
+    schema = engine.optimizer.schema
+    if schema.scalars.keys() - {"step"} or schema.group_scalars:
+        why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
+        raise ConfigError("checkpoint.resume", str(folder), why)
+    flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
+    settle_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
+    target, spans = held.optimizer.staging(), engine.stage.layers.table.named_spans()
+    export.read_universal_into(folder, list(pieces(spans, held.layout.ranges(held.index), target.tensors)))
+    step = int(export.model_states(folder)["global_steps"])
+    counted = {
+        f"{group}.{name}": step for group in range(len(engine.optimizer.rule.groups.spans)) for name in schema.scalars
+    }
+    held.optimizer.adopt(step, {FRESH: False, **counted})
+    return step
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Origin:
+    """Where the state of a step (`version`) is restored from.
+
+    Attributes:
+        holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
+        source: this worker's part of the layout, if it has one.
+        announced: digest of the whole state at its commit; None until it is known.
+        moved: the new layout is filled already.
+        calm: no member was lost and nothing is damaged: all members are at this version, and have all weights of the
+            layout.
+    """
+
+    version: int
+    layout: Layout
+    holders: Sequence[Sequence[str]]
+    servers: Sequence[str]
+    parts: Mapping[int, Part]
+    scalars: Scalars
+    source: Holding | None = None
+    announced: int | None = None
+    name: str = "the members"
+    moved: bool = False
+    calm: bool = False
+
+
+def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
+    """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
+
+    When all is calm nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
+    the state differs from its announced digest, and no single part is known to be wrong.
+    """
+    bad: set[Offer] = set()
+    while True:
+        survey, found = take(engine, held.number, bad), set[Offer]()
+        decision = choose(survey.offers)
+        if calm and survey.calm:
+            assert isinstance(decision, Decision)
+            return survey, replace(_origin(engine, decision, survey), calm=True), engine.state.truth
+        if isinstance(decision, Lost):
+            origin = _begin(engine, held, decision, survey)
+        else:
+            align_buffers(engine.stage.layers, engine.member.world(), survey.given)
+            found = damaged_holdings(engine, decision, bad) if engine.member.config.snapshot.verify else found
+            origin = _origin(engine, decision, survey)
+        served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
+        table = torch.tensor([len(found), *served], dtype=torch.int64)
+        engine.member.world().all_reduce(table)
+        num_bad, total, *truth = table.tolist()
+        if num_bad:
+            bad |= found
+            continue
+        if origin.announced not in (None, unsigned(total)):
+            raise CorruptState(
+                f"the state of step {origin.version} to restore from {origin.name} has digest {unsigned(total):016x}, "
+                f"but {origin.announced:016x} was announced"
+            )
+        return survey, replace(origin, announced=unsigned(total)), tuple(map(unsigned, truth))
+
+
+def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) -> Origin:
+    """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
+    if lost.layout_epoch is not None and engine.member.began:
+        with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
+            engine.member.world().barrier()
+        why = f"more members died at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
+        if survey.damaged:
+            why = f"and damaged: {', '.join(survey.damaged)}"
+        raise Unrecoverable(
+            f"shards {list(lost.shards)} of step {lost.version} are gone with all their copies; {why}. "
+            f"{engine.checkpoints.advice()}"
+        )
+    if engine.member.began:
+        raise Unrecoverable(f"every worker that held state is gone. {engine.checkpoints.advice()}")
+    version, total, name, layers = 0, None, "the initial weights", engine.stage.layers
+    if (folder := source(engine)) is not None:
+        version, total = load(engine, held, folder)
+        name = f"checkpoint {folder}"
+        if not load_buffers(layers, folder):
+            align_buffers(layers, engine.member.world(), survey.given)
+    else:
+        settle_denormals(engine.member, Denormals.FLUSH)
+        align_buffers(layers, engine.member.world(), survey.given)
+        align_weights(layers, engine.member.world(), survey.given)
+        held.optimizer.initialise(_initial(layers, engine.member.world(), held.layout.ranges(held.index)))
+    return Origin(
+        version=version,
+        layout=held.layout,
+        holders=[(worker_id,) for worker_id in engine.member.plan.worker_ids],
+        servers=engine.member.plan.worker_ids,
+        parts={held.index: held.part(held.index, version)},
+        scalars=held.optimizer.state(version).scalars,
+        announced=total,
+        name=name,
+        moved=True,
+    )
+
+
+def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor:
+    """Initial values of this worker's shard, float32; layers are built one at a time."""
+    pieces, impressions = list[torch.Tensor](), list[int]()
+    for unit, (start, stop) in enumerate(layers.table.unit_bounds):
+        wanted = intersect(own, [(start, stop)])
+        values = layers.initial(unit) if wanted else torch.empty(0, dtype=torch.float32)
+        pieces += [values[a - start : b - start] for a, b in wanted]
+        impressions += impression(values)
+    compare_impressions(layers, group, impressions)
+    return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
+
+
+def _origin(engine: "LayersEngine", decision: Decision, survey: Survey) -> Origin:
+    source = next((held for held in engine.state.holdings() if held.number == decision.layout_epoch), None)
+    parts: dict[int, Part] = {}
+    if source is None:
+        layout = layout_of(
+            engine.member.config, engine.stage, survey.layouts[decision.layout_epoch], len(decision.holders)
+        )
+    else:
+        layout = source.layout
+        shards = {offer.shard for offer in source.holdings() if offer.version == decision.version}
+        parts = {shard: source.part(shard, decision.version) for shard in shards}
+    return Origin(
+        version=decision.version,
+        layout=layout,
+        holders=decision.holders,
+        servers=decision.servers,
+        parts=parts,
+        scalars=survey.scalars[decision.version],
+        source=source,
+        announced=survey.totals.get(decision.version),
+    )
+
+
+def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
+    """Digests of the shards that this worker serves, whose sum over all servers is the digest of the whole state."""
+    bounds, dtype = stage.layers.table.unit_bounds, stage.weights.dtype
+    proofs = [
+        prove(origin.parts[shard], bounds, dtype) for shard, server in enumerate(origin.servers) if server == worker_id
+    ]
+    units = [combine(proof.units[unit] for proof in proofs) for unit in range(len(bounds))]
+    return [signed(value) for value in (combine(proof.state for proof in proofs), *units)]
+
+
+def layout_of(config: Config, stage: Stage, buckets: Sequence[Bucket], num_shards: int) -> Layout:
+    return cut(stage.layers.table.unit_sizes(), num_shards, config.parallelism.zero_layout, buckets=buckets)
+
+
+WEIGHTS_TAG, SUMS_TAG = 0x5A03, 0x5A04
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Restored:
+    """Result of phase RESTORE: the new layout, what a migration brings there, and what is left of the step after that.
+
+    Attributes:
+        source: this worker's part of the layout that the state comes from, if it has one.
+        commits: a loss has interrupted the restored step after its vote, and this recovery commits it on some member.
+        calm: members need not wait for each other, as all come to the same result.
+    """
+
+    held: Holding
+    source: Holding | None
+    version: int
+    digest: int
+    truth: tuple[int, ...]
+    migration: Migration
+    salvage: Salvage
+    commits: bool
+    calm: bool
+
+    @property
+    def bytes_moved(self) -> int:
+        return self.migration.weight_bytes + self.migration.bytes_received
+
+
+def _make_holding(engine: "LayersEngine") -> Holding:
+    assert engine.optimizer is not None
+    member, stage, rule, config = engine.member, engine.stage, engine.optimizer.rule, engine.member.config
+    plan, index, number = member.plan, member.index, engine.state.next_number(member.entered_epoch)
+    buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
+    layout = layout_of(config, stage, buckets, len(plan.worker_ids))
+    # neighbours repeat the step on the host, so the owner steps there as well
+    device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else stage.device
+
+    def make_copy(shard: int) -> Copy:
+        ranges = layout.ranges(shard)
+        return Copy(ranges, rule.schema.kinds, partial(ShardedOptimizer, rule, ranges))
+
+    return Holding(
+        number=number,
+        index=index,
+        layout=layout,
+        optimizer=make_shard(rule, layout.ranges(index), device),
+        pool=Pool(member.world(), layout_epoch=number, holders=holders_of(config, plan), make_copy=make_copy),
+        owners=plan.worker_ids,
+    )
+
+
+def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
+    """Give this worker everything that it needs to continue in the new layout.
+
+    When all is `calm`, no digests are computed here, as the next vote proves the whole state in any case.
+    """
+    member, stage, held = engine.member, engine.stage, _make_holding(engine)
+    for known in engine.state.holdings():
+        known.catch_up(member.plan.worker_ids)
+    survey, origin, truth = agree(engine, held, calm)
+    index = member.index
+    spoiled = not origin.calm and give_up_damaged_weights(engine, origin.version, truth)
+    scales = Scales.from_scalars(origin.scalars)
+    left = salvage(
+        member.plan,
+        index,
+        survey.done,
+        origin.version,
+        costs=engine.pacing.costs,
+        speeds=engine.pacing.speeds(member.plan),
+        spoiled=spoiled,
+        scales=scales,
+    )
+    if left.forget:
+        stage.gradients.begin()
+    units = [bucket.units for bucket in member.plan.buckets if index in bucket.members]
+    stage.hold(member.plan.layers[index], units, origin.version)
+    weight_bytes, aside = _fetch_weights(engine, origin)
+    assert origin.announced is not None
+    return Restored(
+        held=held,
+        source=origin.source,
+        version=origin.version,
+        digest=origin.announced,
+        truth=truth,
+        migration=_migrate(engine, held, origin, aside, weight_bytes),
+        salvage=left,
+        commits=survey.lags_behind(origin.version),
+        calm=origin.calm,
+    )
+
+
+# -- weights: needed at once -----------------------------------------------------------------------------------
+
+
+def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[str, list[int]]]:
+    """Give every member its missing weights, from the master weights of the old shards.
+
+    Returns bytes received here, and by worker id the units for which it has gradient sums set aside.
+    """
+    stage = engine.stage
+    weights, bounds = stage.weights, stage.layers.table.unit_bounds
+    lacking = weights.lacking(origin.version)
+    reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.aside)])
+    rows = dict(zip(engine.member.plan.worker_ids, reports, strict=True))
+    aside = {worker_id: row[1] for worker_id, row in rows.items()}
+    wanted = {worker_id: join(sorted(bounds[unit] for unit in row[0])) for worker_id, row in rows.items()}
+    if not any(wanted.values()):
+        return 0, aside
+    mine = wanted[engine.member.client.worker_id]
+    target = Part(ranges=mine, tensors={"master": torch.empty(count(mine), dtype=weights.dtype)})
+    plan = supply(origin.layout, origin.holders, wanted)
+    kinds = {"master": weights.dtype}
+    remap = Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, tag=WEIGHTS_TAG)
+    remap.start().finish()
+    at = 0
+    for unit in lacking:
+        size = bounds[unit][1] - bounds[unit][0]
+        weights.put(unit, target.tensors["master"][at : at + size], origin.version)
+        at += size
+    return remap.bytes_received, aside
+
+
+# -- shards and sums: needed at the end of the step ------------------------------------------------------------
+
+
+def _migrate(
+    engine: "LayersEngine", held: Holding, origin: Origin, aside: Mapping[str, Sequence[int]], weight_bytes: int
+) -> Migration:
+    shards, background = None, engine.member.config.elasticity.background_migration
+    if not origin.moved:
+        plan = route(origin.layout, held.layout, origin.holders, engine.member.plan.worker_ids)
+        target = Part(ranges=held.layout.ranges(held.index), tensors=held.optimizer.staging().tensors)
+        shards = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
+    sums, extra = bring_together(engine.stage, engine.member.world(), held, aside, SUMS_TAG)
+    return Migration(held, origin.version, engine.thread, origin.scalars, shards, sums, extra, weight_bytes)

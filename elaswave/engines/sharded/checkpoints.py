@@ -1,0 +1,91 @@
+"""Checkpoints of a sharded state: every worker writes its rows, from memory that later steps don't change."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from functools import partial
+from itertools import accumulate
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base.device import Block
+from elaswave.core.checkpoints import record
+from elaswave.engines.loop import checkpoints
+from elaswave.engines.sharded.kept import CutKept
+from elaswave.engines.sharded.shards import Held
+from elaswave.state import states
+from elaswave.state.checkpoint.folders import Outcome
+from elaswave.state.checkpoint.tensors import MASTER, Part, Span, pieces, read_into, write
+from elaswave.state.zero.layout import Layout
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+
+def _spans(layout: Layout) -> list[Span]:
+    """The sharded tensors, in bytes, by number."""
+    starts = [*accumulate(layout.unit_sizes, initial=0)]
+    return [(str(number), start, starts[number + 1]) for number, start in enumerate(starts[:-1])]
+
+
+def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
+    """The shard of one worker in a layout, from a checkpoint of any."""
+    found = torch.empty(layout.size(index), dtype=torch.uint8)
+    read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: found})])
+    return found
+
+
+class CutCheckpoints(checkpoints.Checkpoints):
+    """Checkpoints of one worker's part.
+
+    Args:
+        held: returns the state after the last step.
+        stored: returns what a checkpoint has besides.
+        digest: returns that of all weights, if known.
+    """
+
+    in_background = True
+
+    def __init__(
+        self,
+        member: "Member",
+        kept: CutKept,
+        held: Callable[[], Held],
+        stored: Callable[[], Mapping[str, Any]],
+        digest: Callable[[], str],
+    ) -> None:
+        super().__init__(member, kept, dict)
+        self._cut, self._held, self._stored, self._digest = kept, held, stored, digest
+
+    def _read(self, folder: Path) -> dict[str, Any]:
+        return checkpoints.read(folder, whole=False)
+
+    def begin(self, digest: str) -> None:
+        if self._cut.is_first_replica:
+            super().begin(digest)
+
+    def write(self, path: Path) -> None:
+        if self._cut.is_first_replica:
+            record(self._member.recorder, self._part(path, 0, self._digest())())
+
+    def _writing(self, digest: str) -> Callable[[], Outcome]:
+        return self._part(self._path(), self._member.config.checkpoint.keep, digest)
+
+    def _part(self, final: Path, keep: int, digest: str) -> Callable[[], Outcome]:
+        """Returns what writes this worker's part; that which completes the checkpoint gives it its name."""
+        held = self._held()
+        state = {**held.rest, **self._stored()}
+        part = Part(
+            parent=final.parent,
+            final=final,
+            index=held.own,
+            epoch=held.cut,
+            spans=_spans(held.layout),
+            ranges=held.layout.ranges(held.own),
+            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=held.layout.num_shards),
+            keep=keep,
+            files={checkpoints.FILE: partial(torch.save, states.storable(state))},
+        )
+        own = held.shards[held.own]
+        return partial(write, part, Block({MASTER: torch.uint8}, len(own), lambda *_: own))

@@ -1,0 +1,132 @@
+"""Sharded tensors that a script must not use, as they don't hold what it takes them for."""
+
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+import torch
+from torch import nn
+from torch.utils._pytree import tree_leaves
+
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.errors import ConfigError
+from elaswave.script.kept import is_cut
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.kept import CutKept
+
+Aliases = list[tuple[torch.Tensor, int | None]]
+NOT_KEPT = (
+    "is sharded and used in more than one step, but not kept, so its rows are gone when a worker is lost: put it in a "
+    "dict, and give that to job.keep, as in job.keep(model, optimizer, averages)"
+)
+
+
+class BatchGradients:
+    """The `.grad` that FSDP2 sets in backward: it is not the batch's gradient, which has gone into the sums by then."""
+
+    def __init__(self) -> None:
+        self._expected: dict[nn.Parameter, bool] = {}
+        self._watched: dict[nn.Parameter, torch.Tensor | None] = {}
+
+    def expect(self, parameters: Iterable[nn.Parameter], *, counts: bool) -> None:
+        """FSDP2 is about to set these gradients; unless the step `counts`, the script may do anything with them."""
+        for parameter in parameters:
+            self._remove(parameter)
+            parameter.grad = None
+            self._expected[parameter] = counts
+
+    def watch(self, parameter: nn.Parameter) -> None:
+        """Called whenever a parameter has got a gradient."""
+        if parameter not in self._expected:
+            why = (
+                "gets a gradient outside of its module's forward, as from a penalty on model.parameters(): compute "
+                "that in forward, where the parameter is whole, or use the optimizer's weight_decay"
+            )
+            raise ConfigError("a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+        if self._expected.pop(parameter):
+            self._watched[parameter] = parameter.grad
+            torch_fsdp.watch(parameter.grad, partial(_refuse_gradient, parameter))
+
+    def end_batch(self) -> None:
+        for parameter in [*self._watched]:
+            self._remove(parameter)
+        self.forget()
+
+    def forget(self) -> None:
+        self._expected.clear()
+        self._watched.clear()
+
+    def _remove(self, parameter: nn.Parameter) -> None:
+        if parameter in self._watched:
+            if self._watched.pop(parameter) is not parameter.grad:
+                _refuse_gradient(parameter)
+            parameter.grad = None
+
+
+def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
+    why = (
+        "is read or changed behind a backward(), but no worker has the gradient of one batch of a sharded model: call "
+        "backward() only in the loop over the step's batches, and clip, log or zero gradients behind that loop"
+    )
+    raise ConfigError(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
+
+
+class Unkept:
+    """Sharded tensors of the script that are no part of the state: nobody has copies of their rows.
+
+    Most are left over in variables, and never used again. So they are not refused, but watched.
+    """
+
+    def __init__(self, kept: "CutKept", is_in_step: Callable[[], bool]) -> None:
+        self._kept = kept
+        self._is_in_step = is_in_step
+        self._has_warned = False
+
+    def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
+        gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
+        inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.things])
+        known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_cut(tensor)]
+        memories = {*map(torch_fsdp.memory_of, known)}
+        return [tensor for tensor in self._all() if torch_fsdp.memory_of(tensor) not in memories]
+
+    def watch(self, state: Sequence[torch.Tensor], *, refuses: bool) -> None:
+        """A step has ended: refuse their use in a later one; or only warn, so that no training is thrown away."""
+        for tensor in self.find(state):
+            if not torch_fsdp.is_watched(tensor):
+                torch_fsdp.watch(tensor, partial(self._used, tuple(tensor.shape), refuses=refuses))
+
+    def _used(self, shape: tuple[int, ...], *, refuses: bool) -> None:
+        if self._is_in_step() and refuses:
+            _refuse_unkept(shape)
+        if self._is_in_step() and not self._has_warned and self._kept.rank == 0:
+            self._has_warned = True
+            sys.stderr.write(f"elaswave: a tensor of shape {shape} {NOT_KEPT}\n")
+
+    def aliases(self, state: Sequence[torch.Tensor]) -> Aliases:
+        """Before the rows are cut anew: all sharded tensors, and which parameter or tensor of the `state` each is."""
+        numbers = dict[object, int]()
+        for number, tensor in enumerate([*self._parameters(), *state]):
+            numbers.setdefault(torch_fsdp.memory_of(tensor), number)
+        return [(tensor, numbers.get(torch_fsdp.memory_of(tensor))) for tensor in self._all()]
+
+    def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, rows_move: bool) -> None:
+        """Let other names for kept tensors, as in a `state_dict()`, follow them. If `rows_move`, all else is void."""
+        renewed = [*self._parameters(), *state]
+        for tensor, number in aliases:
+            if number is not None:
+                torch_fsdp.point_to(tensor, renewed[number])
+            elif rows_move:
+                torch_fsdp.watch(tensor, partial(_refuse_unkept, tuple(tensor.shape)))
+
+    def _parameters(self) -> list[torch.Tensor]:
+        return [part.sharded_param for _, unit in self._kept.units for part in unit.fsdp_params]
+
+    def _all(self) -> list[torch.Tensor]:
+        return [tensor for tensor in torch_fsdp.all_tensors() if self._kept.is_sharded(tensor)]
+
+
+def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:
+    raise ConfigError("job.keep", f"a tensor of shape {shape}", NOT_KEPT)

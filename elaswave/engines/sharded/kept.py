@@ -1,0 +1,156 @@
+"""The objects that a script keeps, some of them sharded, with their gradients; and who computes which batch."""
+
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, cast
+
+import torch
+from torch import nn
+
+from elaswave.base.device import Read, fetch_all
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.optimizers import ByRow
+from elaswave.engines.sharded.sums import BothSums, CutSums
+from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
+from elaswave.script.data.epochs import Shares
+from elaswave.script.kept import Gradients, Kept, is_cut
+from elaswave.state import states
+from elaswave.state.numerics.digests import Digests, flat
+from elaswave.state.numerics.sums import Sums
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.loop import ShardedLoop
+
+
+class Rounds(Shares):
+    """All workers compute equally many batches. Who has none in the last round repeats one, which counts as nothing.
+
+    Tensor-parallel partners compute the same batch, and the first of them reports it.
+
+    Attributes:
+        sums: the gradients of the present batch count.
+    """
+
+    sums, partners = True, 1
+
+    def turns(self) -> Iterator[bool]:
+        own, rounds = self.even(len(self.open)), -(-len(self.open) // (len(self._crew.worker_ids) // self.partners))
+        for number in range(rounds):
+            self.sums = number < len(own)
+            self.counts = self.sums and self._number() % self.partners == 0
+            self.current = own[number] if self.sums else own[-1] if own else 0
+            yield number + 1 < rounds
+
+    def _number(self) -> int:
+        return self._crew.worker_ids.index(self._crew.me)
+
+    def even(self, batches: int) -> range:
+        return range(self._number() // self.partners, batches, len(self._crew.worker_ids) // self.partners)
+
+    def redistribute(self, reports: Mapping[str, Any]) -> None:
+        self.done = {}  # their gradients are gone with the rows of the lost worker
+
+
+class CutKept(Kept):
+    """Kept objects of which some are sharded."""
+
+    takes_cut = True
+    units: Sequence[tuple[Any, Unit]] = ()
+    grid, rank = Grid(), 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_row = ByRow()
+
+    def reshard(self) -> None:
+        for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
+            module.reshard()
+
+    def _of_modules(self) -> dict[str, nn.Parameter]:
+        self.reshard()
+        return super()._of_modules()
+
+    def _load_one(self, thing: Any, state: Any) -> None:
+        if not isinstance(thing, torch.optim.Optimizer):
+            return super()._load_one(thing, state)
+        with self.by_row.of(thing):
+            return super()._load_one(thing, states.copied(state, lambda one: own_rows(one) if is_cut(one) else one))
+
+    def names(self) -> dict[int, str]:
+        self.reshard()
+        return super().names()
+
+    def parameters(self) -> list[nn.Parameter]:
+        return sorted(super().parameters(), key=is_cut)
+
+    def is_sharded(self, tensor: Any) -> bool:
+        """Whether a tensor is cut like some parameter, unlike activations that tensor-parallel partners share."""
+        if not is_cut(tensor):
+            return False
+        parameters = (part.sharded_param for _, unit in self.units for part in unit.fsdp_params)
+        place = tensor.placements, tensor.device_mesh
+        return any((parameter.placements, parameter.device_mesh) == place for parameter in parameters)
+
+    @property
+    def is_first_replica(self) -> bool:
+        """Whether no worker before this one has the same part of the state."""
+        return not self.grid.place(self.rank)[0]
+
+    def counts(self, tensor: torch.Tensor) -> bool:
+        """Whether this worker speaks for its part of a tensor: no one before it has the same."""
+        if not is_cut(tensor):
+            return self.rank == 0
+        partner = self.grid.place(self.rank)[2]
+        return self.is_first_replica and (not partner or leaf_of(tensor, self.grid.partners).is_divided)
+
+    def digest(self, read: Read = fetch_all) -> int:
+        """This worker's part of the digest of all weights."""
+        digests = Digests(read)
+        _, index, partner = self.grid.place(self.rank)
+        for name, one in self._of_modules().items():
+            if not self.counts(one):
+                continue
+            if not is_cut(one):
+                digests.add(name, None, {name: flat(one).float()})
+                continue
+            local, leaf = own_rows(one).reshape(-1), leaf_of(one, self.grid.partners)
+            rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
+            start = rows * math.prod(leaf.part[1:])
+            digests.add(name, ((start, start + len(local)),), {name: local.float()})
+        return digests.total
+
+
+class CutGradients(Gradients):
+    """Sums of plain parameters and of sharded ones."""
+
+    def __init__(self, loop: "ShardedLoop", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
+        super().__init__(loop.kept, loop.member.config.training.numerics)
+        self._loop, self._units, self._before = loop, units, list[int]()
+        self.cut: CutSums | None = None
+
+    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+        parts = {id(one.sharded_param): one for _, unit in self._units() for one in unit.fsdp_params}
+        size = sum(not is_cut(one) for one in parameters)
+        if self.cut is not None:
+            self.cut.close()
+        cut, loop = [parts[id(one)] for one in parameters[size:]], self._loop
+        self.cut = CutSums(self._numerics, cut, exponents[size:], loop.carry, loop.weight)
+        return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.cut))
+
+    def restart(self, *, proven: bool) -> None:
+        """Forget an interrupted comparison; all workers must know alike whether there will be another."""
+        self.proven, self._before, self._first, self._second = proven, [], None, None
+
+    def remember(self) -> None:
+        super().remember()
+        assert self.cut is not None
+        self._before = self.cut.digests(self._loop.member.mesh.read)
+        self.cut.begin(len(self._loop.shares.open))
+
+    def prove(self) -> None:
+        assert self.cut is not None
+        if self._before and self._before != (now := self.cut.digests(self._loop.member.mesh.read)):
+            index = next(index for index, (one, two) in enumerate(zip(self._before, now, strict=True)) if one != two)
+            raise self._refuse(self.cut.parameters[index])
+        self._before = []
+        super().prove()

@@ -1,0 +1,70 @@
+"""Steps of optimizers on this worker's rows alone.
+
+torch would dispatch each operation for sharded tensors, which takes longer than computing it, and longer still when the
+members have just changed. Optimizers whose results depend on more than a row are refused, so the bits are the same.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from elaswave.engines.sharded.torch_fsdp import own_rows, with_rows
+from elaswave.script.kept import is_cut
+
+
+class ByRow:
+    """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
+
+    def __init__(self) -> None:
+        self._open: list[list[tuple[nn.Parameter, nn.Parameter]]] = []
+        self._hook = register_optimizer_step_post_hook(self._end)
+
+    def close(self) -> None:
+        self._hook.remove()
+
+    def begin(self, optimizer: torch.optim.Optimizer) -> None:
+        pairs = list[tuple[nn.Parameter, nn.Parameter]]()
+        for group in optimizer.param_groups:
+            for index, one in enumerate(group["params"]):
+                if not is_cut(one):
+                    continue
+                plain = nn.Parameter(own_rows(one), requires_grad=one.requires_grad)
+                plain.grad = None if one.grad is None else own_rows(one.grad)
+                group["params"][index] = plain
+                pairs.append((one, plain))
+                if state := optimizer.state.pop(one, None):
+                    optimizer.state[plain] = {name: _plain(value) for name, value in state.items()}
+        self._open.append(pairs)
+
+    @contextmanager
+    def of(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
+        """In this context the optimizer sees them, too."""
+        self.begin(optimizer)
+        try:
+            yield
+        finally:
+            self._end(optimizer)
+
+    def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        if not self._open:
+            return
+        found = {id(plain): one for one, plain in self._open.pop()}  # none within a step that another one calls
+        for group in optimizer.param_groups:
+            for index, plain in enumerate(group["params"]):
+                if (one := found.get(id(plain))) is None:
+                    continue
+                group["params"][index] = one
+                if state := optimizer.state.pop(plain, None):
+                    optimizer.state[one] = {name: _cut(value, plain, one) for name, value in state.items()}
+
+
+def _plain(value: Any) -> Any:
+    return own_rows(value) if isinstance(value, torch.Tensor) and is_cut(value) else value
+
+
+def _cut(value: Any, plain: nn.Parameter, like: nn.Parameter) -> Any:
+    return with_rows(value, like) if isinstance(value, torch.Tensor) and value.shape == plain.shape else value

@@ -1,0 +1,171 @@
+"""torch's default process group on the links of a job."""
+
+import pickle
+import threading
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+from torch.utils._pytree import tree_leaves, tree_map_only
+
+from elaswave.base.device import fetch_all
+from elaswave.engines.sharded.grid import ALL, ALONG
+from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
+from elaswave.errors import ConfigError, PeerLost
+from elaswave.links.group import Group
+from elaswave.links.process_group import ElasticProcessGroup, done
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.loop import ShardedLoop
+
+NOTHING = pickle.dumps(None)
+
+
+class Alone:
+    """Takes the place of a group while the others can't answer: all members seem to have what this one has.
+
+    Objects that another one would have sent are None.
+    """
+
+    def __init__(self, rank: int, size: int) -> None:
+        self.rank, self.size = rank, size
+
+    def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        out.view(self.size, -1).copy_(x.reshape(1, -1).clone())
+
+    def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor) -> None:
+        out.view(-1).copy_(x.reshape(self.size, -1)[self.rank])
+
+    def broadcast(self, x: torch.Tensor, src: int) -> None:
+        if src != self.rank:
+            self.recv(x, src)
+
+    def recv(self, x: torch.Tensor, src: int, tag: int = 0) -> None:
+        if x.dtype is torch.uint8:
+            x.view(-1).copy_(
+                torch.frombuffer(bytearray(NOTHING), dtype=torch.uint8).repeat(len(x.view(-1)))[: x.numel()]
+            )
+        else:
+            x.fill_(len(NOTHING))  # perhaps the size of an object
+
+    def all_reduce(self, x: torch.Tensor) -> None:
+        """The sum is worthless in any case."""
+
+    def send(self, x: torch.Tensor, dst: int, tag: int = 0) -> None:
+        """Nobody waits for it."""
+
+    def barrier(self) -> None:
+        """Nobody waits."""
+
+
+class JobGroup(ElasticProcessGroup):
+    """All members with the state, as torch sees them, or those along some `axes` of their `Grid`.
+
+    Within a step, operations never fail: if a member is lost, they return at once with worthless values, see `Alone`.
+    """
+
+    def __init__(self, loop: "ShardedLoop", rank: int, size: int, axes: str | None = ALL) -> None:
+        dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
+        self._loop, self._alone, self._thread, self._axes = loop, Alone(rank, size), threading.get_ident(), axes
+
+    @property
+    def group(self) -> "Group | Alone":  # pyrefly: ignore [bad-override]
+        return self._loop.group_along(self._axes) if self._loop.is_live and self._axes is not None else self._alone
+
+    def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
+        """torch calls this for a group of some members, such as those of a mesh's dimension."""
+        if self.getRank() not in ranks:
+            return None
+        grid, rank = self._loop.grid, self.getRank()
+        axes = next((one for one in ("", *ALONG) if grid.size > rank and grid.along(one, rank) == tuple(ranks)), None)
+        return JobGroup(self._loop, ranks.index(rank), len(ranks), axes)
+
+    def getGroupName(self) -> str:
+        return name_of(self)
+
+    def getRank(self) -> int:
+        return self._alone.rank
+
+    def getSize(self) -> int:
+        return self._alone.size
+
+    rank, size = getRank, getSize
+
+    # pyrefly: ignore [bad-override]
+    def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
+        """DTensor gathers by this one."""
+        for output, own in zip(outputs, inputs, strict=True):
+            self._allgather_base(output, own)
+        return done(list(outputs))
+
+    # pyrefly: ignore [bad-override]
+    def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
+        for output, own in zip(outputs, inputs, strict=True):
+            self._reduce_scatter_base(output, own, opts)
+        return done(list(outputs))
+
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        return self._loop.member.mesh.read(tensors) if self._loop.is_live else fetch_all(tensors)
+
+    def check(self, operation: str) -> None:
+        if self._thread != threading.get_ident() and not in_backward():
+            why = "is used by another thread than the one that has joined the job; call it from that one"
+            raise ConfigError("torch.distributed", operation, why)
+        if not self._loop.has_begun and operation != "barrier":
+            why = (
+                "communicates before job.steps, where a worker that joins later has no others; do the same on every "
+                "worker instead, such as loading the checkpoint"
+            )
+            raise ConfigError("torch.distributed", operation, why)
+        if operation != "barrier":
+            self._loop.check_not_ended(f"torch.distributed.{operation}")
+        if self._loop.replay.is_on:  # nobody hears it, and the others have passed these checks with their own meshes
+            return
+        if self._loop.computing and self._axes not in ("", "partners"):
+            why = (
+                "communicates in the loop over the step's batches, where the result would depend on the number of "
+                "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
+                "step.log for sums and means of numbers"
+            )
+            raise ConfigError("torch.distributed", operation, why)
+        if self._axes is None:
+            why = "is used with a group that isn't one of a device mesh: take one of init_device_mesh"
+            raise ConfigError("torch.distributed", operation, why)
+
+
+def _steady(name: str) -> Callable[..., dist.Work]:
+    operation = getattr(ElasticProcessGroup, name)
+
+    def through_host(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
+        """The links only carry host memory. All operations but `send` write to the tensors of their first argument."""
+        far = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor) and not leaf.is_cpu]
+        if not far:
+            return operation(self, *args, **options)
+        with torch.no_grad():
+            copies = dict(zip(far, self.read(far), strict=True))
+            operation(self, *tree_map_only(torch.Tensor, lambda tensor: copies.get(tensor, tensor), args), **options)
+            results = [] if name == "send" else tree_leaves(args[0])
+            for result in results:
+                result.copy_(copies.get(result, result))
+        return done(results)
+
+    def method(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
+        self.check(name.strip("_"))
+        try:
+            return through_host(self, *args, **options)
+        except PeerLost:
+            self._loop.lose()
+            if self._loop.whole_tensors.writes:
+                raise
+            return through_host(self, *args, **options)
+
+    return method
+
+
+for _name in (
+    *("allreduce", "allreduce_coalesced", "reduce", "reduce_scatter", "_reduce_scatter_base", "reduce_scatter_single"),
+    *("allgather", "_allgather_base", "all_gather_single", "gather"),
+    *("broadcast", "scatter", "barrier", "send", "recv"),
+):
+    setattr(JobGroup, _name, _steady(_name))

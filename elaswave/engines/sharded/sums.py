@@ -1,0 +1,286 @@
+"""Gradient sums of sharded parameters: FSDP2 reduces them unit by unit in backward, and each worker gets its rows.
+
+They are exact as in any loop, see `numerics.sums`: each worker adds up fixed-point numbers, so no bit depends on who
+computes which batch, or on the number of workers.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from functools import cache, partial
+from typing import Any
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from elaswave.base.device import Owed, Read, bring
+from elaswave.base.kernels import in_torch, loops
+from elaswave.config import Numerics
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.guards import BatchGradients
+from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
+from elaswave.errors import ConfigError
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.scales import bound_of
+from elaswave.state.numerics.sums import Crew, Scaled, Sums
+
+
+class CutSums(Scaled):
+    """This worker's rows of the sums; the same methods as `Sums`.
+
+    Args:
+        parts: torch's `FSDPParam`s.
+        carry: runs an operation of all workers, given the tensors' device.
+        weight: returns that of the present batch; None if another worker counts it.
+    """
+
+    def __init__(
+        self,
+        numerics: Numerics,
+        parts: Sequence[Any],
+        exponents: Sequence[int],
+        carry: Callable[[torch.device, Callable[[Crew], None]], object],
+        weight: Callable[[], float | None],
+    ) -> None:
+        self._parts, self.exponents, self._carry, self._weight = list(parts), list(exponents), carry, weight
+        self.parameters: list[nn.Parameter] = [one.sharded_param for one in parts]
+        self._index = {id(one): index for index, one in enumerate(self.parameters)}
+        self._is_exact = numerics is not Numerics.FAST
+        for one in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
+            one._unsharded_param.requires_grad_(True)
+        self._hooks = [
+            one._unsharded_param.register_post_accumulate_grad_hook(lambda _, index=index: self._touch(index))
+            for index, one in enumerate(parts)
+        ]
+        self.shown = BatchGradients()
+        self._hooks += [parameter.register_post_accumulate_grad_hook(self.shown.watch) for parameter in self.parameters]
+        self.begin()
+
+    def close(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _touch(self, index: int) -> None:
+        self.touched[index] |= self._weight() is not None
+
+    def begin(self, batches: int = 1) -> None:
+        self.largest, self.touched = [0.0] * len(self._parts), [False] * len(self._parts)
+        self._bound, self._used = bound_of(batches), list[float]()
+        self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
+        self._unread: list[tuple[list[int], torch.Tensor]] = []  # parameters, and their largest gradients on a device
+        self.shown.forget()
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def fold(self, weight: float) -> None:
+        if any(one != weight for one in self._used):
+            why = "must come before backward(), which sums the gradients of a sharded model at once"
+            raise ConfigError("step.weigh", weight, why)
+        self._used = []
+
+    def settle(self) -> None:
+        """Sums are always complete."""
+
+    def owed(self) -> list[Owed]:
+        return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
+
+    def _take(self, values: torch.Tensor) -> None:
+        indices = [index for some, _ in self._unread for index in some]
+        self._unread.clear()
+        for index, largest in zip(indices, values.tolist(), strict=True):
+            self._note(index, largest)
+
+    def expect(self, unit: Unit, *, counts: bool) -> None:
+        """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
+        parameters = (part.sharded_param for part in unit.fsdp_params)
+        self.shown.expect([parameter for parameter in parameters if id(parameter) in self._index], counts=counts)
+
+    def give_zeros(self) -> None:
+        """For the rest of a step that will be offered again: the script takes its gradients for granted."""
+        self.shown.forget()
+        for parameter in self.parameters:
+            parameter.grad = torch_fsdp.with_rows(torch.zeros_like(own_rows(parameter)), parameter)
+
+    @torch.no_grad()
+    def add(self, unit: Unit, rows: torch.Tensor) -> None:
+        """Add the gradients of one backward pass, (workers, elements): what every worker's rows get."""
+        trained = [one for one in unit.fsdp_params if one.sharded_param.requires_grad]
+        widths = [one.padded_sharded_param_size.numel() for one in trained]
+        if sum(widths) != rows.shape[1]:
+            raise RuntimeError(f"a unit's buffer has {rows.shape[1]} elements per worker, its parameters {sum(widths)}")
+        starts = np.cumsum([0, *widths])
+        places = [
+            (self._index[id(one.sharded_param)], int(start), int(start) + width)
+            for one, start, width in zip(trained, starts, widths, strict=False)
+            if id(one.sharded_param) in self._index
+        ]
+        own, weight, sums = rows.float(), self._weight(), list[torch.Tensor]()
+        if weight is not None:
+            self._used.append(weight)
+            own = own if weight == 1.0 else own * weight
+        self._carry(rows.device, lambda crew: sums.append(self._summed(crew, own, places, counts=weight is not None)))
+        for index, start, stop in places if sums else ():
+            if (total := self._totals[index]) is None:
+                self._totals[index] = sums[-1][start:stop]
+            else:
+                total.add_(sums[-1][start:stop])
+
+    def _summed(
+        self, crew: Crew, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
+    ) -> torch.Tensor:
+        """This worker's rows, summed over all that have the same layers: fixed-point numbers, or float32 if fast.
+
+        `rows`: by number of the shard; with replicas, each is that of several workers.
+        """
+        size, kind, own = rows.shape[1], torch.int64 if self._is_exact else torch.float32, crew.rank % len(rows)
+        if crew.size == 1:
+            return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
+        if rows.is_cpu:
+            mine = rows.view(-1) if counts else None
+            with crew.showing([mine]) as others:
+                if others is not None:
+                    parts = []
+                    for rank, ((address, width),) in enumerate(others.tables.tolist()):
+                        if address and rank == crew.rank:
+                            parts.append(rows[own])
+                        elif address:
+                            parts.append(torch.empty(size, dtype=torch.float32))
+                            there = np.array([[address + width * size * own, width * size]])
+                            others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
+                    return self._add_up(parts, places)
+        every = self._converted(rows, places) if counts else rows.new_zeros(rows.shape, dtype=kind)
+        if crew.size > len(rows):
+            every = every.repeat(crew.size // len(rows), 1)
+        crew.reduce_scatter(every.view(-1), found := rows.new_empty(size, dtype=kind))
+        return found
+
+    def _converted(self, rows: torch.Tensor, places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
+        """Gradients as they are summed; a device converts all in one launch, and keeps the largest until the vote."""
+        if not self._is_exact:
+            return rows.clone()
+        fixed = rows.new_zeros(rows.shape, dtype=torch.int64)
+        indices = [index for _ in range(len(rows)) for index, _, _ in places]
+        values = [row[start:stop] for row in rows for _, start, stop in places]
+        targets = [row[start:stop] for row in fixed for _, start, stop in places]
+        exponents = [self.exponents[index] for index in indices]
+        if rows.is_cpu:
+            for index, largest in zip(indices, map(loops.add_fixed, values, targets, exponents), strict=True):
+                self._note(index, largest)
+        elif indices:
+            self._unread.append((indices, in_torch.add_all(values, [None] * len(values), targets, exponents)))
+        return fixed
+
+    def _add_up(self, parts: Sequence[torch.Tensor], places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
+        """The sum of what several workers have computed for this one's rows, on the host."""
+        size = len(parts[0]) if parts else max((stop for *_, stop in places), default=0)
+        if not self._is_exact:
+            return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size, dtype=torch.float32)
+        found = torch.zeros(size, dtype=torch.int64)
+        for part in parts:
+            for index, start, stop in places:
+                self._note(index, loops.add_fixed(part[start:stop], found[start:stop], self.exponents[index]))
+        return found
+
+    def reduce(self, crew: Crew, weight: float) -> None:
+        self._divisor = weight
+
+    def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+        """Set the mean over the step as the gradient of this worker's rows."""
+        divisor = cache(partial(bring, torch.tensor(self._divisor, dtype=torch.float32)))  # by device
+        for index, one in enumerate(self._parts):
+            total = self._totals[index]
+            if not touched[index] or total is None:
+                one.sharded_param.grad = None
+                continue
+            mean = total
+            if self._is_exact:
+                mean = torch.empty(len(total), dtype=torch.float32, device=total.device)
+                loops.to_float(total, mean, self.exponents[index])
+            if self._divisor != 1.0:
+                mean.div_(divisor(mean.device))
+            if math.isinf(largest[index]):
+                mean.fill_(math.nan)
+            one.sharded_param.grad = torch_fsdp.gradient_of(one, mean.to(one.sharded_param.dtype))
+
+    def digests(self, read: Read) -> list[int]:
+        digests = Digests(read)
+        for index, total in enumerate(self._totals):
+            if total is not None:
+                digests.add(index, None, {"": total})
+        results = digests.results()
+        return [results.get(index, 0) for index in range(len(self._totals))]
+
+
+class BothSums:
+    """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
+
+    def __init__(self, whole: Sums, cut: CutSums) -> None:
+        self._both, self._bound, self.cut = (whole, cut), len(whole.parameters), cut
+        self.parameters, self.device = [*whole.parameters, *cut.parameters], whole.device
+
+    exponents = property(lambda self: self._joined("exponents"))
+    largest = property(lambda self: self._joined("largest"))
+    touched = property(lambda self: self._joined("touched"))
+
+    def _joined(self, name: str) -> list[Any]:
+        return [value for one in self._both for value in getattr(one, name)]
+
+    def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
+        return zip(self._both, (values[: self._bound], values[self._bound :]), strict=True)
+
+    def begin(self, batches: int = 1) -> None:
+        for one in self._both:
+            one.begin(batches)
+
+    def fold(self, weight: float, *, more: bool = True) -> None:
+        self._both[0].fold(weight, more=more)
+        self.cut.fold(weight)
+
+    def settle(self) -> None:
+        self._both[0].settle()
+
+    def owed(self) -> list[Owed]:
+        return [*self._both[0].owed(), *self.cut.owed()]
+
+    def misfit(self, largest: Sequence[float]) -> bool:
+        return any(one.misfit(own) for one, own in self._parts(largest))
+
+    def rescale(self, largest: Sequence[float]) -> None:
+        for one, own in self._parts(largest):
+            one.rescale(own)
+
+    def reduce(self, crew: Crew, weight: float) -> None:
+        for one in self._both:
+            if one.parameters:
+                one.reduce(crew, weight)
+
+    def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+        for (one, had), (_, own) in zip(self._parts(touched), self._parts(largest), strict=True):
+            one.give(had, own)
+
+
+class Reduce(ReduceScatter):
+    """Takes the place of FSDP2's reduction for one unit."""
+
+    def __init__(self, unit: Unit, add: Callable[[Unit, torch.Tensor], None]) -> None:
+        self._unit, self._add = unit, add
+
+    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self,
+        output_tensor: torch.Tensor,
+        input_tensor: torch.Tensor,
+        group: dist.ProcessGroup,
+        op: Any,
+        async_op: bool = False,
+    ) -> None:
+        output_tensor.zero_()
+        self._add(self._unit, input_tensor.view(group.size(), -1))
+
+    def alone(self, reduced: torch.Tensor) -> None:
+        """FSDP2 reduces nothing for a single worker, and only calls this hook behind it."""
+        if self._unit.mesh_info.shard_mesh_size == 1:
+            self._add(self._unit, reduced.view(1, -1))

@@ -1,0 +1,356 @@
+"""Everything of torch 2.13 that is used here and is not its public interface, but what `torch_patches` replaces.
+
+torch has no function that cuts a model of FSDP2 anew in place, for another number of workers. What it would have to do
+stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the fields that a newer torch has changed.
+"""
+
+import gc
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, cast
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import distributed_c10d
+from torch.distributed._mesh_layout import _FlatLayout, _MeshLayout
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.fsdp._fully_shard._fsdp_api import AllGather, ReduceScatter
+from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo
+from torch.distributed.fsdp._fully_shard._fsdp_param_group import FSDPParamGroup
+from torch.distributed.tensor import DTensor, Replicate, Shard
+from torch.distributed.tensor._dtensor_spec import DTensorSpec, TensorMeta
+from torch.distributed.tensor.debug import _clear_sharding_prop_cache
+from torch.distributed.tensor.placement_types import _StridedShard
+
+from elaswave.engines.sharded.grid import ALONG, Grid
+from elaswave.errors import ConfigError
+from elaswave.state.states import WHOLE, Leaf
+
+BACKEND = "elaswave"
+Unit = Any  # torch's FSDPParamGroup: parameters that are gathered together
+
+__all__ = ["AllGather", "ReduceScatter"]
+
+
+def rows_of(length: int, parts: int, index: int) -> range:
+    """The rows of one worker, as torch cuts a tensor of this length into chunks."""
+    width = -(-length // parts)
+    return range(min(index * width, length), min((index + 1) * width, length))
+
+
+# -- the default process group -------------------------------------------------------------------------------------
+
+
+def make_group(group: dist.ProcessGroup) -> None:
+    """Make this torch's default process group; that takes no messages."""
+    if dist.is_initialized():
+        dist.destroy_process_group()
+    if BACKEND not in dist.Backend.backend_list:
+        devices = ["cpu", *({one.type} if (one := torch.accelerator.current_accelerator()) else ())]
+        dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)
+    _clear_sharding_prop_cache()  # to torch, meshes of one size are equal whatever rank this worker has there
+    _making[:] = [group]
+    _init_process_group(BACKEND, store=dist.HashStore(), rank=group.rank(), world_size=group.size())
+
+
+_making = list[dist.ProcessGroup]()
+_init_process_group = dist.init_process_group  # a job replaces it for scripts
+
+
+def leave_group() -> None:
+    dist.destroy_process_group()
+
+
+def name_of(group: dist.ProcessGroup) -> str:
+    """C++ finds a group by this name, which torch doesn't tell groups that are written in Python."""
+    return distributed_c10d._world.pg_names[group]
+
+
+def in_backward() -> bool:
+    """Whether this thread computes gradients for another one, as for each device."""
+    return torch._C._current_graph_task_id() != -1
+
+
+def launched(name: str) -> str:
+    """The rank of this process, or the number of all, as its launcher says."""
+    return os.environ.get(name, {"RANK": "0", "WORLD_SIZE": "1"}[name])
+
+
+def own_rows(tensor: torch.Tensor) -> torch.Tensor:
+    """This worker's rows of a sharded tensor, in the same memory."""
+    return cast(DTensor, tensor)._local_tensor.detach()
+
+
+def leaf_of(tensor: torch.Tensor, partners: int) -> Leaf:
+    """How a tensor is cut that belongs to a sharded model."""
+    placements = [*cast(DTensor, tensor).placements]
+    while placements and placements[0] == Replicate():
+        placements.pop(0)
+    rows, *more = placements or [None]
+    if not isinstance(rows, Shard | _StridedShard) or rows.dim or len(more) > 1:
+        why = "is a DTensor that isn't cut by rows; keep its full_tensor()"
+        raise ConfigError("job.keep", str(tuple(cast(DTensor, tensor).placements)), why)
+    along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
+    return Leaf(tuple(tensor.shape), tensor.dtype, partners, along)
+
+
+def part_of(whole: torch.Tensor, like: DTensor) -> torch.Tensor:
+    """This worker's part of a whole tensor: tensor-parallel partners divide it first, then the rows are cut."""
+    places = [*zip(like.placements, like.device_mesh.shape, like.device_mesh.get_coordinate() or (), strict=True)]
+    for placement, parts, index in reversed(places):
+        if isinstance(placement, Shard | _StridedShard):
+            rows = rows_of(whole.shape[placement.dim], parts, index)
+            whole = whole.narrow(placement.dim, rows.start, len(rows))
+    return whole
+
+
+# -- models --------------------------------------------------------------------------------------------------------
+
+
+def units_of(modules: Iterable[nn.Module]) -> list[tuple[Any, Unit]]:
+    """The units of models, each with its first module; raises ConfigError for what can't be cut anew."""
+    found = []
+    for module in (one for root in modules for one in root.modules() if isinstance(one, FSDPModule)):
+        for unit in module._get_fsdp_state()._fsdp_param_groups:
+            if module is unit.modules[0]:
+                _check(module, unit)
+                found.append((module, unit))
+    return found
+
+
+def name_of_module(module: Any) -> str:
+    return type(module).__name__.removeprefix("FSDP")
+
+
+def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
+    """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
+    own, every = {id(unit) for _, unit in known}, [*gc.get_objects()]
+    units = (one for one in every if type(one) in (FSDPParamGroup, _AlwaysReduces) and id(one) not in own)
+    name = next((name_of_module(one.modules[0]) for one in units), "")
+    return name, [one for one in every if type(one) is DeviceMesh]
+
+
+def _check(module: FSDPModule, unit: Unit) -> None:
+    why, partners = "", dist.get_world_size() // unit.mesh_info.mesh.size()
+    if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
+        why = "is on a process group of its own: leave out init_process_group, as ew.join() takes its place"
+    elif not isinstance(unit.mesh_info, FSDPMeshInfo) or unit.mesh_info.is_spmd_mesh:
+        why = "has a mesh without shards, or dp_mesh_dims, which is not supported: shard it over some workers"
+    elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
+        why = "has a number as reshard_after_forward: give True or False"
+    elif any(one.fsdp_placement.dim for one in unit.fsdp_params):
+        why = "is cut along another dimension than the first: leave out shard_placement_fn"
+    elif any(hasattr(one._sharded_local_tensor, "fsdp_pre_all_gather") for one in unit.fsdp_params):
+        why = "has parameters of a special type, as for float8, which is not supported yet"
+    elif any(one.is_dtensor and one._unsharded_dtensor_spec.mesh.size() != partners for one in unit.fsdp_params):
+        why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
+    else:
+        why = next(filter(None, (_why_uneven(module, part) for part in unit.fsdp_params if part.is_dtensor)), "")
+    if why:
+        raise ConfigError("fully_shard", name_of_module(module), why)
+
+
+def _why_uneven(module: Any, part: Any) -> str:
+    """Empty if the tensor-parallel partners have equal parts of one of torch's `FSDPParam`s."""
+    spec = part._unsharded_dtensor_spec
+    partners = spec.mesh.size()
+    sizes = [spec.shape[placement.dim] for placement in spec.placements if isinstance(placement, Shard)]
+    if not sizes or sizes[0] % partners == 0:
+        return ""
+    name = next((name for name, parameter in module.named_parameters() if parameter is part.sharded_param), "a weight")
+    return (
+        f"has {name} of shape {tuple(spec.shape)}, which {partners} tensor-parallel partners can't divide evenly: pad "
+        f"{sizes[0]} to {-(-sizes[0] // partners) * partners}, or leave this layer out of parallelize_module"
+    )
+
+
+class _AlwaysReduces(FSDPParamGroup):
+    reduce_grads = cast(Any, property(lambda _: True, lambda _, wanted: None))
+
+
+def reduce_each_batch(unit: Unit) -> None:
+    """Ignore `set_requires_gradient_sync`: each batch goes into the sums by itself, with its own weight."""
+    unit.__class__ = _AlwaysReduces
+
+
+def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
+    """How the script has divided its workers; all units must agree."""
+    found = set[Grid]()
+    for _, unit in units:
+        info = unit.mesh_info
+        replicas = 1 if info.replicate_mesh_dim is None else info.mesh.size(info.replicate_mesh_dim)
+        found.add(Grid(replicas, info.shard_mesh_size, dist.get_world_size() // info.mesh.size()))
+    if len(found) > 1:
+        raise ConfigError("fully_shard", "the models", "have different meshes: use one for all")
+    return found.pop()
+
+
+class Meshes:
+    """The device meshes of a script, which remain the same objects when the members change."""
+
+    def __init__(self) -> None:
+        self._known: list[tuple[DeviceMesh, list[str]]] = []
+
+    def learn(self, found: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
+        """Find out what the dimensions stand for; `grid`: that of the present members."""
+        names: dict[str | None, str] = {None: "shards"}
+        for _, unit in units:
+            info = unit.mesh_info
+            for axis, number in (("replicas", info.replicate_mesh_dim), ("shards", info.shard_mesh_dim)):
+                if number is not None:
+                    names[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
+        known = {id(mesh) for mesh, _ in self._known}
+        for mesh in found:
+            if id(mesh) in known:
+                continue
+            axes = []
+            for name, one in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
+                place = (one.numel(), one.stride[0] if one.stride else 0)
+                axes.append(names.get(name, "") if place[0] == 1 else grid.axes_of(*place))
+                if place[0] > 1 and not axes[-1]:
+                    why = (
+                        "is neither that of replicas, shards, nor tensor-parallel partners, which must be the last one"
+                    )
+                    raise ConfigError("init_device_mesh", f"dimension {name or len(axes) - 1}", why)
+            self._known.append((mesh, axes))
+
+    def renew(self, grid: Grid, rank: int) -> None:
+        """Let all meshes contain the present members."""
+        groups = {axes: cast(dist.ProcessGroup, dist.new_group([*grid.along(axes, rank)])) for axes in ("", *ALONG)}
+        ranks = torch.arange(grid.size, dtype=torch.int)
+        for mesh, axes in self._known:
+            flat, root, names = mesh._flatten_mapping, mesh._root_mesh, mesh._mesh_dim_names
+            own = _MeshLayout([_FlatLayout(*grid.stride(one)) for one in axes])
+            inner = {"_layout": own, "_rank_map": ranks, "_root_mesh": root, "_init_backend": False}
+            DeviceMesh.__init__(mesh, mesh.device_type, mesh_dim_names=names, **inner)
+            mesh._flatten_mapping, mesh._dim_group_names = flat, [groups[one].group_name for one in axes]
+            mesh._pg_registry = {one.group_name: one for one in groups.values()}
+
+
+def recut(units: Sequence[tuple[Any, Unit]]) -> None:
+    """Let models belong to the present members. Their rows are zero until a state is loaded.
+
+    Modules, parameters, and so what optimizers refer to, remain the same objects.
+    """
+    infos = dict[int, FSDPMeshInfo]()
+    for module, unit in units:
+        if (state := module._get_fsdp_state())._is_root:
+            state._reset_iter_state()
+        unit._to_sharded()
+        info = unit.mesh_info
+        if id(info.mesh) not in infos:  # without replicas, whose gradients are summed together with the others
+            infos[id(info.mesh)] = FSDPMeshInfo(info.mesh, shard_mesh_dim=info.shard_mesh_dim)
+        unit.mesh_info = infos[id(info.mesh)]
+        if unit.post_forward_mesh_info is not None:
+            unit.post_forward_mesh_info = unit.mesh_info
+        for one in unit.fsdp_params:
+            _recut(one, unit.mesh_info)
+
+
+def _recut(one: Any, info: FSDPMeshInfo) -> None:
+    """Cut one of torch's `FSDPParam`s anew."""
+    length, *rest = one._orig_size
+    parts, index = info.shard_mesh_size, info.shard_mesh_rank
+    one.mesh_info, one._sharding_spec = info, _again(one._sharding_spec)
+    if one.is_dtensor:
+        one._unsharded_dtensor_spec = _again(one._unsharded_dtensor_spec)
+        if hasattr(one, "_unsharded_param"):
+            one._unsharded_param._spec = _again(one._unsharded_param._spec)
+    one.sharded_size = torch.Size([len(rows_of(length, parts, index)), *rest])
+    one.padded_sharded_param_size = torch.Size([len(rows_of(length, parts, 0)), *rest])
+    padded = one._sharded_param_data.new_zeros(one.padded_sharded_param_size)
+    if one.pin_memory:
+        padded = padded.pin_memory()
+    one._sharded_param_data = padded.view(-1)
+    one.sharded_param._local_tensor = padded.narrow(0, 0, one.sharded_size[0])
+    one.sharded_param._spec, one.sharded_param.grad = one._sharding_spec, None
+    for number, whole in enumerate(one.all_gather_outputs):  # the same memory, so that views of it remain valid
+        again = whole.new_empty(0).set_(whole.untyped_storage(), 0, (padded.numel() * parts,), (1,))
+        again.untyped_storage().resize_(0)
+        one.all_gather_outputs[number] = again
+
+
+def gradient_of(one: Any, rows: torch.Tensor) -> DTensor:
+    """Flat rows of a gradient, perhaps with padding behind them, as that of one of torch's `FSDPParam`s."""
+    return one.to_sharded_dtensor(rows[: one.sharded_size.numel()].view(one.sharded_size))
+
+
+def _again(spec: DTensorSpec) -> DTensorSpec:
+    """The same without what it has worked out for earlier members of its mesh."""
+    return DTensorSpec(spec.mesh, spec.placements, tensor_meta=spec.tensor_meta)
+
+
+Kinds = dict[int | None, DTensorSpec]
+
+
+def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
+    """How sharded tensors lie on their meshes, by `Leaf.along`."""
+    every = (one.sharded_param for _, unit in units for one in unit.fsdp_params)
+    return {leaf_of(one, 1).along: one._spec for one in every}
+
+
+def cut_as(rows: torch.Tensor, leaf: Leaf, kinds: Kinds) -> DTensor:
+    """This worker's rows of a tensor."""
+    size = torch.Size(leaf.shape)
+    meta, like = TensorMeta(size, torch.empty(size, device="meta").stride(), rows.dtype), kinds[leaf.along]
+    return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
+
+
+def with_rows(rows: torch.Tensor, like: torch.Tensor) -> DTensor:
+    """This worker's rows of a tensor that is cut like another one."""
+    return DTensor(rows, cast(DTensor, like)._spec, requires_grad=False)
+
+
+# -- tensors that a script holds -----------------------------------------------------------------------------------
+
+_ROWS = vars(DTensor)["_local_tensor"]  # the slot itself, which `_Watched` hides
+
+
+class _Watched(DTensor):
+    """A sharded tensor that tells when it is used: whatever computes with one reads its rows."""
+
+    __slots__ = ()
+
+    @property
+    def _local_tensor(self) -> torch.Tensor:  # pyrefly: ignore [bad-override]
+        vars(self)["on_use"]()
+        _release(self)
+        return _ROWS.__get__(self)
+
+
+_Watched.__name__ = DTensor.__name__  # `is_cut` asks for that
+
+
+def watch(tensor: Any, on_use: Callable[[], None]) -> None:
+    """Call a function before a sharded tensor is next used; and before each further use, as long as it raises."""
+    tensor.__class__ = _Watched
+    vars(tensor)["on_use"] = on_use
+
+
+def is_watched(tensor: torch.Tensor) -> bool:
+    return type(tensor) is _Watched
+
+
+def _release(tensor: Any) -> None:
+    tensor.__class__ = DTensor
+    vars(tensor).pop("on_use", None)
+
+
+def all_tensors() -> list[torch.Tensor]:
+    """All DTensors of this process, but parameters."""
+    kinds = DTensor, _Watched
+    return [thing for thing in gc.get_objects() if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
+
+
+def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
+    """The same for all names of a sharded tensor, also on a worker that has none of its rows."""
+    rows = _ROWS.__get__(tensor)
+    return rows.untyped_storage()._cdata, rows.storage_offset(), tensor.shape
+
+
+def point_to(tensor: Any, other: Any) -> None:
+    """Make a sharded tensor another name for the rows of another one."""
+    _release(tensor)
+    tensor._local_tensor, tensor._spec = _ROWS.__get__(other).detach(), other._spec

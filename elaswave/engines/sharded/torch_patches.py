@@ -1,0 +1,218 @@
+"""Functions of torch 2.13 that are replaced: they sum by worker, draw by worker, or wait for all.
+
+Scripts import public functions before they join a job, so the private ones that these call are replaced.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from types import CellType
+from typing import Any, Protocol, TypeVar, cast
+
+import torch
+from torch.distributed.checkpoint import state_dict, state_dict_loader, state_dict_saver
+from torch.distributed.checkpoint.metadata import Metadata
+from torch.distributed.checkpoint.staging import DefaultStager
+from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.tensor import DTensor, Replicate, placement_types
+from torch.nn.utils import clip_grad
+
+from elaswave.base.device import bring
+from elaswave.engines.sharded.torch_fsdp import own_rows, part_of
+
+aten = torch.ops.aten
+Result = TypeVar("Result")
+
+
+def _inner(decorated: Any) -> CellType:
+    """Where a decorated function of torch holds the one that it calls: what is put there has all its names."""
+    return decorated.__closure__[decorated.__code__.co_freevars.index("func")]
+
+
+# -- operations on sharded tensors ---------------------------------------------------------------------------------
+
+_handlers = cast(dict[Any, Any], DTensor._op_dispatcher._custom_op_handlers)
+
+
+def _handle(operation: Any, handler: Callable[..., Any]) -> None:
+    """Let `handler` compute an operation on sharded tensors; torch does so where it returns NotImplemented."""
+
+    def dispatch(_: Any, arguments: Sequence[Any], options: dict[str, Any]) -> Any:
+        result = handler(*arguments, **options)
+        if result is not NotImplemented:
+            return result
+        del _handlers[operation]
+        try:
+            return operation(*arguments, **options)
+        finally:
+            _handlers[operation] = dispatch
+
+    _handlers[operation] = dispatch
+
+
+def draw_as_one() -> None:
+    """Let functions of `nn.init` draw for a sharded parameter as for a whole one, and take this worker's rows.
+
+    On a CPU, torch would give every worker the same random numbers for other rows.
+    """
+    for operation in (aten.normal_.default, aten.uniform_.default, aten.bernoulli_.float):
+        _handle(operation, partial(_draw, operation))
+
+
+def _draw(operation: Any, tensor: DTensor, *arguments: Any, **options: Any) -> DTensor:
+    whole = operation(torch.empty(tensor.shape, dtype=tensor.dtype, device=tensor.device), *arguments, **options)
+    own_rows(tensor).copy_(part_of(whole, tensor))
+    return tensor
+
+
+def copy_by_row() -> None:
+    """Let each worker copy its rows by itself: on a new mesh, torch would first work out anew how to do each copy."""
+    _handle(aten.copy_.default, _copy)
+
+
+def _copy(target: Any, source: Any, non_blocking: bool = False) -> Any:
+    if not (isinstance(target, DTensor) and isinstance(source, DTensor)):
+        return NotImplemented
+    if (target.placements, target.shape) != (source.placements, source.shape):
+        return NotImplemented
+    target._local_tensor.copy_(source._local_tensor, non_blocking)
+    return target
+
+
+def distribute_alone() -> None:
+    """Let each worker take its part of its own tensor where torch would ask the first one: all have made the same."""
+
+    def scatter(output: torch.Tensor, scatter_list: Any, mesh: DeviceMesh, mesh_dim: int = 0, **_: Any) -> None:
+        output.copy_(scatter_list[mesh.get_local_rank(mesh_dim)])
+
+    placement_types.mesh_scatter, placement_types.mesh_broadcast = cast(Any, scatter), lambda *_, **__: None
+
+
+# -- norms and sums ------------------------------------------------------------------------------------------------
+
+
+class Reductions(Protocol):
+    """Computes numbers from all rows of tensors, with the same bits on any number of workers."""
+
+    def is_sharded(self, tensor: torch.Tensor) -> bool: ...
+
+    def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]: ...
+
+    def sum(self, tensor: torch.Tensor) -> float: ...
+
+
+_torch_total_norm = _inner(clip_grad._get_total_norm).cell_contents
+
+
+def replace_reductions(reductions: Reductions) -> None:
+    """Let `reductions` compute norms, sums and means of whole tensors: torch's depend on who has which rows."""
+    _inner(clip_grad._get_total_norm).cell_contents = partial(_total_norm, reductions)
+    _handle(aten.linalg_vector_norm.default, partial(_norm, reductions))
+    _handle(aten._foreach_norm.Scalar, partial(_norms, reductions))
+    _handle(aten.sum.default, partial(_sum, reductions))
+    _handle(aten.mean.default, partial(_sum, reductions, averages=True))
+
+
+def _total_norm(
+    reductions: Reductions,
+    tensors: Any,
+    norm_type: float = 2.0,
+    error_if_nonfinite: bool = False,
+    foreach: bool | None = None,
+) -> torch.Tensor:
+    tensors = [tensors] if isinstance(tensors, torch.Tensor) else list(tensors)
+    sharded = next(filter(reductions.is_sharded, tensors), None)
+    if sharded is None or float(norm_type) <= 0:
+        return _torch_total_norm(tensors, norm_type, error_if_nonfinite, foreach)
+    (norm,) = reductions.norms([tensors], float(norm_type))
+    if error_if_nonfinite and not math.isfinite(norm):
+        raise RuntimeError(f"The total norm of order {norm_type} for gradients is non-finite")
+    return _replicated(norm, sharded, torch.float32)
+
+
+def _norm(
+    reductions: Reductions, tensor: DTensor, order: float = 2, dim: Any = None, keepdim: bool = False, dtype: Any = None
+) -> Any:
+    if keepdim or (dim and len(dim) < tensor.ndim):
+        return NotImplemented
+    norms = _norms(reductions, [tensor], order, dtype)
+    return norms if norms is NotImplemented else norms[0]
+
+
+def _norms(reductions: Reductions, tensors: Sequence[DTensor], order: float = 2, dtype: Any = None) -> Any:
+    if order <= 0 or not all(map(reductions.is_sharded, tensors)):
+        return NotImplemented
+    norms = reductions.norms([[tensor] for tensor in tensors], order)
+    return [_replicated(norm, tensor, dtype) for norm, tensor in zip(norms, tensors, strict=True)]
+
+
+def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages: bool = False) -> Any:
+    if not reductions.is_sharded(tensor):
+        return NotImplemented
+    return _replicated(reductions.sum(tensor) / (tensor.numel() if averages else 1), tensor, dtype)
+
+
+def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
+    """A number that all workers of a sharded tensor have."""
+    local = bring(torch.tensor(value, dtype=torch.float64).to(dtype or like.dtype), like.device)
+    return DTensor.from_local(local, like.device_mesh, [Replicate()] * like.device_mesh.ndim, run_check=False)
+
+
+# -- whole tensors and checkpoints ---------------------------------------------------------------------------------
+
+
+class Gathers(Protocol):
+    """Runs what needs the rows of all workers, perhaps again after a loss."""
+
+    def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result: ...
+
+    def write_checkpoint(self, write: Callable[[], Result]) -> Result | None: ...
+
+    @property
+    def has_others(self) -> bool: ...
+
+
+_full_tensor, _whole_state = DTensor.full_tensor, state_dict._maybe_full_or_cpu_state_dict
+_save, _load = state_dict_saver._save_state_dict, state_dict_loader._load_state_dict
+
+
+def replace_gathers(gathers: Gathers) -> None:
+    """Let `gathers` run `full_tensor`, `get_state_dict` for whole tensors, and the saving of distributed checkpoints.
+
+    Before there are others, every worker loads a checkpoint by itself.
+    """
+
+    def full_tensor(tensor: DTensor, **options: Any) -> torch.Tensor:
+        if all(placement.is_replicate() for placement in tensor.placements):
+            return _full_tensor(tensor, **options)
+        return gathers.gather(partial(_full_tensor, tensor, **options))
+
+    def whole_state(state: dict[str, Any], info: Any) -> dict[str, Any]:
+        if not info.full_state_dict:
+            return _whole_state(state, info)
+        return gathers.gather(partial(_whole_state, state, info), only_first_gets=info.cpu_offload)
+
+    def save(*arguments: Any, **options: Any) -> Any:
+        return gathers.write_checkpoint(partial(_save, *arguments, **options)) or Metadata({})
+
+    def load(*arguments: Any, **options: Any) -> None:
+        options["no_dist"] = options.get("no_dist", False) or not gathers.has_others
+        _load(*arguments, **options)
+
+    cast(Any, DTensor).full_tensor = full_tensor
+    state_dict._maybe_full_or_cpu_state_dict = cast(Any, whole_state)
+    state_dict_saver._save_state_dict = save
+    state_dict_loader._load_state_dict = load
+    _inner(state_dict_saver.async_save).cell_contents = _save_at_once
+
+
+def _save_at_once(
+    state_dict: Any, *, async_checkpointer_type: Any = None, async_stager: Any = None, **options: Any
+) -> Any:
+    """Takes the place of `async_save`, whose thread or process could not use the job's links."""
+    saved, staged = Future[Any](), Future[None]()
+    saved.set_result(state_dict_saver.save(state_dict, **options))
+    staged.set_result(None)
+    stages_later = isinstance(async_stager, DefaultStager) and async_stager._config.use_async_staging
+    return state_dict_saver.AsyncSaveResponse(staged, saved) if stages_later else saved

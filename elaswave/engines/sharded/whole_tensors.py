@@ -1,0 +1,193 @@
+"""What a script gets from the rows of all workers: weights, norms and sums, whole tensors, distributed checkpoints.
+
+Within a step, a loss makes the result worthless, and the step is offered again. Outside of steps nothing is offered
+again, so the others cut the rows anew, and repeat the call.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import chain
+from typing import TYPE_CHECKING, TypeVar
+
+import numpy as np
+import torch
+import torch.distributed as dist
+
+from elaswave.base.kernels import in_torch, loops
+from elaswave.engines.sharded.kept import CutKept
+from elaswave.engines.sharded.torch_fsdp import AllGather, own_rows
+from elaswave.script.kept import is_cut
+from elaswave.state.numerics.digests import flat
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.loop import ShardedLoop
+
+Result = TypeVar("Result")
+HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
+
+
+class Gather(AllGather):
+    """Takes the place of FSDP2's collective that gathers the weights of a unit."""
+
+    def __init__(self, loop: "ShardedLoop", name: str) -> None:
+        self._loop = loop
+        self._name = name
+
+    def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+        return torch.empty(*size, dtype=dtype, device=device)
+
+    def __call__(
+        self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
+    ) -> None:
+        device = output_tensor.device
+        self._loop.meet(f"uses the sharded module {self._name} outside of job.share")
+        done = self._loop.carry(device, lambda crew: crew.all_gather(input_tensor, output_tensor), "shards")
+        if not done:
+            output_tensor.zero_()  # finite, so that the script's code can go on with it
+
+
+class WholeTensors:
+    """See `torch_patches.Reductions` and `torch_patches.Gathers`.
+
+    Attributes:
+        repeats: the present call is repeated if a member is lost.
+        writes: the script writes a distributed checkpoint, which must not have worthless values.
+        receivers: ids of workers that alone have got whole tensors since the last step.
+    """
+
+    def __init__(self, loop: "ShardedLoop", kept: CutKept) -> None:
+        self._loop = loop
+        self._kept = kept
+        self.repeats = self.writes = False
+        self.receivers = set[str]()
+
+    @property
+    def has_others(self) -> bool:
+        return self._loop.has_begun
+
+    def is_sharded(self, tensor: torch.Tensor) -> bool:
+        return tensor.is_floating_point() and self._kept.is_sharded(tensor)
+
+    def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]:
+        """The norm of each group of tensors, of which some are sharded."""
+        if order == math.inf:
+            largest = self._of_all_rows("computes a norm", groups, lambda rows: rows.abs().max().double()[None])
+            return [float(np.max(values, initial=0.0)) for values in largest]
+        powers = self._of_all_rows("computes a norm", groups, partial(_power_sums, order=order), _exact_terms)
+        return [math.sqrt(total) if order == 2 else total ** (1 / order) for total in map(_total, powers)]
+
+    def sum(self, tensor: torch.Tensor) -> float:
+        (terms,) = self._of_all_rows("computes a sum", [[tensor]], _row_sums, _exact_terms)
+        return _total(terms)
+
+    def _of_all_rows(
+        self,
+        what: str,
+        groups: Sequence[Sequence[torch.Tensor]],
+        by_row: Callable[[torch.Tensor], torch.Tensor],
+        shorten: Callable[[np.ndarray], list[float]] = np.ndarray.tolist,
+    ) -> list[list[float]]:
+        """For each group of tensors, the numbers that all workers compute from their rows, which are never divided."""
+        loop = self._loop
+
+        def own_numbers() -> list[list[float]]:
+            parts = [[by_row(rows) for rows in self._own_rows(group)] for group in groups]
+            every = torch.cat([*chain(*parts)]) if any(parts) else torch.empty(0)
+            (on_host,) = loop.member.mesh.read([every])
+            return [shorten(own.numpy()) for own in on_host.split([sum(map(len, part)) for part in parts])]
+
+        def work() -> list[list[float]]:
+            reports = loop.exchange(lambda: loop.crew.gather(f"{what} of sharded tensors", own_numbers()))
+            if reports is None:
+                return [[1.0] for _ in groups]  # worthless, but a script may divide by it
+            return [[*chain(*numbers)] for numbers in zip(*reports, strict=True)]
+
+        loop.check_not_ended("the norm or sum of a sharded tensor")
+        return own_numbers() if loop.member.done else self._surviving(work)
+
+    def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        parts = [own_rows(tensor) if is_cut(tensor) else tensor for tensor in tensors if self._kept.counts(tensor)]
+        return [torch.atleast_1d(part.detach()) for part in parts if part.numel()]
+
+    def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
+        crew = self._loop.crew
+
+        def attempt() -> tuple[set[str], Result]:
+            self._loop.meet("gathers whole tensors")
+            return {*crew.worker_ids[:1]} if only_first_gets else set(), work()
+
+        receivers, result = self._surviving(attempt)
+        while not receivers <= {*crew.worker_ids}:  # lost while all agreed that the call is complete
+            receivers, result = self._surviving(attempt)
+        self.receivers |= receivers
+        return result
+
+    def write_checkpoint(self, write: Callable[[], Result]) -> Result | None:
+        """None if a member is lost in a step: the script writes again when that is offered again."""
+        loop = self._loop
+
+        def attempt() -> Result | None:
+            loop.meet("writes a distributed checkpoint")
+            if not loop.is_live:
+                return None
+            self.writes = True
+            try:
+                return write()
+            except Exception:
+                if loop.is_live:
+                    raise
+                return None
+            finally:
+                self.writes = False
+
+        loop.check_not_ended("dcp.save")
+        return write() if loop.member.done else self._surviving(attempt)
+
+    def _surviving(self, work: Callable[[], Result]) -> Result:
+        """Do something together with the others; outside of steps again and again, until no member is lost in it."""
+        loop = self._loop
+        if self.repeats or loop.shares.open or not (loop.is_live or loop.replay.follows):
+            return work()
+        loop.settle()
+        if loop.is_in_step or not loop.is_live:
+            return work()
+
+        def attempt() -> Result:
+            result = work()
+            loop.check_members()
+            return result
+
+        self.repeats = True
+        try:
+            return loop.crew.together(attempt)
+        finally:
+            self.repeats = False
+
+
+def _row_sums(rows: torch.Tensor) -> torch.Tensor:
+    return rows.double().reshape(len(rows), -1).sum(1)
+
+
+def _power_sums(rows: torch.Tensor, order: float) -> torch.Tensor:
+    """For each row, the sum of a power of its elements."""
+    if order != 2 or rows.dtype is torch.float64:
+        return _row_sums(rows.double().abs().pow(order))
+    values, starts = flat(rows).float(), torch.arange(0, rows.numel(), rows[0].numel())
+    return torch.from_numpy(loops.square_sums(values, starts)) if rows.is_cpu else in_torch.square_sums(values, starts)
+
+
+def _exact_terms(values: np.ndarray) -> list[float]:
+    """A few numbers that have exactly the same sum as these."""
+    if not np.isfinite(values).all():
+        return np.unique(values[~np.isfinite(values)]).tolist()
+    mantissas, exponents = np.frexp(values)
+    high = np.ldexp(np.trunc(np.ldexp(mantissas, HALF_BITS)), exponents - HALF_BITS)
+    bins = exponents - exponents.min(initial=0)
+    terms = np.concatenate([np.bincount(bins, high), np.bincount(bins, values - high)])
+    return terms[terms != 0].tolist()
+
+
+def _total(terms: Sequence[float]) -> float:
+    """The sum, rounded once."""
+    return math.fsum(terms) if all(map(math.isfinite, terms)) else sum(terms)

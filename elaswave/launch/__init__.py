@@ -1,0 +1,1 @@
+"""How the processes of a job start and end: torchrun's agent, fork server, understudy, seal."""

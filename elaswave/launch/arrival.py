@@ -1,0 +1,79 @@
+"""How a worker's process comes into its job: with the first ones, or later, and then sealed."""
+
+import os
+import time
+from pathlib import Path
+
+from elaswave.launch import seal
+from elaswave.launch.import_hooks import AfterImport
+from elaswave.launch.last_words import ERROR_FILE, HERE, is_worker
+from elaswave.launch.launch_settings import OWN_PROCESSES
+from elaswave.run.run_folder import LATER, VARIABLE, began
+
+SPARE = "ELASWAVE_SPARE"
+EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
+ON_HOST = "ELASWAVE_UNDERSTUDY_ON_HOST"
+LOOK_S = 0.05
+
+
+def is_spare() -> bool:
+    return os.environ.get(SPARE) == "1"
+
+
+def _first_folder() -> Path | None:
+    """The run folder of the script's first training."""
+    folder = os.environ.get(VARIABLE, "")
+    first, _, number = folder.rpartition(LATER)
+    return Path(first if first and number.isdigit() else folder) if folder else None
+
+
+def is_late() -> bool:
+    """Whether other workers run the script's code before this process, and have done or will do all that it does."""
+    return is_spare() or began(_first_folder())
+
+
+def job_paths() -> list[str]:
+    """Beginnings of the paths that elaswave writes, also in a sealed process."""
+    error_file = os.environ.get(ERROR_FILE, os.devnull)
+    paths = [_first_folder(), None if error_file == os.devnull else os.path.dirname(error_file)]
+    return [str(path) for path in paths if path]
+
+
+def seal_if_late() -> None:
+    """Call this before the script's first line. A script that keeps its own processes starts anew, as a whole."""
+    if is_worker() and is_late() and not os.environ.get(OWN_PROCESSES):
+        seal.begin(job_paths(), before_creating=wait_for_first_step)
+        if is_spare() and os.environ.get(ON_HOST) == "1" and EVERY_OPERATION not in os.environ:
+            AfterImport(["torch"], _stay_on_host).begin()
+
+
+def _stay_on_host(_: str) -> None:
+    from elaswave.launch import on_host
+
+    on_host.begin()
+    HERE.is_on_host = on_host.is_active()
+
+
+def is_on_host() -> bool:
+    """Whether this is an understudy whose tensors only say that they are on an accelerator."""
+    return HERE.is_on_host
+
+
+def take_over(local_rank: int) -> None:
+    """A spare has got a rank; before the first step, that makes it one of the first workers."""
+    if HERE.is_on_host:
+        from elaswave.launch import on_host
+
+        on_host.end(local_rank)
+        HERE.is_on_host = False
+    if not began(_first_folder()) and not HERE.replays:
+        seal.end()
+
+
+def wait_for_first_step() -> None:
+    """Let the first workers create what the script needs: they may not expect another process to do so.
+
+    The node ends a process that takes longer than `elasticity.start_timeout_s` to get ready.
+    """
+    while (folder := _first_folder()) is not None and not began(folder):
+        time.sleep(LOOK_S)

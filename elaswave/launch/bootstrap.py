@@ -1,0 +1,120 @@
+"""A worker's first action, before torch is imported: have the kernel kill it when its agent dies.
+
+`python -m elaswave.launch.bootstrap MODULE ARGS...` runs any module that way. When torchrun's agent could not
+be replaced, the process that torchrun started becomes a supervisor here, and its child is the worker.
+"""
+
+import contextlib
+import ctypes
+import gc
+import importlib
+import os
+import runpy
+import signal
+import sys
+from collections.abc import Iterator, Mapping
+
+EXIT_REFUSED = 65  # the job refused the worker, or the whole job has failed: restarting the worker would not help
+EXIT_FENCED = 66  # no longer a member; a new worker may join in its place
+EXIT_ORPHAN = 67  # the parent had already exited when the worker started
+
+EXIT_DIFFERS = 68
+"""The worker does something else than the others, which go on; another one in its place would do the same."""
+
+PARENT_PID = "ELASWAVE_PARENT_PID"
+WORKER_PID = "ELASWAVE_WORKER_PID"
+"""The process that is the worker: the first one below an agent that uses ElasWave. Its children inherit this."""
+SUPERVISE = "ELASWAVE_SUPERVISE"
+SUPERVISED = "ELASWAVE_SUPERVISED"
+EMULATED = "ELASWAVE_EMULATED_HOSTS"  # set where several hosts are emulated on one machine
+
+_PR_SET_PDEATHSIG = 1
+
+
+def start() -> None:
+    """Die with the parent; call this in the main thread before importing torch. A supervisor never returns."""
+    die_with_parent()
+    if os.environ.get(SUPERVISE) == "1" and os.environ.get(SUPERVISED) != "1":
+        from elaswave.launch import supervise
+
+        sys.exit(supervise.run([sys.executable, *sys.orig_argv[1:]]))
+
+
+def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> None:
+    """Have the kernel kill this process when the thread that started it ends; `number` 0: not any more.
+
+    Exits with 67 when the parent has already exited: the kernel only reports deaths that come after the request. `pid`
+    may be that of an ancestor above, such as a shell script; without one here or in the environment, nothing is done.
+    """
+    parent = os.environ.get(PARENT_PID, "") if pid is None else str(pid)
+    if not parent.isdigit():
+        return
+    ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
+    if not _is_below(int(parent)):
+        os._exit(EXIT_ORPHAN)
+
+
+def is_own_worker() -> bool:
+    """Whether this process is the worker itself, and not a child process of it."""
+    claimed, parent = os.environ.get(WORKER_PID), os.environ.get(PARENT_PID, "")
+    if claimed is None and parent.isdigit() and _is_below(int(parent)):
+        claimed = os.environ[WORKER_PID] = str(os.getpid())
+    return claimed == str(os.getpid())
+
+
+def _is_below(ancestor: int) -> bool:
+    from elaswave.base.processes import parent  # after the kernel has been asked
+
+    pid = os.getppid()
+    while pid > 1 and pid != ancestor:
+        pid = parent(pid)
+    return pid == ancestor
+
+
+@contextlib.contextmanager
+def without_collections() -> Iterator[None]:
+    """For imports: what they make is no garbage, and to look for some would take a sixth of their time."""
+    before = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if before:
+            gc.enable()
+
+
+def main() -> None:
+    if len(sys.argv) < 2:
+        sys.exit("usage: python -m elaswave.launch.bootstrap MODULE [ARGUMENTS]")
+    start()
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # ends an agent without a traceback, until it has workers to tell
+    sys.argv = sys.argv[1:]
+    if package := sys.argv[0].rpartition(".")[0]:
+        with without_collections(), contextlib.suppress(ImportError):  # which is raised again below
+            importlib.import_module(package)
+    runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+
+
+# Turns glibc's per-thread cache off: its small freed blocks keep the free memory around them from being merged. Without
+# it a worker's heap is smaller by about a tenth of the training state, and steps take as long.
+# https://sourceware.org/glibc/manual/latest/html_node/Memory-Allocation-Tunables.html
+
+VARIABLE = "GLIBC_TUNABLES"
+_TUNABLE = "glibc.malloc.tcache_count"
+
+# The order of a set of strings depends on this seed, and scripts number their labels by `list(set(names))`. A constant
+# is the same on all hosts, and in a run that resumes.
+HASH_SEED = "PYTHONHASHSEED"
+
+
+def variables(environment: Mapping[str, str]) -> dict[str, str]:
+    """Variables to add to the environment that a worker inherits; what the user has set stays."""
+    added = {} if environment.get(HASH_SEED) else {HASH_SEED: "0"}
+    tunables = environment.get(VARIABLE, "")
+    if _TUNABLE not in tunables:
+        added[VARIABLE] = ":".join(filter(None, (tunables, f"{_TUNABLE}=0")))
+    return added
+
+
+if __name__ == "__main__":
+    main()

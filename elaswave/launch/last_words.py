@@ -1,0 +1,166 @@
+"""A worker's end: how far it was in the job, its error report, and the exit status that decides on a restart.
+
+The report is torchrun's error file, so it also arrives before the worker has joined the job. The agent reads it, and
+shows an error that all workers hit only once.
+"""
+
+import contextlib
+import io
+import json
+import os
+import sys
+import traceback
+from collections.abc import Callable
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from elaswave import errors
+from elaswave.base.clock import SYSTEM
+from elaswave.launch import bootstrap, seal
+
+_LASTING = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
+_LASTING |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
+"""Errors that a restarted worker would hit again: a wrong setting, a job that refuses this worker or has failed, lost
+or corrupt state, a gradient beyond the range of exact sums."""
+_STATUSES = (
+    (errors.Dismissed, 0),
+    (errors.Fenced, bootstrap.EXIT_FENCED),
+    (errors.Differs, bootstrap.EXIT_DIFFERS),
+    (_LASTING, bootstrap.EXIT_REFUSED),
+)
+
+
+def status_of(error: BaseException) -> int | None:
+    """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
+    if HERE.replays and isinstance(error, errors.ConfigError):  # the others have passed this place of the script
+        return bootstrap.EXIT_DIFFERS
+    return next((status for kind, status in _STATUSES if isinstance(error, kind)), None)
+
+
+@dataclass(slots=True, kw_only=True)
+class Place:
+    step: int = -1  # the last committed one; -1 before the first
+    epoch: int = -1  # of its view; -1 before any
+    done: bool = False  # it has seen the end of the job: only the script's own work is left
+    behind: bool = False  # it is a member without the state
+    replays: bool = False  # it lives through steps that the others have done
+    is_on_host: bool = False  # it only pretends to use its accelerator
+
+    @property
+    def lacks_state(self) -> bool:
+        return self.behind or self.replays
+
+
+HERE = Place()
+
+
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
+TEXT_MAX = 2000
+TRACE_MAX = 20_000
+FILE_MAX = 1 << 20
+
+
+@dataclass(slots=True, kw_only=True)
+class LastWords(Place):
+    error: str  # the last line of the traceback; for an ElasWave error, only the message
+    trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
+    refused: bool = False  # the script asks for something that is not elastic; never that workers differ
+
+
+def is_worker() -> bool:
+    """Whether this process is a worker, and not a child process of one."""
+    return NODE_SOCKET in os.environ and bootstrap.is_own_worker()
+
+
+def install() -> None:
+    """In a worker, report uncaught errors of the script to the agent; does nothing in any other process."""
+    if is_worker() and getattr(sys.excepthook, "__module__", "") != __name__:
+        sys.excepthook = _hook(sys.excepthook)
+
+
+def _hook(
+    before: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
+) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        seal.show_output()
+        status = status_of(error)
+        if status is None:
+            if not tell(error):
+                before(kind, error, trace)
+            return
+        if status and not tell(error):
+            # torch's process groups collect what hooks print, and lose it when one exits
+            stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
+            stream.write(f"elaswave: error: {error}\n")
+            stream.flush()
+        raise SystemExit(status)
+
+    return show
+
+
+def tell(error: BaseException) -> bool:
+    """Report an error to the agent; false when the caller has to print it."""
+    path = os.environ.get(ERROR_FILE)
+    if not path or not is_worker():
+        return False
+    try:
+        _write(Path(path), words_of(error))
+    except OSError:
+        return False
+    return os.environ.get(bootstrap.SUPERVISED) != "1" and _shares_stderr()
+
+
+def end(error: BaseException) -> None:
+    """End this worker with an error where an exception can't be raised; returns in any other process."""
+    if not is_worker():
+        return
+    status: object = 1
+    try:
+        sys.excepthook(type(error), error, error.__traceback__)
+    except SystemExit as given:
+        status = given.code
+    finally:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(status if isinstance(status, int) else 1)
+
+
+def words_of(error: BaseException) -> LastWords:
+    if status_of(error) is not None:
+        refused = isinstance(error, errors.ConfigError) and not isinstance(error, errors.WorkersDiffer)
+        return LastWords(error=str(error)[:TEXT_MAX], refused=refused, **asdict(HERE))
+    line = "".join(traceback.format_exception_only(error)).strip()
+    trace = "".join(traceback.format_exception(error))
+    return LastWords(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(HERE))
+
+
+def _write(path: Path, words: LastWords) -> None:
+    values = {"message": words.error, "timestamp": int(SYSTEM.wall()), "elaswave": asdict(words)}
+    aside = path.with_name(f".{path.name}.{os.getpid()}")
+    aside.write_text(json.dumps(values))
+    aside.replace(path)
+
+
+def _shares_stderr() -> bool:
+    try:
+        own, theirs = os.fstat(2), os.stat(f"/proc/{os.getppid()}/fd/2")
+    except OSError:
+        return False
+    return (own.st_dev, own.st_ino) == (theirs.st_dev, theirs.st_ino)
+
+
+def read(path: str) -> LastWords | None:
+    with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
+        if path not in ("", os.devnull) and os.path.getsize(path) <= FILE_MAX:
+            return LastWords(**json.loads(Path(path).read_text())["elaswave"])
+    return None
+
+
+def failed_at_the_end(exit_code: int, words: LastWords | None) -> bool:
+    """Whether a script failed, or chose an exit status, after its training loop rather than inside it."""
+    if exit_code <= 0 or exit_code in (bootstrap.EXIT_FENCED, bootstrap.EXIT_ORPHAN):
+        return False
+    return exit_code != bootstrap.EXIT_REFUSED if words is None else words.done

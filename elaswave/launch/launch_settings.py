@@ -1,0 +1,152 @@
+"""An agent's settings for the job: the seeds and timeouts from torchrun's command line and the environment."""
+
+import contextlib
+import json
+import secrets
+import socket
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from elaswave.base.topology import is_loopback
+from elaswave.config import Config, Elasticity, from_mapping, load_command
+from elaswave.config.schema import Checkpoint
+from elaswave.errors import ConfigError
+
+DEFAULT_PORT = 29400
+EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
+DEFAULT_EPHEMERAL = 32768
+PORTS = 12_000
+PORT_TRIES = 100
+SETTINGS = "ELASWAVE_ELASTICITY"
+"""A JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers get both from their agent."""
+SPARES = "ELASWAVE_SPARES"  # warm spares per node; wins over both
+CHECKPOINT = "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in capitals: its value, see `as_launched`
+GRACE = "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
+TRAINER = "elaswave.train"  # the module that trains what a config says
+OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
+"""For a worker whose script doesn't import elaswave: a file that exists while it keeps its processes. Before the script
+begins: set if it must keep them, as an elastic class has refused it."""
+ELASTIC = ".elastic"  # is added to the file's name when it doesn't keep them any more
+RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
+"""For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
+JOURNAL = "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed
+FOLLOWED = "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
+TORCH_CONF_KEYS = frozenset(
+    {
+        "timeout",
+        "join_timeout",
+        "last_call_timeout",
+        "close_timeout",
+        "heartbeat_timeout",
+        "keep_alive_interval",
+        "keep_alive_max_attempt",
+        "read_timeout",
+        "is_host",
+        "use_libuv",
+        "shutdown_timeout",
+        "rank",
+    }
+)
+"""Keys of `--rdzv-conf` that torchrun itself adds, or that other backends accept."""
+
+
+def seeds_of(endpoint: str, max_nodes: int = 1) -> list[tuple[str, int]]:
+    """Parse `host:port,host:port`; the port is optional."""
+    words = [word.strip() for word in endpoint.split(",") if word.strip()]
+    if not words:
+        if max_nodes == 1:
+            return [("127.0.0.1", 0)]
+        raise ConfigError("--rdzv-endpoint", endpoint, "name one or more nodes as host:port,host:port")
+    return [_seed_of(word) for word in words]
+
+
+def _seed_of(word: str) -> tuple[str, int]:
+    host, colon, port = word.rpartition(":")
+    if not colon or word.endswith("]"):
+        host, port = word, str(DEFAULT_PORT)
+    if not host or not port.isdigit() or not 0 < int(port) < 65536:
+        raise ConfigError("--rdzv-endpoint", word, f"write it as host:port, such as 10.0.0.1:{DEFAULT_PORT}")
+    return host.strip("[]"), int(port)
+
+
+def are_loopback(seeds: Sequence[tuple[str, int]]) -> bool:
+    """Whether only nodes of this machine can reach a job at these seeds."""
+    return all(is_loopback(host) for host, _ in seeds)
+
+
+def free_port() -> int:
+    """A free loopback port below the ephemeral range, so that the kernel won't assign it to another process."""
+    for _ in range(PORT_TRIES):
+        port = _first_ephemeral() - 1 - secrets.randbelow(PORTS)
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return int(probe.getsockname()[1])
+
+
+def _first_ephemeral() -> int:
+    try:
+        first = int(EPHEMERAL.read_text().split()[0])
+    except (OSError, ValueError, IndexError):
+        return DEFAULT_EPHEMERAL
+    return max(first, PORTS + 1025)
+
+
+def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
+    """An agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
+    given: dict[str, Any] = {}
+    if command and command[0] == TRAINER:
+        given.update(load_command(command[1:], TRAINER).elasticity.model_dump(exclude_unset=True))
+    given.update(_in_environment(environ))
+    for key, value in conf.items():
+        if key in Elasticity.model_fields:
+            given[key] = value
+        elif key not in TORCH_CONF_KEYS:
+            known = ", ".join(sorted(Elasticity.model_fields))
+            raise ConfigError(f"--rdzv-conf {key}", value, f"unknown key; use one of {known}")
+    if environ.get(SPARES):
+        given["spares"] = environ[SPARES]
+    return _checked(given)
+
+
+def for_workers(settings: Elasticity) -> dict[str, str]:
+    """Environment variables that pass an agent's settings on to its workers; see `as_launched`."""
+    given = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
+    return {SETTINGS: json.dumps(given)} if given else {}
+
+
+def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
+    """A worker's config with the settings that its launcher was given.
+
+    Those of `[elasticity]` win, as the node acts on them. Those of `[checkpoint]` hold where the script leaves the
+    default, so that one recipe serves scripts that have chosen and scripts that have not.
+    """
+    if checkpoint := _checkpoint_in(environ):
+        chosen = config.checkpoint.model_dump(exclude_defaults=True)
+        config = config.model_copy(update={"checkpoint": from_mapping({"checkpoint": checkpoint | chosen}).checkpoint})
+    if not (given := _in_environment(environ)):
+        return config
+    known = config.elasticity.model_dump(mode="json", exclude_unset=True)
+    return config.model_copy(update={"elasticity": _checked({**known, **given})})
+
+
+def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
+    values = {key: environ.get(CHECKPOINT + key.upper(), "") for key in Checkpoint.model_fields}
+    return {key: value for key, value in values.items() if value}
+
+
+def _in_environment(environ: Mapping[str, str]) -> dict[str, Any]:
+    text = environ.get(SETTINGS)
+    try:
+        return dict(json.loads(text)) if text else {}
+    except (TypeError, ValueError) as error:
+        raise ConfigError(SETTINGS, text, f"must be a JSON object: {error}") from None
+
+
+def _checked(given: Mapping[str, Any]) -> Elasticity:
+    # nobody uses these batch sizes: they only have to pass validation for any number of workers
+    training = {"train_batch_size": 2**30, "micro_batch_size": 1}
+    return from_mapping({"elasticity": given, "training": training}).elasticity

@@ -1,0 +1,86 @@
+"""The agent's side of understudies: it learns which spares will leave a copy, and adopts these copies."""
+
+import contextlib
+import os
+import secrets
+import select
+import socket
+import struct
+from collections.abc import Collection, Mapping, Sequence
+
+from elaswave.base.processes import parent, receive_message, send_message
+from elaswave.launch.launcher.fork_server import FORK_TIMEOUT_S, AdoptedProcess, adopting
+
+CONNECTIONS_MAX = 64
+CREDENTIALS = struct.Struct("3i")  # process, user and group
+
+
+class Copies:
+    """Attributes:
+    door: name of the socket at which an understudy announces itself; its copy inherits that connection.
+    """
+
+    def __init__(self) -> None:
+        self.door = f"elaswave-understudy-{secrets.token_hex(12)}"
+        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        self._listener.bind("\0" + self.door)
+        self._listener.listen(CONNECTIONS_MAX)
+        self._connections: dict[int, socket.socket] = {}  # by the process that has made each
+
+    def _accept(self) -> None:
+        """Only children of this agent are heard."""
+        while _is_readable(self._listener):
+            connection, _ = self._listener.accept()
+            pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            if user == os.getuid() and parent(pid) == os.getpid() and len(self._connections) < CONNECTIONS_MAX:
+                connection.settimeout(FORK_TIMEOUT_S)
+                self._connections[pid] = connection
+            else:
+                connection.close()
+
+    def coming(self, spares: Collection[int]) -> list[socket.socket]:
+        """Connections of the understudies that have got a rank, and have not answered; `spares`: pids of the others."""
+        self._accept()
+        for pid, connection in [*self._connections.items()]:
+            if _is_readable(connection) and not _has_message(connection):  # no copy will come
+                self._connections.pop(pid).close()
+        return [connection for pid, connection in self._connections.items() if pid not in spares]
+
+    def take_ready(self, spares: Collection[int]) -> socket.socket | None:
+        """The connection of a copy that waits to be adopted; it ends if that is closed."""
+        ready = next(filter(_is_readable, self.coming(spares)), None)
+        self._connections = {
+            pid: connection for pid, connection in self._connections.items() if connection is not ready
+        }
+        return ready
+
+    def drop(self) -> None:
+        """Adopt none of the copies that were announced."""
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    def close(self) -> None:
+        self.drop()
+        self._listener.close()
+
+
+def adopt(
+    connection: socket.socket, command: Sequence[str], variables: Mapping[str, str], stdout: int, stderr: int
+) -> AdoptedProcess:
+    """Make a waiting copy a child of this process, with these variables and streams; raises OSError if it is gone."""
+    with adopting():
+        receive_message(connection)
+        send_message(connection, variables, [stdout, stderr])
+        return AdoptedProcess(receive_message(connection)[0]["pid"], command)
+
+
+def _is_readable(connection: socket.socket) -> bool:
+    watched = select.poll()
+    watched.register(connection, select.POLLIN)
+    return bool(watched.poll(0))
+
+
+def _has_message(connection: socket.socket) -> bool:
+    with contextlib.suppress(OSError):
+        return bool(connection.recv(1, socket.MSG_PEEK))
+    return False

@@ -1,0 +1,471 @@
+"""The fork server: a process that imports what the workers need, and forks them within milliseconds.
+
+`import torch` takes seconds. The fork server does it once, and workers share its memory. They become children of the
+agent, as if it had started them. It refuses to fork where a new interpreter would import something else: if the script
+or the worker's environment sets a variable that is read during the imports, or if an import has started a thread or
+used an accelerator. Then the agent starts the worker itself.
+
+If the agent's own environment is that of the workers, the fork server is a fork of the agent, which has imported torch.
+Otherwise, for example with a plain torchrun, it is a new process. It outlives an agent that was killed for a moment, to
+end what the workers have started: they die with the agent, but their own processes don't.
+"""
+
+import atexit
+import contextlib
+import ctypes
+import gc
+import importlib
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import typing
+import warnings
+import weakref
+from collections.abc import Iterator, KeysView, Mapping, Sequence
+from pathlib import Path
+from types import CodeType
+from typing import Any, ClassVar, NoReturn
+
+from elaswave.base.processes import kill_session, open_process, parent, receive_message, send_message
+from elaswave.launch import bootstrap, last_words
+from elaswave.launch.last_words import NODE_SOCKET
+from elaswave.launch.launcher import started_script
+from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, ScriptImports
+
+TRAINING = (
+    "torch",
+    "elaswave.session",
+    "elaswave.engines.loop.loop",
+    "elaswave.engines.layers.handles",
+    "elaswave.engines.layers.models.based",
+)
+READ_EARLY = (
+    *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),
+    *("ATEN_", "DNNL_", "GOMP_", "KMP_", "MKL_", "OMP_", "ONEDNN_", "OPENBLAS_"),
+    *("GLIBC_", "LD_", "MALLOC_"),
+)
+"""Prefixes of variables that are read when Python starts, or when torch and its libraries are loaded."""
+READ_LATE = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
+"""Prefixes of variables that are read later, although `READ_EARLY` matches them."""
+AGENT_ENDS_S = 1.0  # within this time a killed agent is gone, after its workers
+PID_BYTES = 4
+COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
+
+
+class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
+    """Notes the variables that are read by name; a loop over all of them, or a copy, says nothing about one."""
+
+    names: ClassVar[set[str]] = set()
+    _copier: ClassVar[tuple[CodeType, int] | None] = None  # the instruction that has last asked for all names
+
+    def keys(self) -> KeysView[str]:
+        caller = sys._getframe(1)
+        _WatchedEnvironment._copier = caller.f_code, caller.f_lasti
+        return super().keys()
+
+    def __getitem__(self, key: str) -> str:
+        caller = sys._getframe(1)
+        if caller.f_code.co_name != "__iter__" and (caller.f_code, caller.f_lasti) != self._copier:
+            self.names.add(key)
+        return super().__getitem__(key)
+
+
+def import_early(imports: ScriptImports) -> frozenset[str]:
+    """Import what the workers need. Returns the names of the environment variables that this has read."""
+    before = type(os.environ)
+    os.environ.__class__ = _WatchedEnvironment
+    os.environ[COUNTS_WITH_NVML] = "1"
+    try:
+        with bootstrap.without_collections():
+            for name in TRAINING:
+                importlib.import_module(name)
+            for name in imports.modules:
+                _import_name(name)
+    finally:
+        os.environ.__class__ = before
+    return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})  # `become_worker` does what depends on it
+
+
+def keep_unions_as_written() -> None:
+    """typing's cache takes `Union[int, float]` for `Union[float, int]` if that was used shortly before.
+
+    What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
+    order: LightningCLI would read a limit of 1 batch as 1.0, which means all.
+    """
+    special_form: Any = type(typing.Optional)
+    special_form.__getitem__ = getattr(special_form.__getitem__, "__wrapped__", special_form.__getitem__)
+
+
+def has_used_accelerator() -> bool:
+    """Whether an import has initialized an accelerator, which would then fail in forked processes."""
+    import torch
+
+    process = os.fork()
+    if process == 0:
+        os._exit(torch.cuda._is_in_bad_fork() or torch.xpu._is_in_bad_fork())
+    return os.waitpid(process, 0)[1] != 0
+
+
+def _import_name(name: str) -> None:
+    """Import a module, or an attribute of one. Errors are ignored: the worker's own import raises them again."""
+    module, _, attribute = name.rpartition(".")
+    with contextlib.suppress(Exception, SystemExit):
+        if not module or not hasattr(importlib.import_module(module), attribute):
+            importlib.import_module(name)
+
+
+def affects_imports(name: str, read: frozenset[str]) -> bool:
+    """Whether the result of imports, which were seen to read some variables, may depend on an environment variable."""
+    return name == UNKNOWN or name in read or (name.startswith(READ_EARLY) and not name.startswith(READ_LATE))
+
+
+def differ(one: Mapping[str, str], other: Mapping[str, str], read: frozenset[str]) -> bool:
+    return any(one.get(name) != other.get(name) and affects_imports(name, read) for name in one.keys() | other.keys())
+
+
+def first_environment() -> dict[str, str]:
+    words = Path("/proc/self/environ").read_bytes().split(b"\0")
+    return dict(os.fsdecode(word).split("=", 1) for word in words if b"=" in word)
+
+
+SIGNAL_HANDLERS = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGHUP: signal.SIG_DFL,
+    signal.SIGUSR1: signal.SIG_DFL,
+}
+"""Python's defaults."""
+_ARG_START, _ARG_END = 45, 46  # indices of the fields of /proc/self/stat, counted from the state
+
+
+def become_worker(
+    words: Sequence[str], environment: Mapping[str, str], folder: str, descriptors: Sequence[int], agent: int
+) -> None:
+    """Set up this process as `python -u WORDS...` would be set up; closes the descriptors of its standard streams."""
+    import numpy
+    import torch
+
+    os.setsid()
+    for number, handler in SIGNAL_HANDLERS.items():
+        signal.signal(number, handler)
+    for standard, descriptor in enumerate(descriptors):
+        os.dup2(descriptor, standard)
+        os.close(descriptor)
+    os.environ.clear()
+    os.environ.update(environment)
+    os.chdir(folder)
+    sys.orig_argv[:] = [*PYTHON, *words]
+    show_command(sys.orig_argv)
+    bootstrap.die_with_parent(agent)
+    sys.excepthook = sys.__excepthook__
+    if NODE_SOCKET in os.environ:
+        last_words.install()
+    torch.default_generator.seed()  # else all workers would draw the same random numbers
+    numpy.random.seed()
+
+
+def show_command(words: Sequence[str]) -> None:
+    """Make `ps` and `pgrep` show this command line, cut to the length of the process's original one."""
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
+    text = b"\0".join(map(os.fsencode, words))[: end - start - 1]
+    if 0 < start < end:
+        ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
+
+
+def end(error: BaseException | None) -> NoReturn:
+    """Show the exception that has ended a worker's code, if any, and end this process.
+
+    Python does the same, and then slowly cleans up memory that the kernel frees anyway.
+    """
+    status = 0
+    if isinstance(error, SystemExit):
+        status = error.code if isinstance(error.code, int) else int(error.code is not None)
+        if isinstance(error.code, str):
+            sys.stderr.write(error.code + "\n")
+    elif error is not None:
+        status, sys.last_value = 1, error  # as Python sets it
+        try:
+            sys.excepthook(type(error), error, error.__traceback__)
+        except SystemExit as chosen:
+            status = chosen.code if isinstance(chosen.code, int) else 1
+    threading._shutdown()  # type: ignore[attr-defined]
+    atexit._run_exitfuncs()
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            stream.flush()
+    ctypes.CDLL(None).fflush(None)
+    if type(error) is KeyboardInterrupt:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        os.kill(os.getpid(), signal.SIGINT)
+    os._exit(status & 0xFF)
+
+
+class Server:
+    def __init__(self, agent: int, channel: socket.socket) -> None:
+        self._agent, self._channel = agent, channel
+        self._workers: dict[int, int] = {}  # the process id of each, by a descriptor that tells of its end
+        for number in SIGNAL_HANDLERS:
+            signal.signal(number, signal.SIG_IGN)
+        self._environment = first_environment()
+        told = self._receive()[0]
+        words = told["words"]
+        is_script = words[0].lower().endswith(".py")
+        sys.path[0] = os.path.dirname(os.path.realpath(words[0])) if is_script else os.getcwd()
+        imports = started_script.read(words, sys.path)
+        keep_unions_as_written()
+        self._read = import_early(imports)
+        self._usable = (
+            (is_script or words[0] == "-m")
+            and not sys.flags.safe_path
+            and threading.active_count() == 1
+            and not has_used_accelerator()
+            and not any(affects_imports(name, self._read) for name in imports.variables)
+        )
+        for name in told["modules"]:
+            _import_name(name)
+        for one in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
+            if (known := one.peek()) and known[1].__module__ == "torch.library":
+                one.atexit = False  # each worker would take back all operators of torch as it ends
+        self._answer(ready=1)
+
+    def serve(self) -> Sequence[str]:
+        """Fork workers until the agent ends. Returns only in a forked worker: its command, without `python -u`."""
+        gc.collect()
+        gc.freeze()  # the garbage collector would write to the memory that workers share
+        bootstrap.die_with_parent(self._agent, number=0)
+        while True:
+            try:
+                self._watch_workers()
+                request, descriptors = self._receive()
+            except SystemExit:
+                for worker in self._workers.values():
+                    kill_session(worker)
+                raise
+            if self._usable and not differ(self._environment, request["environment"], self._read):
+                if self._fork():
+                    self._channel.close()
+                    for descriptor in self._workers:
+                        os.close(descriptor)
+                    become_worker(**request, descriptors=descriptors, agent=self._agent)
+                    return request["words"]
+            else:
+                self._answer(pid=0)
+            for descriptor in descriptors:
+                os.close(descriptor)
+
+    def _watch_workers(self) -> None:
+        """Wait for the agent, and forget workers that end meanwhile: the agent ends what those have started.
+
+        If they have ended with the agent, its connection breaks a moment later.
+        """
+        channel = self._channel.fileno()
+        while channel not in (ready := select.select([channel, *self._workers], [], [])[0]):
+            if select.select([channel], [], [], AGENT_ENDS_S)[0]:
+                return
+            for descriptor in ready:
+                del self._workers[descriptor]
+                os.close(descriptor)
+
+    def _fork(self) -> bool:
+        """Fork a worker; true in the worker. Its first parent ends at once: the kernel then gives it to the agent."""
+        pid_reader, pid_writer = os.pipe()
+        start_reader, start_writer = os.pipe()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads, such as numpy's
+            intermediate = os.fork()
+        if intermediate == 0:
+            os.close(start_writer)
+            with contextlib.suppress(OSError):
+                worker = os.fork()
+                if worker == 0:
+                    os.close(pid_reader)
+                    os.close(pid_writer)
+                    if not os.read(start_reader, 1):  # the server is dead: the agent doesn't know this process
+                        os._exit(bootstrap.EXIT_ORPHAN)
+                    os.close(start_reader)
+                    return True
+                os.write(pid_writer, worker.to_bytes(PID_BYTES))
+            os._exit(0)
+        os.close(pid_writer)
+        os.close(start_reader)
+        worker = int.from_bytes(os.read(pid_reader, PID_BYTES))
+        os.close(pid_reader)
+        os.waitpid(intermediate, 0)
+        if worker and parent(worker) != self._agent:  # not supported by this kernel
+            os.kill(worker, signal.SIGKILL)
+            worker, self._usable = 0, False
+        self._answer(pid=worker)
+        if worker:
+            if (descriptor := open_process(worker)) is not None:
+                self._workers[descriptor] = worker
+            os.write(start_writer, b"1")
+        os.close(start_writer)
+        return False
+
+    def _answer(self, **values: int) -> None:
+        with _until_agent_ends():
+            send_message(self._channel, values)
+
+    def _receive(self) -> tuple[dict[str, Any], list[int]]:
+        with _until_agent_ends():
+            return receive_message(self._channel)
+
+
+@contextlib.contextmanager
+def _until_agent_ends() -> Iterator[None]:
+    """End this process, without a message, when the connection to the agent breaks."""
+    try:
+        yield
+    except OSError:
+        sys.exit()
+
+
+def serve(channel: socket.socket, agent: int) -> NoReturn:
+    """Be the fork server of an agent; in each forked process, be the worker."""
+    error: BaseException | None = None
+    try:
+        show_command(["elaswave: fork server"])
+        bootstrap.die_with_parent(agent)
+        started_script.run(Server(agent, channel).serve())
+    except BaseException as raised:
+        error = raised
+    end(error)
+
+
+class AdoptedProcess(subprocess.Popen[bytes]):
+    """A child process that was not started here."""
+
+    def __init__(self, pid: int, args: Sequence[str]) -> None:
+        self.pid, self.args, self.returncode = pid, list(args), None
+        self.stdin = self.stdout = self.stderr = None
+        self._child_created, self._waitpid_lock, self._sigint_wait_secs = True, threading.Lock(), 0.0
+
+
+VARIABLE = "ELASWAVE_FORK_SERVER"  # 0 disables the fork server
+STARTS_MAX = 3
+IMPORT_TIMEOUT_S = 120.0
+FORK_TIMEOUT_S = 15.0
+STOP_TIMEOUT_S = 5.0
+_PR_SET_CHILD_SUBREAPER = 36
+
+
+class ForkServer:
+    """Starts the fork server, which imports in the background, and restarts it when it has died.
+
+    Args:
+        words: the workers' command, without `python -u`.
+        modules: to import besides those of the script, whatever variables they read or threads they start.
+        environment: of the workers, as far as it is known yet.
+    """
+
+    def __init__(
+        self, words: Sequence[str], modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
+    ) -> None:
+        self._told = {"words": list(words), "modules": list(modules)}
+        self._environment, self._folder = environment, os.getcwd()
+        self._starts, self._is_first = 0, True
+        self._start()
+
+    def _start(self) -> None:
+        self._starts, self._ready = self._starts + 1, False
+        if self._starts > STARTS_MAX:
+            return  # `fork` would not use it
+        self._socket, theirs = socket.socketpair()
+        self._socket.settimeout(FORK_TIMEOUT_S)
+        agent, environment = os.getpid(), {**self._environment, **bootstrap.variables(self._environment)}
+        with adopting():
+            if _can_serve(environment):
+                pid = os.fork()
+                if pid == 0:
+                    self._socket.close()
+                    serve(theirs, agent)
+                self._process: subprocess.Popen[bytes] = AdoptedProcess(pid, [])
+            else:
+                room = "." * len(" ".join(self._told["words"]))  # workers overwrite the server's command line
+                self._process = subprocess.Popen(
+                    [*PYTHON, "-m", __name__, str(theirs.fileno()), str(agent), room],
+                    env=environment,
+                    cwd=self._folder,
+                    stdin=subprocess.DEVNULL,
+                    pass_fds=[theirs.fileno()],
+                    start_new_session=True,
+                )
+        theirs.close()
+        send_message(self._socket, self._told)
+
+    def fork(
+        self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
+    ) -> AdoptedProcess | None:
+        """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
+        if self._starts > STARTS_MAX:
+            return None
+        patience_s, self._is_first = IMPORT_TIMEOUT_S if self._is_first else 0.0, False
+        try:
+            if not self._ready:
+                if not select.select([self._socket], [], [], patience_s)[0]:
+                    return None
+                self._ready = bool(receive_message(self._socket)[0]["ready"])
+            request = {"words": list(words), "environment": dict(environment), "folder": os.getcwd()}
+            with adopting():
+                send_message(self._socket, request, [0, stdout, stderr])
+                pid = receive_message(self._socket)[0]["pid"]
+        except (OSError, ValueError, KeyError):
+            self.stop()
+            self._start()
+            return None
+        return AdoptedProcess(pid, [*PYTHON, *words]) if pid else None
+
+    def stop(self) -> None:
+        """Kill the server. Its workers keep running."""
+        self._process.kill()
+        self._process.wait(STOP_TIMEOUT_S)
+        self._socket.close()  # a living server would take this for the end of the agent
+
+
+def _can_serve(environment: Mapping[str, str]) -> bool:
+    """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread."""
+    same = not differ(first_environment(), environment, frozenset())
+    return same and "torch" in sys.modules and threading.active_count() == 1
+
+
+@contextlib.contextmanager
+def adopting() -> Iterator[None]:
+    """In this context, descendants of this process become its children when their parent ends."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    try:
+        yield
+    finally:
+        libc.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
+
+
+_server: ForkServer | None = None
+
+
+def start(words: Sequence[str]) -> None:
+    global _server
+    if _server is None and words and os.environ.get(VARIABLE) != "0":
+        _server = ForkServer(words)
+
+
+def stop() -> None:
+    global _server
+    if _server is not None:
+        _server.stop()
+        _server = None
+
+
+def fork(command: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
+    """Start a worker with this agent's fork server. Returns None if the agent has to start it itself."""
+    if _server is None or tuple(command[: len(PYTHON)]) != PYTHON:
+        return None
+    return _server.fork(command[len(PYTHON) :], environment, stdout, stderr)
+
+
+if __name__ == "__main__":
+    serve(socket.socket(fileno=int(sys.argv[1])), int(sys.argv[2]))

@@ -1,0 +1,217 @@
+"""torchrun's local agent with three changes: only the dead worker is replaced, a signal is a planned leave, and the
+whole group is never restarted.
+
+torch kills all local workers when one fails; `PerRankContext` overrides the method that does so.
+"""
+
+import contextlib
+import importlib
+import logging
+import os
+import signal
+import threading
+from collections.abc import Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch.distributed.elastic.multiprocessing.api as processes
+import torch.distributed.launcher.api as launcher
+from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec, WorkerState
+from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
+from torch.distributed.elastic.multiprocessing.api import RunProcsResult, SubprocessContext
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.errors import Fenced, LaunchError
+from elaswave.launch import notices, spot
+from elaswave.launch.launcher.local_workers import LocalWorkers, WorkerHandler, wait_end
+from elaswave.launch.launcher.output import WaitNotice
+
+if TYPE_CHECKING:
+    from elaswave.launch.rendezvous import ElasticRendezvous
+
+ANY_WORKERS = "elaswave.launch.unedited.workers"
+"""`LocalWorkers` that also serve scripts without elaswave. Found by name, as it stands above this package."""
+SPARE_DELAY = "ELASWAVE_SPARE_DELAY_S"
+DEFAULT_SPARE_DELAY_S = 3.0
+EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
+OTHERS_S = 2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
+TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
+
+log = logging.getLogger("elaswave.launch")
+
+
+class PerRankContext(SubprocessContext):
+    """A torch process context in which one failed worker doesn't end the others."""
+
+    workers: LocalWorkers
+
+    def _poll(self) -> RunProcsResult | None:
+        return self.workers.poll()
+
+    def _close(self, death_sig: signal.Signals, timeout: int = 30) -> None:
+        self.workers.end_all()  # with SIGKILL, as SIGTERM would only make them leave after the step
+        self.workers.stop()
+        super()._close(death_sig, timeout)
+
+
+class ElasticAgent(LocalElasticAgent):
+    def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
+        super().__init__(spec, *args, **kwargs)
+        self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
+        self._handler.local_world_size = spec.local_world_size
+        self._notice = notices.Notice()
+        self._notices = notices.of_launchers()
+        self._spot_notice = threading.Event()
+        self._why_leaving = ""  # if not for a signal
+        notices.outlast_terminal()
+
+    def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
+        processes.get_subprocess_handler = WorkerHandler  # type: ignore[assignment]  # the context starts workers with it
+        with _hangups_as_before():
+            pids = super()._start_workers(worker_group)
+        context = self._pcontext
+        if type(context) is SubprocessContext:  # a function entry point keeps torch's own behaviour
+            context.__class__ = PerRankContext
+            settings, max_nodes = self._handler.settings, self._handler._params.max_nodes
+            wait_s, start_s = settings.wait_for_workers_s, settings.start_timeout_s
+            context.workers = importlib.import_module(ANY_WORKERS).Workers(  # type: ignore[attr-defined]
+                context,
+                self._handler.node(),
+                worker_group.spec.max_restarts,
+                spares=settings.spares,
+                spare_delay_s=float(os.environ.get(SPARE_DELAY, DEFAULT_SPARE_DELAY_S)),
+                notice=WaitNotice(SYSTEM.monotonic(), settings.min_workers, wait_s, max_nodes, start_s),
+            )
+            if settings.spot_cloud:
+                self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
+            if threading.current_thread() is threading.main_thread():
+                for number in self._notices:
+                    signal.signal(number, self._on_notice)
+        return pids
+
+    def _on_notice(self, number: int, _frame: FrameType | None) -> None:
+        """Leave at the next check; a second signal kills all workers of this node at once."""
+        if not self._notice.take(number):
+            self._handler.leaving = True
+            return
+        if isinstance(self._pcontext, PerRankContext):
+            self._pcontext.workers.end_all()
+        os._exit(128 + number)
+
+    def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
+        context = self._pcontext
+        if not isinstance(context, PerRankContext):
+            return super()._monitor_workers(worker_group)
+        self._check_other_notices()
+        if self._handler.leaving:
+            self._leave(context)
+            if status := self._status_after_leave(context):
+                raise SystemExit(status)
+            return RunResult(
+                state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
+            )
+        self._check_membership(context)
+        if self._handler.leaving:  # it was told to while it looked for its job
+            return RunResult(state=WorkerState.HEALTHY)
+        self._update_pids(context, worker_group)
+        result = super()._monitor_workers(worker_group)
+        if result.state is WorkerState.HEALTHY:
+            self._update_pids(context, worker_group)
+        elif result.state is WorkerState.FAILED:
+            context.workers.end_all()
+            raise LaunchError(context.workers.reason)  # every rank has used up its own restarts
+        return result
+
+    def _check_other_notices(self) -> None:
+        """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
+        if self._handler.leaving:
+            return
+        if self._spot_notice.is_set():
+            self._why_leaving = "the cloud takes this machine back"
+        elif self._handler.node().is_told_to_stop:
+            self._why_leaving = "another node has got notice"
+        self._handler.leaving |= bool(self._why_leaving)
+
+    def _exit_barrier(self) -> None:
+        """After the end of this node's workers, wait until the view has no members."""
+        if not isinstance(self._pcontext, PerRankContext):
+            super()._exit_barrier()
+        else:
+            self._handler.wait_for_others(Deadline(self._exit_barrier_timeout))
+
+    def _check_membership(self, context: PerRankContext) -> None:
+        """If this node was fenced, rejoin as a new node with new workers; raise any other error of the service."""
+        service = self._handler.node()
+        error = service.error
+        if error is None or (service.view is not None and service.view.finished) or not context.workers.needs_job:
+            return
+        if not isinstance(error, Fenced):
+            context.workers.let_end(Deadline(self._handler.settings.leave_timeout_s))
+            if not context.workers.needs_job:  # known only when the worker that has failed has told why
+                return
+            raise error
+        log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
+        context.workers.end_all()
+        service = self._handler.enter()
+        if not self._handler.leaving:
+            context.workers.start_all(service)
+
+    def _update_pids(self, context: PerRankContext, worker_group: WorkerGroup) -> None:
+        """Copy the pids of replaced workers to the worker group: the base class checks that both lists are equal."""
+        for local_rank, pid in context.pids().items():
+            worker_group.workers[local_rank].id = pid
+
+    def _leave(self, context: PerRankContext) -> None:
+        timeout_s, name = self._handler.settings.leave_timeout_s, (self._notice.signal or signal.SIGTERM).name
+        if not self._handler.is_below:
+            when = "" if context.workers.own_processes else " after the current step"
+            hint = "" if self._why_leaving else "; repeat it to end at once"
+            log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", self._why_leaving or name, when, timeout_s, hint)
+        if self._handler.settings.stop_together:
+            self._handler.node().stop_job()
+        context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
+        context.workers.end_newcomers()
+        is_interrupt, is_at_rest = self._notice.signal == signal.SIGINT, self._handler.node().at_rest()
+        self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt)
+        if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
+            for handler in context.subprocess_handlers.values():
+                if handler.proc.returncode is None:
+                    os.kill(handler.proc.pid, signal.SIGINT)
+        deadline = Deadline(timeout_s if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
+        for handler in context.subprocess_handlers.values():
+            wait_end(handler, deadline)
+        context.close(signal.SIGTERM)
+
+    def _status_after_leave(self, context: PerRankContext) -> int:
+        service = self._handler.node()
+        settings = self._handler.settings
+        # a scheduler that stops all together may kill the others as soon as this node has ended
+        view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else OTHERS_S))
+        if view is not None and view.finished:
+            return 0
+        if view is not None and context.workers.others_go_on(view) and not settings.stop_together:
+            return settings.leave_status
+        return 128 + (self._notice.signal or signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def _hangups_as_before() -> Iterator[None]:
+    """Go on ignoring SIGHUP if `nohup` has asked for that, although torch sets its handlers while it starts workers."""
+    is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+    if is_ignored and TORCH_SIGNALS in os.environ:
+        names = [name for name in os.environ[TORCH_SIGNALS].split(",") if name.strip() != signal.SIGHUP.name]
+        os.environ[TORCH_SIGNALS] = ",".join(names)
+    yield
+    if is_ignored and threading.current_thread() is threading.main_thread():
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
+
+
+def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:
+    """Our agent for our rendezvous, torch's for any other."""
+    ours = spec.rdzv_handler.get_backend() == "elaswave"
+    return (ElasticAgent if ours else LocalElasticAgent)(spec, *args, **kwargs)
+
+
+def install() -> None:
+    """Make torchrun use our agent; call this before `launch_agent` looks the class up."""
+    launcher.LocalElasticAgent = make_agent  # type: ignore[misc,assignment]

@@ -1,0 +1,221 @@
+"""What an agent shows: its workers' logs and errors, that the job waits, the node's events, and the monitoring page."""
+
+import contextlib
+import math
+import os
+import re
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from torch.distributed.elastic.multiprocessing.api import SubprocessContext
+from torch.distributed.elastic.multiprocessing.tail_log import TailLog
+
+from elaswave.base.topology import View
+from elaswave.launch.last_words import LastWords
+
+TERMINAL = ""  # torch's value for "not redirected"
+
+
+class Destination(NamedTuple):
+    """The three files of one process, in torch's notation: empty is the terminal, /dev/null discards."""
+
+    stdout: str
+    stderr: str
+    error_file: str
+
+
+class WorkerLogs:
+    """Gives replacements new log files, `stdout.r<n>.log`: torch would truncate the old ones and confuse the tails."""
+
+    def __init__(self, context: SubprocessContext) -> None:
+        self._context = context
+        self._tails: list[TailLog] = []
+
+    def for_restart(self, local_rank: int, count: int) -> Destination:
+        paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
+        return _writable(Destination(*(_numbered(path[local_rank], count) for path in paths)))
+
+    def for_spare(self, count: int) -> Destination:
+        context = self._context
+        error_file = Path(context.error_files[0])
+        if str(error_file) != os.devnull:
+            error_file = error_file.parent.parent / f"spare{count}" / "error.json"
+        stdout, stderr = (error_file.with_name(name) for name in ("stdout.log", "stderr.log"))
+        return _writable(Destination(_like(context.stdouts, stdout), _like(context.stderrs, stderr), str(error_file)))
+
+    def switch(self, local_rank: int, to: Destination) -> None:
+        for paths, path in ((self._context.stdouts, to.stdout), (self._context.stderrs, to.stderr)):
+            before, paths[local_rank] = paths[local_rank], path
+            if before != path and before not in (TERMINAL, os.devnull):
+                self._retail(local_rank, before, path)
+        self._context.error_files[local_rank] = to.error_file
+
+    def stop(self) -> None:
+        for tail in self._tails:
+            tail.stop()
+
+    def _retail(self, local_rank: int, before: str, path: str) -> None:
+        for tail in [*_tails_of(self._context), *self._tails]:
+            if tail._log_files.get(local_rank) != before:
+                continue
+            tail._finished_events[local_rank].set()
+            successor = TailLog(
+                tail._name,
+                {local_rank: path},
+                tail._dst,
+                tail._log_line_prefixes,
+                log_line_filter=getattr(tail, "_log_line_filter", lambda _: True),
+            )
+            if path != TERMINAL:
+                self._tails.append(successor.start())
+            if tail in self._tails:
+                self._tails.remove(tail)
+                tail.stop()
+
+
+def _tails_of(context: SubprocessContext) -> list[TailLog]:
+    """torch's own tails: a list, or before torch 2.11 one attribute per stream."""
+    tails = getattr(context, "_tail_logs", None)
+    if tails is None:
+        tails = [getattr(context, "_stdout_tail", None), getattr(context, "_stderr_tail", None)]
+    return [tail for tail in tails if tail is not None]
+
+
+def _writable(destination: Destination) -> Destination:
+    """Make the folders of these files: those of a long job may have been cleaned away, as from /tmp after ten days."""
+    for path in set(destination) - {TERMINAL, os.devnull}:
+        with contextlib.suppress(OSError):  # the start of the process fails if it needs the file, and is tried again
+            Path(path).parent.mkdir(parents=True, exist_ok=True)
+    return destination
+
+
+def _numbered(path: str, count: int) -> str:
+    """`stdout.log` or `stdout.r1.log` -> `stdout.r2.log`."""
+    if path in (TERMINAL, os.devnull):
+        return path
+    stem, _, suffix = os.path.basename(path).partition(".")
+    suffix = suffix.rpartition(".")[2]
+    return os.path.join(os.path.dirname(path), f"{stem}.r{count}.{suffix}")
+
+
+def _like(paths: dict[int, str], path: Path) -> str:
+    """`path` if any rank logs to a file, as a spare may replace any of them."""
+    if set(paths.values()) - {TERMINAL, os.devnull}:
+        return str(path)
+    return os.devnull if set(paths.values()) == {os.devnull} else TERMINAL
+
+
+KINDS_MAX = 50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
+
+
+def kind_of(error: str) -> str:
+    """The error without its numbers, such as sample indices or addresses, by which equal errors are recognized."""
+    return re.sub(r"0x[0-9a-f]+|\d+", "0", error)
+
+
+@dataclass(slots=True)
+class ToldErrors:
+    _counts: Counter[str] = field(default_factory=Counter)
+
+    def line(self, who: str, words: LastWords) -> str:
+        kind = kind_of(words.error)
+        self._counts[kind] += 1
+        count = self._counts[kind]
+        if count > 1:
+            return f"{who} ended with the same error ({count} times now)"
+        if len(self._counts) > KINDS_MAX:
+            return f"{who} ended with an error: {words.error}"
+        return f"{who} ended with an error:\n{words.trace or words.error}".rstrip()
+
+    def show(self, who: str, words: LastWords) -> None:
+        sys.stderr.write(f"elaswave: {self.line(who, words)}\n")
+        sys.stderr.flush()
+
+
+FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
+PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
+EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
+
+
+@dataclass(slots=True)
+class WaitNotice:
+    now: float  # when the agent started
+    min_workers: int  # with fewer the job pauses
+    wait_s: float  # how long the job waits for missing workers before it fails
+    max_nodes: int = 1  # limit of the job
+    start_s: float = 0.0  # how long it waits for workers that start up
+    _next_forming_s: float = FORMING_S
+    _reported_paused: int | None = None
+    _paused_since: float | None = None
+
+    def look(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
+        """A line for the user, or None; `waits_for` tells what a job that does not form lacks, if this node knows.
+
+        Each pause gives one, and another when the number of workers changes. A job that does not form gives one each
+        time it has taken twice as long.
+        """
+        if view is None:
+            if now - self.now < self._next_forming_s:
+                return None
+            self._next_forming_s *= 2
+            return (
+                f"the job has not begun yet: {waits_for() or 'some nodes or workers are not ready'}. It waits "
+                f"{self.wait_s:g} s for missing ones, and {self.start_s:g} s for those that download or load something"
+            )
+        self._next_forming_s = math.inf  # a node that joins again has no view for a moment, but the job has begun
+        if not view.paused:
+            resumed, self._reported_paused = self._reported_paused is not None and not view.finished, None
+            self._paused_since = None
+            return f"the job resumes with {len(view.members)} workers" if resumed else None
+        self._paused_since = now if self._paused_since is None else self._paused_since
+        patience_s = PAUSED_S if view.members else EMPTY_S
+        if now - self._paused_since < patience_s or self._reported_paused == len(view.members):
+            return None
+        self._reported_paused = len(view.members)
+        room = len({member.node_id for member in view.members}) < self.max_nodes > 1
+        return (
+            f"the job is paused and waits {self.wait_s:g} s for more workers: it has {len(view.members)}, "
+            f"elasticity.min_workers = {self.min_workers}; "
+            + (
+                "start another torchrun with the same --rdzv-id and endpoint "
+                f"(the job takes up to {self.max_nodes} nodes, --nnodes)"
+                if room
+                else "restart it with more workers"
+            )
+        )
+
+
+STOP_TIMEOUT_S = 5.0
+REMOVED = ("ELASWAVE_SUPERVISE", "ELASWAVE_SUPERVISED")  # variables that would turn the process into a supervisor
+
+
+class Monitor:
+    """Runs `elaswave serve` at `listen` while the agent lives; waits while another agent of this host has the port."""
+
+    def __init__(self, listen: str) -> None:
+        self._listen = listen
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self, run_folder: Path) -> None:
+        self.stop()
+        if not self._listen:
+            return
+        command = ["-m", "elaswave.launch.bootstrap", "elaswave.cli.main", "serve", str(run_folder)]
+        environment = {name: value for name, value in os.environ.items() if name not in REMOVED}
+        self._process = subprocess.Popen(
+            [sys.executable, *command, "--patient", "--listen", self._listen],
+            env={**environment, "ELASWAVE_PARENT_PID": str(os.getpid())},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+        )
+
+    def stop(self) -> None:
+        if self._process is not None:
+            self._process.kill()
+            self._process.wait(STOP_TIMEOUT_S)
+            self._process = None

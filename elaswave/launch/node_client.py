@@ -1,0 +1,352 @@
+"""A worker's side of the control plane: join, receive views, report progress, leave. Imports no torch."""
+
+import collections
+import contextlib
+import os
+import secrets
+import select
+import socket
+import threading
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from signal import SIGINT
+from typing import Self
+
+from elaswave.base.clock import Deadline
+from elaswave.base.processes import Life
+from elaswave.base.topology import View
+from elaswave.control.protocol import messages as msg
+from elaswave.control.protocol.handshake import WORKER_CONTEXT, job_secret
+from elaswave.control.protocol.wire import Channel, Closed, Stream
+from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
+from elaswave.launch.arrival import is_on_host, is_spare, take_over
+from elaswave.launch.last_words import HERE
+
+
+@dataclass(slots=True, eq=False)
+class NodeClientCore:
+    # identify this process; the last two are empty before the node's welcome
+    worker_id: str
+    node_id: str = ""
+    host_id: str = ""
+    rank: int = -1  # -1 until it has joined
+    local_rank: int | None = None  # the local rank that a spare has taken over; None before
+    leaving: bool = False  # the node asked for a planned leave at the next step boundary
+    is_interrupted: bool = False  # the reason for that is Ctrl-C
+    spares: int = 0  # how many spares are ready on this node
+    view: View | None = None  # the newest one
+    verdict: ElasWaveError | None = None  # why this worker must stop; None while it may go on
+    on_view: Callable[[View], None] | None = None  # called with every new view
+    memory: int = 0  # inode of the page of its life mutex, which identifies its process's memory; 0 for none
+
+    def handle(self, message: msg.Message) -> None:
+        match message:
+            case msg.NewView():
+                self._new_view(msg.apply_delta(self.view, message))
+            case msg.WorkerWelcome():
+                self.node_id, self.host_id = message.node_id, message.host_id
+            case msg.Activate(local_rank=local_rank):
+                self.local_rank = local_rank
+            case msg.LeaveSoon(is_interrupt=is_interrupt):
+                self.leaving = True
+                self.is_interrupted |= is_interrupt
+            case msg.Spares(ready=ready):
+                self.spares = ready
+            case msg.Turned(turn=turn, reason=reason):
+                self.verdict = msg.ERRORS[turn](reason)
+            case _:
+                pass
+
+    def _new_view(self, view: View) -> None:
+        if self.view is not None and view.epoch <= self.view.epoch:
+            return
+        rank = view.rank_of(self.worker_id)
+        if rank is not None:
+            self.rank = rank
+        self.view = view
+        if self.on_view is not None:
+            self.on_view(view)
+
+
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
+RUN_ID = "ELASWAVE_RUN_ID"
+NODE_ID = "ELASWAVE_NODE_ID"
+WORKER_ID = "ELASWAVE_WORKER_ID"
+BIND = "ELASWAVE_BIND"
+"""The address on which a worker listens for other workers: the node's own, configured or detected."""
+LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
+"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it."""
+SPARE_POLL_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
+WHY_MAX = 256
+ERROR_MAX = 2000
+
+
+def given_local_rank() -> str:
+    return os.environ.get(LOCAL_RANK) or os.environ.get("LOCAL_RANK", "")
+
+
+def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
+    """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
+    before = int(environ.get("LOCAL_RANK", "0"))
+    changed = {name: str(local_rank) for name in (LOCAL_RANK, "LOCAL_RANK") if name in environ}
+    if "RANK" in environ:
+        changed["RANK"] = str(int(environ["RANK"]) - before + local_rank)
+    return changed
+
+
+class NodeClient(NodeClientCore):
+    """This process's connection to its node, for its main thread; `on_readable` and `wait_view` call `on_view`."""
+
+    def __init__(self, stream: Stream, life: Life, worker_id: str) -> None:
+        super().__init__(worker_id)
+        self._stream, self._life = stream, life
+        self._inbox: collections.deque[msg.Message] = collections.deque()
+        self._pulse = msg.Pulse()
+        self._stands_by = False
+        self._lock = threading.Lock()
+        self._stopping = threading.Event()
+        self._heartbeats: threading.Thread | None = None
+        self.told_to_end, self.memory = False, os.fstat(life.descriptor).st_ino
+
+    @classmethod
+    def connect(cls, *, deadline: Deadline, secret: bytes | None = None) -> Self:
+        """Connect this process to its node, at the socket that the environment names.
+
+        Raises LaunchError without a node, AuthenticationError if it has another secret, and RefusedError if it has
+        another protocol version, or this worker id is already connected.
+        """
+        client = cls(*_open_connection(secret))
+        try:
+            client._introduce(deadline)
+        except BaseException:
+            client.close()
+            raise
+        return client
+
+    def let_go(self) -> None:
+        """In a fork of this client's process: close the connection here, and leave it to that process."""
+        self._stream.close()
+        os.close(self._life.descriptor)
+
+    def reconnect(self, deadline: Deadline) -> None:
+        """After `let_go`: be the client of this process, with the worker id that the environment has now."""
+        on_view = self.on_view
+        NodeClient.__init__(self, *_open_connection(None))
+        self.on_view = on_view
+        self._introduce(deadline)
+
+    def _introduce(self, deadline: Deadline) -> None:
+        while not self._stream.channel.ready:
+            self._pump(deadline, "authenticate")
+        spare = is_spare()
+        local_rank = given_local_rank()
+        hello = msg.WorkerHello(
+            version=msg.VERSION,
+            worker_id=self.worker_id,
+            local_rank=int(local_rank) if local_rank.isdigit() and not spare else None,
+            spare=spare,
+        )
+        self._flush_all(deadline)
+        socket.send_fds(self._stream.socket, [self._stream.channel.frame(hello)], [self._life.descriptor])
+        while not self.node_id:
+            self._pump(deadline, "accept this worker")
+
+    def _flush_all(self, deadline: Deadline) -> None:
+        """Send everything queued, so that the descriptor travels with the first byte of the hello."""
+        while self._stream.unsent:
+            with self._lock:
+                self._stream.flush()
+            if self._stream.unsent:
+                self._wait(deadline, select.POLLOUT, "read its messages")
+
+    def _pump(self, deadline: Deadline, what: str) -> None:
+        with self._lock:
+            self._send_queued()
+        if not self._inbox:
+            self._wait(deadline, select.POLLIN, what)
+        self.on_readable()
+
+    def _wait(self, deadline: Deadline, events: int, what: str) -> None:
+        poll = select.poll()
+        poll.register(self._stream.fileno(), events)
+        if not poll.poll(deadline.left_s() * 1000):
+            raise DeadlineExceeded(f"the node did not {what} within {deadline.timeout_s:g} s")
+
+    def _send_queued(self) -> None:
+        try:
+            self._stream.flush()
+        except Closed:
+            pass  # the next read reports the reason
+
+    def join(
+        self, *, address: Mapping[str, object], config_digest: str, versions: Mapping[str, str], deadline: Deadline
+    ) -> View:
+        """Offer this worker as a member; returns the first view that contains it. A spare waits without a deadline.
+
+        `address`, by which other workers reach this one, has at most 4096 characters as JSON. Raises RefusedError when
+        configuration or versions differ from the job's, Dismissed when the job is finished, LaunchError when it has
+        failed, and Fenced when the node declared this worker dead.
+        """
+        self._post(msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
+        if is_spare():
+            self._wait_activated()
+            deadline = Deadline(deadline.timeout_s)
+        while self.view is None:
+            self._pump(deadline, "report a view with this worker in it")
+        return self.view
+
+    def place(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
+        """The local rank, and whether another process held it before.
+
+        A spare waits until it is needed or dismissed, or `until` is true; then it has no rank yet, and gets -1.
+        """
+        if not is_spare():
+            return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+        if self.local_rank is None:
+            self.stand_by()
+            self._wait_activated(lambda: until() and not is_on_host())
+        if self.local_rank is None:
+            return -1, False
+        os.environ.update(rank_variables(self.local_rank, os.environ))
+        take_over(self.local_rank)
+        return self.local_rank, True
+
+    def stand_by(self) -> None:
+        """Tell the node that this spare can take over a rank; it joins when it has one."""
+        if not self._stands_by:
+            self._stands_by = True
+            self._post(msg.Standby())
+
+    def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
+        while self.local_rank is None and not until():
+            with contextlib.suppress(DeadlineExceeded):
+                self._pump(Deadline(SPARE_POLL_S), "need this spare")
+
+    @property
+    def newest(self) -> View:
+        """The newest view that was received; only after `join`."""
+        if self.view is None:
+            raise RuntimeError("no view before join()")
+        return self.view
+
+    def fileno(self) -> int:
+        return self._stream.fileno()
+
+    def on_readable(self) -> None:
+        """Handle the messages that have arrived, without blocking; raises what `join` raises."""
+        try:
+            self._inbox.extend(self._stream.receive())
+        except Closed as closed:
+            self.verdict = self.verdict or Fenced(f"the node is gone: {closed}")
+        while self._inbox:  # if `on_view` raises, the next call handles the rest
+            self.handle(self._inbox.popleft())
+        if self.verdict is not None:
+            raise self.verdict
+        if self._stream.unsent:
+            with self._lock:
+                self._send_queued()
+
+    def handle(self, message: msg.Message) -> None:
+        super().handle(message)
+        if isinstance(message, msg.WorkerWelcome) and self._heartbeats is None:
+            self._heartbeats = threading.Thread(
+                target=self._beat, args=(message.heartbeat_s,), name="elaswave-heartbeat", daemon=True
+            )
+            self._heartbeats.start()
+
+    def wait_view(self, newer_than: int, deadline: Deadline) -> View:
+        while self.view is None or self.view.epoch <= newer_than:
+            self._pump(deadline, f"report a view newer than {newer_than}")
+        return self.view
+
+    def progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
+        """Report the point that this worker has reached. After `patience_s` there it counts as hung; 0: never."""
+        points = self._pulse.points + 1
+        HERE.step = step
+        self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
+
+    def waiting(self, waits: bool) -> None:
+        """Report with the next heartbeat whether this worker waits for others: then it doesn't count as hung."""
+        self._pulse = replace(self._pulse, points=self._pulse.points + 1, waiting=waits)
+
+    def rest(self) -> None:
+        """Report that a training has ended, and the script may now take as long as it likes."""
+        self.progress(HERE.step, msg.RESTS)
+        self._post(self._pulse)
+
+    def suspect(self, worker_id: str, why: str) -> None:
+        """Report that another worker doesn't respond; its node will check it."""
+        self._post(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
+
+    def awaits(self, worker_id: str, why: str, waited_s: float) -> None:
+        self._post(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s))
+
+    def depart(self, *, replace: bool = False) -> None:
+        """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""
+        self._post(msg.Depart(replace=replace))
+
+    def ask_to_leave(self, signal: int = 0) -> None:
+        """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
+        self.leaving = self.told_to_end = True
+        self.is_interrupted |= signal == SIGINT
+
+    def failing(self, error: str, *, lasting: bool = False) -> None:
+        """Tell the other workers the error with which this one is about to exit; `lasting`: the job can't continue."""
+        failed = {"error": error[:ERROR_MAX], "step": HERE.step, "epoch": HERE.epoch}
+        self._post(msg.Failed(worker_id=self.worker_id, lasting=lasting, **failed))
+
+    def finish(self) -> None:
+        """Report that this worker has done all its steps; from now on no lost worker is replaced."""
+        self._post(msg.Depart(fate=msg.Fate.FINISHED))
+
+    def _post(self, message: msg.Message) -> None:
+        with self._lock:
+            self._stream.channel.send(message)
+            self._send_queued()
+
+    def close(self) -> None:
+        """Deliver the queued messages, sign off and release the life mutex."""
+        self._stopping.set()
+        if self._stream.fileno() >= 0:
+            if self._stream.channel.ready:
+                self._post(msg.Bye())
+                with contextlib.suppress(ElasWaveError, Closed):
+                    self._flush_all(Deadline(CLOSE_TIMEOUT_S))
+            with self._lock:
+                self._stream.close()
+        self._life.release()
+
+    def _beat(self, interval_s: float) -> None:
+        """Send heartbeats from a separate thread, so that a long computation doesn't look like a dead process."""
+        while not self._stopping.wait(interval_s):
+            with self._lock:
+                if self._stream.fileno() < 0:
+                    return
+                if not self._stream.unsent:
+                    self._stream.channel.send(self._pulse)
+                self._send_queued()
+
+
+def _open_connection(secret: bytes | None) -> tuple[Stream, Life, str]:
+    """The connection to the node, what tells it of this process's death, and the worker id."""
+    path = os.environ.get(NODE_SOCKET, "")
+    if not path:
+        raise LaunchError(f"{NODE_SOCKET} is not set: start this with torchrun --rdzv-backend=elaswave")
+    worker_id = os.environ.get(WORKER_ID, "")
+    worker_id = worker_id if msg.is_id(worker_id) else secrets.token_hex(6)
+    secret = job_secret(os.environ.get(RUN_ID, "")) if secret is None else secret
+    life = Life()
+    return Stream(_dial(path), Channel(secret, initiator=True, context=WORKER_CONTEXT)), life, worker_id
+
+
+def _dial(path: str) -> socket.socket:
+    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        sock.connect("\0" + path[1:] if path.startswith("@") else path)
+    except OSError as error:
+        sock.close()
+        raise LaunchError(
+            f"cannot connect to the node's agent at {path}: {error.strerror}; check that torchrun still runs"
+        ) from error
+    return sock

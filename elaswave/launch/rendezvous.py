@@ -1,0 +1,313 @@
+"""The rendezvous handler behind `torchrun --rdzv-backend=elaswave`: every agent runs a node's service, and survivors
+are never restarted.
+
+torchrun loads this module through the entry point group `torchrun.handlers` while it is still importing itself, in
+every process that imports torch's rendezvous package: nothing heavy may be imported at its top.
+"""
+
+import dataclasses
+import gc
+import logging
+import os
+import sys
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from types import TracebackType
+from typing import TYPE_CHECKING, cast
+
+from torch.distributed.elastic.rendezvous.api import (
+    RendezvousHandler,
+    RendezvousInfo,
+    RendezvousParameters,
+    RendezvousStoreInfo,
+)
+
+from elaswave.base.clock import Deadline
+from elaswave.base.topology import LOOPBACK_ONLY
+from elaswave.errors import ElasWaveError, LaunchError
+from elaswave.launch import bootstrap
+from elaswave.launch.launcher.output import Monitor
+from elaswave.launch.notices import end_as_first_process
+from elaswave.run import run_folder
+
+if TYPE_CHECKING:
+    from torch.distributed import Store
+
+    from elaswave.config import Elasticity
+    from elaswave.control.service.node import NodeService
+
+WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
+WORKERS = "ELASWAVE_WORKERS"
+"""For workers: how many workers the job starts with. Unlike WORLD_SIZE it is the same for workers that join later."""
+LOOK_S = 0.2
+SEARCH_TOLD_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
+SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
+
+log = logging.getLogger("elaswave.launch")
+
+
+def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
+    return create_handler
+
+
+def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
+    """Check all settings before any process is started, and replace torchrun's agent by ours."""
+    from elaswave.control.protocol import handshake
+    from elaswave.launch.launch_settings import FOLLOWED, RANKS_PENDING, are_loopback, seeds_of, settings_of
+    from elaswave.launch.launcher import torch_contract
+
+    _show_our_errors_plainly()
+    end_as_first_process()
+    if os.environ.get(FOLLOWED) == "1":
+        log.setLevel(logging.ERROR)
+    if (message := torch_contract.too_old()) is not None:
+        raise LaunchError(message)
+    command = _command_of_workers()
+    settings = settings_of(params.config, os.environ, command[1:] if command[:1] == ["-m"] else [])
+    handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
+    if params.max_nodes == 1 or are_loopback(handler.seeds):
+        os.environ.update(handshake.variables_on_one_machine())
+    if params.min_nodes > 1 and are_loopback(handler.seeds):
+        remedy = "unless all run on this one, name a host that all can reach"
+        log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
+    found = torch_contract.problems()
+    if not found:
+        from elaswave.launch.launcher import fork_server, local_agent
+
+        os.environ.pop(bootstrap.SUPERVISE, None)
+        if params.max_nodes > 1 and not handler.is_below:  # `elaswave run` has one node, whatever it allows
+            os.environ[RANKS_PENDING] = "1"
+        local_agent.install()
+        fork_server.start(command)
+        gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster
+        return handler
+    handler.supervised = True
+    os.environ[bootstrap.SUPERVISE] = "1"
+    log.warning(
+        "elaswave: torchrun's agent cannot be replaced; each worker gets a supervisor instead "
+        "(start your own scripts with -m elaswave.launch.supervise): %s",
+        "; ".join(found),
+    )
+    return handler
+
+
+class ElasticRendezvous(RendezvousHandler):
+    """An agent's side of the control plane, as a rendezvous handler of torchrun.
+
+    Attributes:
+        local_world_size: workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
+        leaving: SIGTERM arrived: this node leaves, and the job continues.
+        supervised: torchrun's own agent runs the workers, and supervisors replace them.
+        is_below: another process of ElasWave runs this agent, and tells the user about signals.
+    """
+
+    def __init__(self, params: RendezvousParameters, settings: "Elasticity", seeds: list[tuple[str, int]]) -> None:
+        from elaswave.run.event_files import JsonlSink
+
+        self.settings, self.seeds = settings, seeds
+        self.local_world_size: int | None = None
+        self.leaving = False
+        self.supervised = False
+        self.is_below = bootstrap.PARENT_PID in os.environ
+        self._params = params
+        self._service: NodeService | None = None
+        self._events = JsonlSink()
+        self._monitor = Monitor(settings.monitor)
+        self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
+
+    def get_backend(self) -> str:
+        return "elaswave"
+
+    @property
+    def use_agent_store(self) -> bool:
+        return False  # otherwise workers would connect to a TCPStore at MASTER_ADDR:MASTER_PORT
+
+    def get_run_id(self) -> str:
+        return self._params.run_id
+
+    def is_closed(self) -> bool:
+        return False
+
+    def set_closed(self) -> None:
+        """Nothing to close: a job ends when its workers have finished."""
+
+    def num_nodes_waiting(self) -> int:
+        return 0  # any other value makes torchrun restart all local workers
+
+    def node(self) -> "NodeService":
+        """The node's service; exists only after `next_rendezvous`."""
+        if self._service is None:
+            raise LaunchError("the node's service is not running")
+        return self._service
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        """Start the node's service, find the job, and set the workers' environment, with their ranks at the start."""
+        from elaswave.launch.launch_settings import free_port
+
+        if self._service is None:
+            self.enter()
+        elif self.supervised:
+            raise self._service.error or LaunchError("a worker of this node failed for good; see its message above")
+        # torchrun then assigns ranks without the store, on which nodes that join later would block
+        os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
+        # a run that goes on with other workers may keep its steps: with the number that it began with
+        os.environ.setdefault(WORKERS, str(self._params.min_nodes * (self.local_world_size or _workers_per_node())))
+        index = self.node().node_index
+        size = max(index + 1, self._params.min_nodes)
+        store = RendezvousStoreInfo("127.0.0.1", free_port())  # for a script that creates its own process group
+        return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
+
+    def enter(self) -> "NodeService":
+        """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
+        from elaswave.launch.launch_settings import for_workers
+
+        self._stop_service()  # the fork server stays, for the workers that are started next
+        former_peers = [] if self._service is None else self._service.peers
+        service = self._service = self._make_service(former_peers)
+        service.start()
+        if not self._await_admission(service):
+            return service
+        folder = self._folder_of(service.job_started)
+        self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
+        self._monitor.start(folder)
+        os.environ.update(service.worker_env() | for_workers(self.settings))
+        os.environ[run_folder.VARIABLE] = str(folder)
+        os.environ[bootstrap.PARENT_PID] = str(os.getpid())
+        return service
+
+    def _await_admission(self, service: "NodeService") -> bool:
+        """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
+        silence = Deadline(SEARCH_TOLD_S)
+        while not service.wait_admitted(Deadline(LOOK_S)):
+            if self.leaving:
+                return False
+            if silence.passed():
+                silence = Deadline(2 * silence.timeout_s)
+                log.warning("elaswave: %s", service.waits_for())
+        return True
+
+    def shutdown(self) -> bool:
+        from elaswave.launch.launcher import fork_server
+
+        fork_server.stop()  # it may still import for workers that this agent has never started
+        self._stop_service()
+        return True
+
+    def wait_for_others(self, deadline: Deadline) -> None:
+        """After the end of this node's workers, wait until the view has no members, or this node leaves the job."""
+        while not (self.leaving or deadline.passed()):
+            view = self.node().wait_empty(Deadline(LOOK_S))
+            if view is None or not view.members or self.node().error is not None:
+                return
+
+    def _stop_service(self) -> None:
+        self._monitor.stop()
+        if self._service is not None:
+            self._service.stop()
+
+    def _folder_of(self, started: str) -> Path:
+        return self._known_folder or run_folder.of_torchrun(self.get_run_id(), started, os.environ)
+
+    def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
+        from elaswave.control.detector import Timeouts
+        from elaswave.control.protocol.handshake import Tls, job_secret
+        from elaswave.control.service.node import NodeService
+        from elaswave.launch.launch_settings import GRACE
+        from elaswave.run.events import Recorder
+
+        timeouts = Timeouts.from_settings(self.settings)
+        if os.environ.get(GRACE) or self._params.max_nodes == 1:  # a single-node job has no other primary
+            timeouts = dataclasses.replace(timeouts, grace_s=float(os.environ.get(GRACE) or SINGLE_NODE_GRACE_S))
+        run_id = self.get_run_id()
+        # all nodes must derive the same path before they have agreed on anything
+        witness_folder = self._known_folder or run_folder.parent_of_runs(os.environ)
+        return NodeService(
+            run_id=run_id,
+            secret=job_secret(run_id),
+            seeds=self.seeds,
+            bind=self._bind_address(),
+            expected_workers=self.local_world_size or _workers_per_node(),
+            min_nodes=self._params.min_nodes,
+            max_nodes=self._params.max_nodes,
+            folder_of=self._folder_of,
+            min_workers=self.settings.min_workers,
+            run_folder=witness_folder,
+            former_peers=former_peers,
+            timeouts=timeouts,
+            recorder=Recorder((self._events,), {"pid": os.getpid()}),
+            tls=Tls.from_settings(self.settings),
+        )
+
+    def _bind_address(self) -> str:
+        """The configured address; otherwise that of the interface towards the first seed on another host."""
+        from elaswave.control.service.reactor import own_address
+
+        if "bind" in self.settings.model_fields_set:
+            return self.settings.bind
+        if self._params.local_addr:
+            return self._params.local_addr
+        return own_address(self.seeds) or self.settings.bind
+
+
+class ExitBarrier:
+    """Stands in for torchrun's store, which its agent uses only to wait until every worker of the job has finished."""
+
+    def __init__(self, handler: ElasticRendezvous) -> None:
+        self._handler = handler
+        self.timeout = timedelta(seconds=300)
+
+    def set_timeout(self, timeout: timedelta) -> None:
+        self.timeout = timeout
+
+    def add(self, _key: str, _amount: int) -> int:
+        return 0
+
+    def set(self, _key: str, _value: object) -> None:
+        """Does nothing: no process reads the value."""
+
+    def wait(self, _keys: list[str], *_: object) -> None:
+        self._handler.wait_for_others(Deadline(self.timeout.total_seconds()))
+
+
+def _workers_per_node() -> int:
+    """`--nproc-per-node` of the running torchrun, parsed again as torchrun doesn't pass it to handlers."""
+    from torch.distributed import run
+
+    given = os.environ.get(WORKERS_PER_NODE)
+    if given:
+        return int(given)
+    try:
+        return int(str(run.determine_local_world_size(run.parse_args(sys.argv[1:]).nproc_per_node)))
+    except (SystemExit, ValueError, AttributeError) as error:
+        raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}") from error
+
+
+def _command_of_workers() -> list[str]:
+    """What the running torchrun starts its workers with, behind `python -u`; empty when that is not Python."""
+    from torch.distributed import run
+
+    try:
+        given = run.parse_args(sys.argv[1:])
+        if given.no_python or "PYTHON_EXEC" in os.environ:
+            return []
+        return [*["-m"] * given.module, given.training_script, *given.training_script_args]
+    except (SystemExit, AttributeError):
+        return []
+
+
+def _show_our_errors_plainly() -> None:
+    """Print ElasWave errors and failed workers' errors without torchrun's traceback, and nothing about signals."""
+    before = sys.excepthook
+
+    def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+        if issubclass(kind, ElasWaveError):
+            sys.stderr.write(f"elaswave: error: {error}\n")
+        elif kind.__name__ == "ChildFailedError":
+            sys.stderr.write(f"{error}\n")
+        elif kind.__name__ == "SignalException":  # it came before the workers had started
+            raise SystemExit(128 + error.sigval)  # type: ignore[attr-defined]
+        else:
+            before(kind, error, trace)
+
+    sys.excepthook = show

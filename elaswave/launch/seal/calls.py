@@ -1,0 +1,151 @@
+"""What takes the place of the functions that change files; an audit hook could only refuse them, and misses some.
+
+Each function here gets the rules, the real function and its arguments.
+"""
+
+import contextlib
+import fcntl
+import os
+import posix
+import shutil
+import stat
+import threading
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from elaswave.launch.seal import descriptors, programs
+from elaswave.launch.seal.rules import Rules, absolute, is_special
+
+Function = Callable[..., Any]
+CHANGING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+
+_thread = threading.local()  # `is_free`: within a call that makes a temporary file
+_locks: dict[int, int] = {}  # descriptors of real files that are locked, by that of their stand-in
+
+
+def _open_descriptor(rules: Rules, real: Function, path: Any, flags: int, *more: Any, **options: Any) -> int:
+    if flags & CHANGING and not getattr(_thread, "is_free", False):
+        place = absolute(path, options.get("dir_fd"))
+        if not is_special(place) and not rules.allows(place):
+            return descriptors.stand_in(place, flags)
+    return real(path if flags & CHANGING else descriptors.to_read(path, options.get("dir_fd")), flags, *more, **options)
+
+
+def _read(_: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+    if not options.get("follow_symlinks", True):  # as `lstat` does, this tells what is on the disk
+        return real(*arguments, **options)
+    paths = [descriptors.to_read(path, options.get("dir_fd")) for path in arguments[:1]]
+    return real(*paths, *arguments[1:], **options)
+
+
+def _open_file(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+    if options.get("opener") is None:  # that of a script calls `os.open`
+        options["opener"] = lambda path, flags: _open_descriptor(rules, posix.open, path, flags, 0o666)
+    return real(*arguments, **options)
+
+
+def _make_folder(rules: Rules, real: Function, path: Any, *more: Any, **options: Any) -> None:
+    if getattr(_thread, "is_free", False) or rules.allows(absolute(path, options.get("dir_fd"))):
+        real(path, *more, **options)
+
+
+def _make_link(rules: Rules, real: Function, src: Any, dst: Any, *more: Any, **options: Any) -> None:
+    if rules.allows(absolute(dst, options.get("dir_fd") or options.get("dst_dir_fd"))):
+        real(src, dst, *more, **options)
+
+
+def _change(rules: Rules, real: Function, path: Any, *more: Any, **options: Any) -> None:
+    if isinstance(path, int) or rules.owns(absolute(path, options.get("dir_fd"))):
+        real(path, *more, **options)
+
+
+def _remove(rules: Rules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
+    place = absolute(path, dir_fd)
+    descriptors.forget([place])
+    if rules.owns(place):
+        real(path, dir_fd=dir_fd)
+        rules.forget(place)
+
+
+def _rename(rules: Rules, real: Function, src: Any, dst: Any, **options: Any) -> None:
+    source = absolute(src, options.get("src_dir_fd"))
+    if not rules.owns(source):
+        return
+    if rules.allows(absolute(dst, options.get("dst_dir_fd"))):
+        real(src, dst, **options)
+    elif os.path.isdir(source):
+        shutil.rmtree(source, ignore_errors=True)
+    else:
+        posix.unlink(source)
+    rules.forget(source)
+
+
+def _make_temporary(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+    _thread.is_free = True
+    try:
+        made = real(*arguments, **options)
+    finally:
+        _thread.is_free = False
+    rules.temporary.add(absolute(made[1] if isinstance(made, tuple) else made))
+    return made
+
+
+def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
+    """Lock the real file: new workers of a machine take turns in filling a cache."""
+    descriptor = file if isinstance(file, int) else file.fileno()
+    path = descriptors.real_path(descriptor)
+    if path is None or not os.path.lexists(path):
+        real(descriptor, operation)
+        return
+    with contextlib.suppress(KeyError):
+        os.close(_locks.pop(descriptor))
+    if not operation & fcntl.LOCK_UN:
+        _locks[descriptor] = posix.open(path, os.O_RDONLY)
+        real(_locks[descriptor], operation)
+
+
+def _status(_: Rules, real: Function, fd: int) -> os.stat_result:
+    """A stand-in looks like a file with a name: filelock opens its file again and again while that seems deleted."""
+    status = real(fd)
+    if status.st_nlink or descriptors.real_path(fd) is None:
+        return status
+    fields, further = status.__reduce__()[1]
+    return os.stat_result((*fields[: stat.ST_NLINK], 1, *fields[stat.ST_NLINK + 1 :]), further)
+
+
+def _start_program(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+    return programs.started(rules, partial(real, *arguments, **options))
+
+
+def _open_torch_archive(rules: Rules, real: Function, target: Any) -> Any:
+    is_denied = isinstance(target, str | os.PathLike) and not rules.allows(absolute(target))
+    return real(os.devnull if is_denied else target)
+
+
+def _write_safetensors(rules: Rules, real: Function, tensors: Any, filename: Any, *more: Any, **options: Any) -> None:
+    if rules.allows(absolute(filename)):
+        real(tensors, filename, *more, **options)
+
+
+REPLACED: dict[str, dict[str, Function]] = {
+    "io": {"open": _open_file},
+    "os": {
+        "open": _open_descriptor,
+        "stat": _read,
+        "fstat": _status,
+        "mkdir": _make_folder,
+        **dict.fromkeys(("system", "posix_spawn", "posix_spawnp"), _start_program),
+        **dict.fromkeys(("link", "symlink"), _make_link),
+        **dict.fromkeys(("truncate", "chmod", "chown", "utime", "setxattr"), _change),
+        **dict.fromkeys(("remove", "unlink", "rmdir"), _remove),
+        **dict.fromkeys(("rename", "replace"), _rename),
+    },
+    "tempfile": dict.fromkeys(("mkdtemp", "_mkstemp_inner"), _make_temporary),
+    "fcntl": {"flock": _lock},
+    "subprocess": {"_fork_exec": _start_program},
+    "torch.serialization": {"_open_zipfile_writer": _open_torch_archive},  # these two write from native code
+    "safetensors": {"serialize_file": _write_safetensors},
+    "pyarrow": dict.fromkeys(("memory_map", "input_stream"), _read),
+}
+"""By module and name."""

@@ -1,0 +1,69 @@
+"""Tells whether a script that has failed again has got any further: it has gone on from a newer snapshot.
+
+Nobody knows the steps of such a script, or which of its files is the snapshot. But a snapshot is a file that one round
+writes and the next one reads. After an error, a worker notes a digest of each such file, and its agent compares them
+with those of the round before.
+"""
+
+import contextlib
+import hashlib
+import os
+import stat
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from elaswave.run.run_folder import VARIABLE
+
+ROUND_BEFORE = "ELASWAVE_ROUND_BEFORE"  # wall times at which the round before began, and this one
+FOLDER = "snapshots-read"
+TAIL_BYTES = 1 << 16  # the end of a file of `torch.save` has the checksums of its tensors
+
+
+def variables(began_before_s: float, begins_s: float) -> dict[str, str]:
+    """What makes the workers of a round `watch`."""
+    return {ROUND_BEFORE: f"{began_before_s} {begins_s}"}
+
+
+def watch() -> None:
+    """In a worker, before its script begins."""
+    if not (times := os.environ.pop(ROUND_BEFORE, "")):
+        return
+    first_s, last_s = map(float, times.split())
+    notes = _notes_of(os.environ["ELASWAVE_WORKER_ID"])
+    seen: set[tuple[int, int]] = set()
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "open" or arguments[2] & os.O_ACCMODE != os.O_RDONLY or isinstance(arguments[0], int):
+            return
+        with contextlib.suppress(OSError, ValueError):
+            state = os.stat(arguments[0])
+            is_new = stat.S_ISREG(state.st_mode) and state.st_size and first_s <= state.st_mtime < last_s
+            if is_new and (state.st_dev, state.st_ino) not in seen:
+                seen.add((state.st_dev, state.st_ino))  # first, as reading it below is such an event, too
+                _note(notes, arguments[0], state.st_size)
+
+    sys.addaudithook(on_event)
+
+
+def _note(notes: Path, path: str, size: int) -> None:
+    with open(path, "rb") as file:
+        file.seek(max(0, size - TAIL_BYTES))
+        digest = hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()
+    notes.parent.mkdir(exist_ok=True)
+    with notes.open("a") as file:
+        file.write(f"{size}-{digest}\n")
+
+
+def snapshots_read(worker_ids: Iterable[str]) -> set[str]:
+    """Digests of the files that these workers have read, and the round before had written."""
+    digests = set[str]()
+    for worker_id in worker_ids:
+        with contextlib.suppress(OSError):
+            digests.update(_notes_of(worker_id).read_text().split())
+    return digests
+
+
+def _notes_of(worker_id: str) -> Path:
+    return Path(os.environ[VARIABLE], FOLDER, worker_id)

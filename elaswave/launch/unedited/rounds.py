@@ -1,0 +1,153 @@
+"""When the processes of a script that keeps its processes begin again, on which nodes, and when they don't (pure).
+
+A round is one start of all processes. Every node announces its state to all others, and decides from what it sees:
+
+1. When a process fails or the nodes change, it announces the next round, and stops its processes. The others follow.
+2. It is ready when they have ended. So no process of an old round still writes a snapshot when a new one reads it.
+3. The round begins when all nodes are ready for the same one, and have seen the same nodes.
+
+Processes that miss another one fail, too. So the cause is chosen only then, from the losses of all nodes.
+"""
+
+import hashlib
+import signal
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import StrEnum
+
+from elaswave.launch.launcher.output import kind_of
+from elaswave.launch.supervise import JOINED_S, Action, Death, History, Verdict, decide, describe_exit
+
+SAME_ERRORS_MAX = 3  # the job ends after the same error this many times in a row, without progress in between
+WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
+OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # signals that say nothing about the script
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Loss:
+    """The end of one process, for which all others have to end, too."""
+
+    rank: int
+    pid: int
+    exit_code: int
+    error: str = ""  # the last line of its traceback, if it has one
+    failed_at: float | None = None  # wall time of that error
+
+    @property
+    def order(self) -> tuple[bool, bool, float, int]:
+        """The least of several losses has caused the others: a killed process, or that whose error is the oldest."""
+        return self.exit_code > 0, self.failed_at is None, self.failed_at or 0.0, self.rank
+
+
+class Phase(StrEnum):
+    STOPPING = "stopping"  # processes of the round before still run
+    READY = "ready"  # for this round; it stays so while the round runs
+    DONE = "done"  # all its processes have ended with status 0
+    LEAVING = "leaving"  # it has got a signal, and its processes may still save something
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Announcement:
+    """What a node tells the others."""
+
+    host: str
+    port: int  # free on its host, for the process group if it has rank 0
+    processes: int
+    round: int = 0
+    phase: Phase = Phase.READY
+    nodes_seen: str = ""  # `digest_of` the nodes with which it would begin the round, or has begun it
+    loss: Loss | None = None  # the first one on this node in the round before
+    has_progressed: bool = False  # that round went on from a newer snapshot than the one before it
+
+
+Nodes = Mapping[str, Announcement]
+"""By the id of each node, in the order of their ranks."""
+
+
+def digest_of(nodes: Nodes) -> str:
+    return hashlib.sha256(" ".join(nodes).encode()).hexdigest()[:16]
+
+
+def is_over(running: Announcement, nodes: Nodes) -> bool:
+    """Whether something elsewhere has ended the round that this node runs."""
+    has_stopped = any(node.round > running.round or node.phase is Phase.LEAVING for node in nodes.values())
+    return has_stopped or digest_of(nodes) != running.nodes_seen
+
+
+def aligned(waiting: Announcement, nodes: Nodes) -> Announcement:
+    """The announcement of a node that is ready, for the newest round and the present nodes."""
+    newest = max((node.round for node in nodes.values()), default=0)
+    if newest > waiting.round:  # its loss is of an earlier round than the one before that
+        waiting = replace(waiting, round=newest, loss=None, has_progressed=False)
+    return replace(waiting, nodes_seen=digest_of(nodes))
+
+
+def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
+    """Whether the round can begin; nodes that were faster may have begun it, or even finished it."""
+    expected = waiting.round, digest_of(nodes)
+    return bool(nodes) and all(
+        (node.round, node.nodes_seen) == expected and node.phase in (Phase.READY, Phase.DONE) for node in nodes.values()
+    )
+
+
+def all_done(nodes: Nodes) -> bool:
+    return all(node.phase is Phase.DONE for node in nodes.values())
+
+
+def cause_of(before: Nodes, nodes: Nodes) -> Loss | None:
+    """The loss that has ended the round of the nodes `before`; None if a node has come or gone."""
+    if before.keys() != nodes.keys():
+        return None
+    losses = [node.loss for node in nodes.values() if node.loss is not None]
+    return min(losses, key=lambda loss: loss.order, default=None)
+
+
+def describe_change(before: Nodes, nodes: Nodes) -> str:
+    gone = [f"the node on {node.host} is gone" for node_id, node in before.items() if node_id not in nodes]
+    new = [f"a node on {node.host} has joined" for node_id, node in nodes.items() if node_id not in before]
+    return ", ".join([*gone, *new]) or "another node has stopped its processes"
+
+
+def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
+    """torchrun's variables that depend on the nodes, for one process."""
+    announcements = list(nodes.values())
+    index = list(nodes).index(node_id)
+    rank = sum(node.processes for node in announcements[:index]) + local_rank
+    size = sum(node.processes for node in announcements)
+    values = {
+        "RANK": rank,
+        "ROLE_RANK": rank,
+        "WORLD_SIZE": size,
+        "ROLE_WORLD_SIZE": size,
+        "GROUP_RANK": index,
+        "GROUP_WORLD_SIZE": len(nodes),
+        "MASTER_ADDR": announcements[0].host,
+        "MASTER_PORT": announcements[0].port,
+    }
+    return {name: str(value) for name, value in values.items()}
+
+
+@dataclass(frozen=True, slots=True)
+class Past:
+    """How the script has ended so far: the launcher's own count, the last error, and how often in a row it was that."""
+
+    history: History = field(default_factory=History)
+    error: str = ""
+    times: int = 0
+
+
+def judge(past: Past, loss: Loss, lived_s: float, max_restarts: int, *, has_progressed: bool) -> tuple[Past, Verdict]:
+    """Whether all processes begin again after one has ended: not if the script itself is wrong."""
+    error = "" if -loss.exit_code in OUTSIDE else kind_of(loss.error) or describe_exit(loss.exit_code)
+    is_repeated = bool(error) and error == past.error and not has_progressed
+    times = past.times + 1 if is_repeated else 1
+    death = Death(exit_code=loss.exit_code, joined=has_progressed or lived_s >= JOINED_S)
+    verdict = decide(death, past.history, max_restarts)
+    why = ""
+    if not loss.error and loss.exit_code == WRONG_USE:
+        why = "wrong use"
+    elif times >= SAME_ERRORS_MAX:
+        why = f"it has ended in this way {times} times in a row"
+    if why:
+        verdict = Verdict(action=Action.GIVE_UP, history=verdict.history, why=why)
+    return Past(verdict.history, error, times), verdict

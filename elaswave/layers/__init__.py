@@ -1,6 +1,0 @@
-"""The engine for models made of layers: pipeline stages, and optimizer state that is sharded over the workers.
-
-A recovery distributes the layers anew, and computes only what is missing of the interrupted step.
-"""
-
-__all__ = ["build", "engine", "handles", "holding", "pacing", "vote"]

@@ -1,0 +1,197 @@
+"""A group: an ordered set of members with an epoch. It owns no connection, so an edit only replaces these fields.
+
+Sums are taken in order of rank.
+"""
+
+import zlib
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from elaswave.base.device import CPU
+from elaswave.links import inline
+from elaswave.links.inbox import Handle
+from elaswave.links.spans import Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
+
+if TYPE_CHECKING:
+    from elaswave.links.mesh import Mesh
+
+TAG_MAX = (1 << 31) - 1
+COLLECTIVE = 1 << 31
+STAR_BYTES_MAX = 32 << 10
+IN_PLACE_BYTES_MIN = 1 << 20
+"""Below this size, the three rounds of an in-place collective take longer than the copies that they save."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupSpec:
+    members: tuple[str, ...]  # worker ids, in order of rank
+
+
+class Group:
+    """Collectives and messages among the members of a group, of which this worker is number `rank` of `size`.
+
+    All tensors must be contiguous CPU tensors. Every call raises PeerLost as soon as a newer view arrives, and
+    DeadlineExceeded after the mesh's timeout.
+    """
+
+    device = CPU
+
+    def __init__(self, mesh: "Mesh", name: str, epoch: int, spec: GroupSpec) -> None:
+        self.mesh, self.name, self.id = mesh, name, zlib.crc32(name.encode())
+        self.spec = GroupSpec(())
+        self.edit(epoch, spec)
+
+    def edit(self, epoch: int, spec: GroupSpec) -> None:
+        self.epoch, self._sequence = epoch, 0
+        self._in_place: bool | None = None
+        if spec == self.spec:
+            return
+        self.spec, self.members = spec, spec.members
+        me, members = self.mesh.worker_id, spec.members
+        self.rank, self.size = members.index(me), len(members)
+        self.peers = members[: self.rank] + members[self.rank + 1 :]
+
+    @property
+    def peer_ranks(self) -> list[int]:
+        return [rank for rank in range(self.size) if rank != self.rank]
+
+    def next_tag(self) -> int:
+        """A tag for one round of a collective; all members count the same rounds."""
+        self._sequence = (self._sequence + 1) & TAG_MAX
+        return COLLECTIVE | self._sequence
+
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> Handle:
+        """Begin to send to a member; the tensor must not change until the handle is done.
+
+        Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
+        """
+        key = (self.members[dst], self.id, self.epoch, self._user(tag))
+        return self.mesh.outbox.start(key, flat(tensor), patient=patient)
+
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> Handle:
+        """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
+        return self.mesh.inbox.post((self.members[src], self.id, self.epoch, self._user(tag)), flat(tensor))
+
+    def poll(self) -> None:
+        self.mesh.poll()
+
+    def wait(self, handles: Handle | Sequence[Handle]) -> None:
+        inline.wait(self, [handles] if isinstance(handles, Handle) else handles)
+
+    def send(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> None:
+        self.wait(self.isend(tensor, dst, tag))
+
+    def recv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> None:
+        self.wait(self.irecv(tensor, src, tag))
+
+    def _user(self, tag: int) -> int:
+        if not 0 <= tag <= TAG_MAX:
+            raise ValueError(f"tag = {tag}: use 0 to {TAG_MAX}")
+        return tag
+
+    def all_reduce(self, x: torch.Tensor, out: torch.Tensor | None = None) -> None:
+        """Sum `x` over all members into `out`, by default into `x`, whose value is then lost at an interrupt."""
+        source, dtype = flat(x), x.dtype
+        result = source if out is None else flat(out)
+        if len(source) != len(result):
+            raise ValueError(f"group {self.name}: tensors of different sizes cannot be added")
+        if self.size == 1:
+            result[:] = source
+        elif len(result) <= STAR_BYTES_MAX:
+            inline.all_reduce(self, source, result, dtype)
+        elif self._reads_in_place(len(result)):
+            inline.all_reduce_in_place(self, source, result, dtype)
+        else:
+            inline.all_reduce_large(self, source, result, dtype)
+
+    def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Sum flat tensors over the members; `out` receives this member's spans of the sum, concatenated.
+
+        `spans`: per member its (start, stop) element ranges of `x`; by default, equal parts.
+        """
+        with self.reducing(x, [spans]) as reduce_next:
+            reduce_next(out)
+
+    @contextmanager
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+        """Reduce one tensor in several parts: yields a function that does the next one, given its `out`.
+
+        `x` must not change until all members have left the `with`; `blocks` has the `spans` of each part, in order.
+        """
+        source, coming = flat(x), iter(blocks)
+        with inline.opened(self, source) if self._reads_in_place(len(source)) else nullcontext() as places:
+            yield lambda out: self._reduce_scatter(x, source, places, out, next(coming))
+
+    @contextmanager
+    def showing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[inline.Shown | None]:
+        """Let all members read each other's tensors in place; yields None when they can't.
+
+        Every member shows the same number. They must not change until all have left the block, or have called `meet`.
+        """
+        if self.size > 1 and self._all_read():
+            table = inline.table_of(tensors)
+            with inline.opened(self, table) as places:
+                found = [places.get(member, 0) for member in self.members]
+                yield inline.Shown(self.rank, table, found, partial(inline.copy, self), partial(inline.meet, self))
+        else:
+            yield None
+
+    def _reduce_scatter(
+        self, x: torch.Tensor, source: np.ndarray, places: inline.Places | None, out: torch.Tensor, spans: Spans | None
+    ) -> None:
+        result = flat(out)
+        cuts = self._cuts(x.numel(), x.element_size(), spans, len(result))
+        if self.size == 1:
+            gather(source, cuts[0], result)
+        elif places is not None:
+            inline.reduce(self, source, places, result, cuts[self.rank], x.dtype)
+        else:
+            inline.reduce_scatter(self, source, result, cuts, x.dtype)
+
+    def _reads_in_place(self, num_bytes: int) -> bool:
+        return self.size > 1 and num_bytes >= IN_PLACE_BYTES_MIN and self._all_read()
+
+    def _all_read(self) -> bool:
+        """Whether all members can read each other's memory; they agree on it once in an epoch."""
+        if self._in_place is None:
+            links = [self.mesh.links.get(peer) for peer in self.peers]
+            near = all(link is not None and link.near for link in links)  # the same on all members, as it is mutual
+            reads = all(link is not None and link.memory is not None for link in links)
+            self._in_place = near and inline.agree(self, reads)
+        return self._in_place
+
+    def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""
+        source, result = flat(x), flat(out)
+        cuts = self._cuts(out.numel(), out.element_size(), spans, len(source))
+        if self.size == 1:
+            scatter(source, cuts[0], result)
+        elif len(result) <= STAR_BYTES_MAX:
+            inline.all_gather_small(self, source, result, cuts)
+        elif self._reads_in_place(len(result)):
+            with inline.opened(self, source) as places:
+                scatter(source, cuts[self.rank], result)
+                inline.gather_in_place(self, places, result, cuts)
+        else:
+            inline.all_gather(self, source, result, cuts)
+
+    def _cuts(self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int) -> list[np.ndarray]:
+        cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
+        if len(cuts) != self.size:
+            raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")
+        own = size_of(cuts[self.rank])
+        if own != own_bytes:
+            raise ValueError(f"group {self.name}: this member's spans have {own} bytes, its tensor {own_bytes}")
+        return cuts
+
+    def broadcast(self, x: torch.Tensor, src: int = 0) -> None:
+        inline.broadcast(self, flat(x), src)
+
+    def barrier(self) -> None:
+        inline.agree(self, True)

@@ -1,0 +1,301 @@
+"""Messages in flight: sends that are not complete, received frames, and when a wait for more is in vain."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+import numpy as np
+
+from elaswave.errors import ProtocolError
+from elaswave.links.link import FRAME_BYTES_MAX, Frame, Kind, Link, address_of, pack
+
+Key = tuple[str, int, int, int]
+"""Peer, group, epoch, tag: messages with the same key arrive in the order in which they were sent."""
+
+OFFER_BYTES = FRAME_BYTES_MAX
+OFFERS = 4  # limit of offered pieces that a peer has not read yet, so that it can handle other messages in between
+LOAN_BYTES_MIN = 128 << 10  # the kernel takes smaller messages at once, also where it limits the buffers of sockets
+
+
+class Handle:
+    __slots__ = ("done", "peer")
+
+    def __init__(self, peer: str) -> None:
+        self.peer, self.done = peer, False
+
+
+class Receive(Handle):
+    __slots__ = ("buffer", "got", "view")
+
+    def __init__(self, peer: str, buffer: np.ndarray) -> None:
+        super().__init__(peer)
+        self.buffer, self.view, self.got = buffer, buffer.data, 0
+
+
+class Send(Handle):
+    __slots__ = ("buffer", "key", "patient", "sent")
+
+    def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
+        super().__init__(key[0])
+        self.key, self.buffer, self.patient, self.sent = key, buffer, patient, 0
+
+    def push(self, link: Link) -> None:
+        if self.patient and link.read and len(self.buffer) > OFFER_BYTES:
+            self._push_offers(link)
+        elif not self.patient and link.read and len(self.buffer) > LOAN_BYTES_MIN:
+            self._push_loans(link)
+        elif self.sent < max(len(self.buffer), 1):
+            self._push_inline(link)
+        elif link.idle:
+            self.done = True
+
+    def _push_offers(self, link: Link) -> None:
+        """Let the peer read the buffer in place; a final empty frame confirms that it didn't change meanwhile."""
+        _, group, epoch, tag = self.key
+        total, address = len(self.buffer), address_of(self.buffer)
+        while self.sent < total and link.offers < OFFERS:
+            size = min(OFFER_BYTES, total - self.sent)
+            link.send(pack(Kind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent))
+            self.sent, link.offers = self.sent + size, link.offers + 1
+        if self.sent == total and not link.offers and not link.dead:
+            link.send(pack(Kind.DATA, last=True, group=group, epoch=epoch, tag=tag))
+            self.done = True
+
+    def _push_loans(self, link: Link) -> None:
+        """Let the peer read copies: a full socket would make it wait until this worker makes progress again."""
+        _, group, epoch, tag = self.key
+        total = len(self.buffer)
+        while self.sent < total and len(link.loans) < OFFERS and not link.dead:
+            piece = self.buffer[self.sent : self.sent + OFFER_BYTES].copy()
+            self.sent, place = self.sent + len(piece), address_of(piece)
+            link.loans[place] = piece
+            last = self.sent == total
+            link.send(pack(Kind.LOAN, last=last, group=group, epoch=epoch, tag=tag, size=len(piece), place=place))
+        self.done = self.sent == total
+
+    def _push_inline(self, link: Link) -> None:
+        _, group, epoch, tag = self.key
+        total, view = len(self.buffer), self.buffer.data
+        for start in range(self.sent, max(total, 1), FRAME_BYTES_MAX):
+            if self.patient and not link.idle:
+                return
+            size = min(FRAME_BYTES_MAX, total - start)
+            last = start + size == total
+            header = pack(Kind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size)
+            link.send(header, view[start : start + size])
+            self.sent = start + max(size, 1)
+        self.done = link.idle
+
+
+class Outbox:
+    """Incomplete sends per peer. Patient ones, such as copied state, never hold up the activations of a pipeline."""
+
+    def __init__(self, links: Mapping[str, Link]) -> None:
+        self._links = links
+        self._urgent: deque[Send] = deque()
+        self._patient: deque[Send] = deque()
+
+    def __bool__(self) -> bool:
+        return bool(self._urgent or self._patient)
+
+    def start(self, key: Key, buffer: np.ndarray, *, patient: bool = False) -> Send:
+        """Begin to send a flat uint8 array; it must not change until the handle is done."""
+        send, peer = Send(key, buffer, patient), key[0]
+        link = self._links.get(peer)
+        before = (*self._urgent, *self._patient) if patient else self._urgent
+        if link is not None and not any(other.peer == peer for other in before):
+            send.push(link)
+        if not send.done:
+            (self._patient if patient else self._urgent).append(send)
+        return send
+
+    def push(self) -> None:
+        blocked: set[str] = set()
+        self._urgent = self._pushed(self._urgent, blocked)
+        self._patient = self._pushed(self._patient, blocked)
+
+    def _pushed(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
+        waiting: deque[Send] = deque()
+        for send in sends:
+            link = self._links.get(send.peer)
+            if link is not None and send.peer not in blocked:
+                send.push(link)
+            if not send.done:
+                blocked.add(send.peer)
+                waiting.append(send)
+        return waiting
+
+    def clear(self) -> None:
+        self._urgent.clear()
+        self._patient.clear()
+
+
+STASH_BYTES_MAX = 1 << 30
+NOTES_MAX = 1 << 14
+
+Payload = bytes | memoryview
+Early = tuple[Link, Frame, Payload | None]
+"""A frame that arrived before its receive was posted, and its payload."""
+T = TypeVar("T")
+
+
+class Inbox:
+    """Received frames of this epoch and newer ones; `ahead`: the newest of which one of `members` has sent a frame."""
+
+    def __init__(self) -> None:
+        self.epoch = self.ahead = 0
+        self.members: set[str] = set()
+        self.notes: dict[Key, Payload] = {}
+        self._posted: dict[Key, deque[Receive]] = {}
+        self._early: dict[Key, deque[Early]] = {}
+        self._early_bytes = 0
+        self._asked: dict[str, Link] = {}
+
+    def enter(self, epoch: int, members: set[str]) -> None:
+        self.epoch, self.members = epoch, members
+        while self._asked:
+            self._tell_epoch(self._asked.popitem()[1])
+        self._posted.clear()
+        for key in [key for key in self._early if key[2] < epoch]:
+            self._early_bytes -= sum(frame.size for _, frame, _ in self._early.pop(key))
+        for key in [key for key in self.notes if key[2] < epoch]:
+            del self.notes[key]
+
+    def post(self, key: Key, buffer: np.ndarray) -> Receive:
+        receive = Receive(key[0], buffer)
+        self._posted.setdefault(key, deque()).append(receive)
+        while not receive.done and self._expected(key) is receive:
+            if (early := _pop(self._early, key)) is None:
+                break
+            link, frame, payload = early
+            self._early_bytes -= frame.size
+            self._deliver(link, frame, payload, key, receive)
+        return receive
+
+    def payload_target(self, link: Link, frame: Frame) -> memoryview:
+        if frame.kind == Kind.DATA and frame.epoch >= self.epoch:
+            receive = self._expected((link.peer, frame.group, frame.epoch, frame.tag))
+            if receive is not None and len(receive.view) - receive.got >= frame.size:
+                return receive.view[receive.got : receive.got + frame.size]
+        return memoryview(bytearray(frame.size))
+
+    def arrived(self, link: Link, frame: Frame, payload: Payload | None) -> None:
+        kind, epoch = frame.kind, frame.epoch
+        if kind == Kind.READER:
+            link.read = link.near  # a worker on another host can't read this memory
+            return
+        if kind == Kind.EPOCH and frame.place:
+            self._asked[link.peer] = link
+        if epoch < self.epoch:
+            if kind == Kind.EPOCH and self._asked.pop(link.peer, None):
+                self._tell_epoch(link)
+            return
+        if kind == Kind.TAKEN:
+            _take_back(link, frame.place)
+            return
+        if epoch > self.epoch and epoch > self.ahead and link.peer in self.members:
+            self.ahead = epoch
+        if kind == Kind.EPOCH:
+            return
+        key = (link.peer, frame.group, epoch, frame.tag)
+        if kind == Kind.NOTE:
+            if len(self.notes) >= NOTES_MAX:
+                raise ProtocolError(f"more than {NOTES_MAX} notes have arrived for which nothing waits")
+            self.notes[key] = payload or b""
+        elif (receive := self._expected(key)) is not None:
+            self._deliver(link, frame, payload, key, receive)
+        else:
+            self._keep(link, frame, payload, key)
+
+    def _tell_epoch(self, link: Link) -> None:
+        """Tell a worker that waits for this one in an older epoch that it waits in vain."""
+        link.send(pack(Kind.EPOCH, epoch=self.epoch))
+
+    def _deliver(self, link: Link, frame: Frame, payload: Payload | None, key: Key, receive: Receive) -> None:
+        start, stop = receive.got, receive.got + frame.size
+        if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
+            raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
+        if frame.kind in (Kind.OFFER, Kind.LOAN):
+            if not _take(link, frame, receive.buffer[start:stop]):
+                return  # the peer has ended or is about to: the offered data is lost
+        elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
+            receive.view[start:stop] = payload
+        receive.got = stop
+        if frame.last:
+            receive.done = True
+            _pop(self._posted, key)
+
+    def _keep(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
+        if frame.kind == Kind.LOAN:  # a peer that has too many loans could not send what this worker waits for
+            copy = np.empty(frame.size, np.uint8)
+            if not _take(link, frame, copy):
+                return
+            frame, payload = frame._replace(kind=Kind.DATA), copy.data
+        self._early_bytes += frame.size
+        if self._early_bytes > STASH_BYTES_MAX:
+            raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
+        self._early.setdefault(key, deque()).append((link, frame, payload))
+
+    def _expected(self, key: Key) -> Receive | None:
+        queue = self._posted.get(key)
+        return queue[0] if queue else None
+
+
+def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
+    """The first item of a queue; an empty one is deleted, as every operation has a key of its own."""
+    queue = queues.get(key)
+    if not queue:
+        return None
+    first = queue.popleft()
+    if not queue:
+        del queues[key]
+    return first
+
+
+def _take(link: Link, frame: Frame, out: np.ndarray) -> bool:
+    """Read what a peer has offered, and confirm it; false when that can't be read any more."""
+    if not link.fetch(frame.place, out):
+        return False
+    link.send(pack(Kind.TAKEN, epoch=frame.epoch, place=frame.place))
+    return True
+
+
+def _take_back(link: Link, place: int) -> None:
+    if link.loans.pop(place, None) is not None:
+        return
+    if not link.offers:
+        raise ProtocolError(f"worker {link.peer} confirmed an offer that was not made")
+    link.offers -= 1
+
+
+LEFT_BEHIND_S = 1.0  # how long a wait that can't complete in this epoch waits for the next view
+
+
+@dataclass(slots=True)
+class Patience:
+    """The signs that the current epoch is over."""
+
+    epoch: int = 0  # of the worker's view
+    # epoch of the first view that invalidates the current work; has no effect once that is entered
+    interrupted: int = 0
+    broken: dict[str, float] = field(default_factory=dict)  # by worker, when the link to it broke
+    _ahead_since_s: float | None = None
+
+    def enter(self, epoch: int) -> None:
+        self.epoch, self._ahead_since_s = epoch, None
+        self.broken.clear()
+
+    def verdict(self, now: float, ahead: int, needs: Callable[[], Iterable[str]]) -> int | None:
+        """The epoch to wait for instead, if any; `needs` returns the workers whose messages are missing."""
+        if self.interrupted > self.epoch:
+            return self.interrupted
+        # a short lead is normal: who enters the next view at the end of a step is ahead of those without the commit
+        if ahead > self.epoch:
+            self._ahead_since_s = now if self._ahead_since_s is None else self._ahead_since_s
+            if now - self._ahead_since_s > LEFT_BEHIND_S:
+                return ahead
+        latest = now - LEFT_BEHIND_S  # of a needed link that broke before, a view without the lost worker is due
+        if self.broken and any(self.broken.get(peer, latest) < latest for peer in needs()):
+            return self.epoch + 1
+        return None

@@ -1,0 +1,376 @@
+"""Collectives of a group: small ones in single frames, large ones in pieces through sockets or read in place."""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+import numpy as np
+import torch
+
+from elaswave.errors import ProtocolError
+from elaswave.links.inbox import Handle, Payload
+from elaswave.links.link import Kind, address_of, pack
+from elaswave.links.spans import add, byte_spans, equal_spans, gather, pieces, scatter, size_of
+
+if TYPE_CHECKING:
+    from elaswave.links.group import Group
+
+
+YES = bytes([True])
+PLACE_BYTES = 8
+
+
+def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -> None:
+    """Send a payload of at most `INLINE_BYTES_MAX` bytes to `peers`."""
+    header = pack(Kind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(payload))
+    links = group.mesh.links
+    for peer in peers:
+        if (link := links.get(peer)) is not None:
+            link.send(header + payload)
+
+
+def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequence[int]) -> list[Payload]:
+    """Wait for the payloads of all `peers` in the round `tag`, which must have these sizes."""
+    number, epoch, notes = group.id, group.epoch, group.mesh.inbox.notes
+    keys = [(peer, number, epoch, tag) for peer in peers]
+
+    def missing() -> list[str]:
+        return [key[0] for key in keys if key not in notes]
+
+    if missing():
+        group.mesh.wait(
+            lambda: all(key in notes for key in keys),
+            what=lambda: f"group {group.name}, members {missing()}",
+            needs=missing,
+        )
+    payloads = [notes.pop(key) for key in keys]
+    for peer, payload, size in zip(peers, payloads, sizes, strict=True):
+        if len(payload) != size:
+            raise ProtocolError(f"worker {peer} did not send the {size} bytes that group {group.name} expects")
+    return payloads
+
+
+PIECE_BYTES = 1 << 20
+AHEAD = 2  # how many pieces a member sends ahead of those that it has summed
+DEPTH = 2 * AHEAD + 1
+ROUND_BYTES = 4 << 20  # total size of one piece of every member
+ALIGN_BYTES = 64
+DIRECT_MEMBERS_MAX = 2  # larger groups send through the first member: two steps, but fewer messages and less work
+
+
+def _key(group: "Group", rank: int, tag: int) -> tuple[str, int, int, int]:
+    return (group.members[rank], group.id, group.epoch, tag)
+
+
+def wait(group: "Group", handles: Iterable[Handle]) -> None:
+    pending = list(handles)
+
+    def done() -> bool:
+        while pending and pending[-1].done:
+            pending.pop()
+        return not pending
+
+    group.mesh.wait(
+        done,
+        what=lambda: f"{len(pending)} messages in group {group.name}",
+        needs=lambda: [handle.peer for handle in pending if not handle.done],
+    )
+
+
+def _others(group: "Group") -> list[int]:
+    """The other ranks, starting after this one, so that not all send to the same member at once."""
+    return [(group.rank + i) % group.size for i in range(1, group.size)]
+
+
+def agree(group: "Group", yes: bool) -> bool:
+    """Whether all members pass true; the first member collects the answers and sends the result."""
+    if group.size == 1:
+        return yes
+    tag = group.next_tag()
+    if group.rank:
+        send_notes(group, tag, group.members[:1], bytes([yes]))
+        return receive_notes(group, tag, group.members[:1], [1]) == [YES]
+    yes = receive_notes(group, tag, group.peers, [1] * len(group.peers)) == [YES] * len(group.peers) and yes
+    send_notes(group, tag, group.peers, bytes([yes]))
+    return yes
+
+
+def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
+    tag, mesh = group.next_tag(), group.mesh
+    if group.rank == src:
+        wait(group, [mesh.outbox.start(_key(group, rank, tag), data) for rank in _others(group)])
+    else:
+        wait(group, [mesh.inbox.post(_key(group, src, tag), data)])
+
+
+def _make_of_all(
+    group: "Group", own: bytes, sizes: Sequence[int], out: np.ndarray, make: Callable[[list[Payload]], object]
+) -> None:
+    """Every member gets the bytes of all, of these sizes, and makes `out`; in larger groups the first one for all."""
+    tag, direct = group.next_tag(), group.size <= DIRECT_MEMBERS_MAX
+    if direct or group.rank:
+        send_notes(group, tag, group.peers if direct else group.members[:1], own)
+    if not direct and group.rank:
+        out.data[:] = receive_notes(group, tag, group.members[:1], [len(out)])[0]
+        return
+    received = receive_notes(group, tag, group.peers, [sizes[rank] for rank in group.peer_ranks])
+    received.insert(group.rank, own)
+    make(received)
+    if not direct:
+        send_notes(group, tag, group.peers, out.tobytes())
+
+
+def all_reduce(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+    def make(parts: list[Payload]) -> None:
+        add([np.frombuffer(part, np.uint8) for part in parts], out, dtype)
+
+    _make_of_all(group, source.tobytes(), [len(out)] * group.size, out, make)
+
+
+def all_gather_small(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+    def place(parts: list[Payload]) -> None:
+        for part, cut in zip(parts, cuts, strict=True):
+            scatter(np.frombuffer(part, np.uint8), cut, out)
+
+    _make_of_all(group, source.tobytes(), [*map(size_of, cuts)], out, place)
+
+
+def reduce_scatter(
+    group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray], dtype: torch.dtype
+) -> None:
+    """Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it."""
+    runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
+    exchange = Exchange(group, source, runs, out)
+    done = 0
+    for number, run in enumerate(runs[group.rank]):
+        size = size_of(run)
+        add(exchange.take(number), out[done : done + size], dtype)
+        done += size
+    exchange.finish()
+
+
+def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
+    """Every member sends its part to all others; whole spans are received in place."""
+    tag, mesh = group.next_tag(), group.mesh
+    receiving = []
+    for rank in _others(group):
+        for run in pieces(cuts[rank], PIECE_BYTES):
+            for start, stop in run.tolist():
+                receiving.append(mesh.inbox.post(_key(group, rank, tag), out[start:stop]))
+    sending, done = [], 0
+    for run in pieces(cuts[group.rank], PIECE_BYTES):
+        for start, stop in run.tolist():
+            part = source[done : done + stop - start]
+            sending += [mesh.outbox.start(_key(group, rank, tag), part) for rank in _others(group)]
+            out[start:stop] = part
+            done += stop - start
+    wait(group, [*receiving, *sending])
+
+
+def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+    """Every member sums a slice in pieces, and sends each piece of the sum while the next one arrives.
+
+    `out` may be `source`: a member sends a piece of the sum only after it has received the data that the piece
+    overwrites.
+    """
+    width = torch.empty(0, dtype=dtype).element_size()
+    cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
+    runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
+    tag, mesh = group.next_tag(), group.mesh
+    receiving = [
+        mesh.inbox.post(_key(group, rank, tag), out[start:stop])
+        for rank in _others(group)
+        for run in runs[rank]
+        for start, stop in run.tolist()
+    ]
+    sending: deque[Handle] = deque()
+    exchange = Exchange(group, source, runs, out)
+    for number, run in enumerate(runs[group.rank]):
+        start, stop = run.tolist()[0]
+        summed = out[start:stop]
+        add(exchange.take(number), summed, dtype)
+        sending.extend(mesh.outbox.start(_key(group, rank, tag), summed) for rank in _others(group))
+    exchange.finish()
+    wait(group, [*receiving, *sending])
+
+
+def _piece_bytes(group: "Group") -> int:
+    """The piece size, the same on all members; one piece of every member fits into the cache."""
+    return min(PIECE_BYTES, ROUND_BYTES // (group.size * ALIGN_BYTES) * ALIGN_BYTES)
+
+
+class Exchange:
+    """Exchanges pieces among all members, a few at a time, so that each can sum its own share.
+
+    A member sends piece i + AHEAD when it has summed piece i, for which it needed piece i of all others. So no member
+    is more than AHEAD pieces behind another, and with 2 * AHEAD + 1 buffers per member every piece finds a posted
+    receive, as long as all shares have the same size. Other pieces are kept until their receive is posted.
+    """
+
+    def __init__(
+        self, group: "Group", source: np.ndarray, runs: Sequence[Sequence[np.ndarray]], out: np.ndarray
+    ) -> None:
+        self._group, self._source, self._runs, self._tag = group, source, runs, group.next_tag()
+        self._others, self._own = _others(group), runs[group.rank]
+        self._is_overwritten = group.rank > 0 and np.may_share_memory(source, out)  # a sum may replace its first part
+        self._room = max((size_of(run) for run in self._own), default=0)
+        self._posted: deque[tuple[list[Handle], list[np.ndarray]]] = deque()
+        self._sending: deque[Handle] = deque()
+        self._scratch = group.mesh.scratch(self._room * len(self._others) * DEPTH)
+        for number in range(min(DEPTH, len(self._own))):
+            self._post(number)
+        for number in range(AHEAD):
+            self._send(number)
+
+    def take(self, number: int) -> list[np.ndarray]:
+        """All members' values of piece `number` of this one's share, in order of rank; valid until the next call."""
+        if number:
+            self._post(number - 1 + DEPTH)
+        self._send(number + AHEAD)
+        handles, parts = self._posted.popleft()
+        wait(self._group, handles)
+        own = piece_of(self._source, self._own[number])
+        parts.insert(self._group.rank, own.copy() if self._is_overwritten else own)
+        return parts
+
+    def finish(self) -> None:
+        for number in range(len(self._own) + AHEAD, max(map(len, self._runs))):
+            self._send(number)
+        wait(self._group, self._sending)
+
+    def _post(self, number: int) -> None:
+        if number >= len(self._own):
+            return
+        group, size = self._group, size_of(self._own[number])
+        first = number % DEPTH * len(self._others) * self._room
+        parts = [self._scratch[first + at * self._room :][:size] for at in range(len(self._others))]
+        ranks = zip(group.peer_ranks, parts, strict=True)
+        handles: list[Handle] = [group.mesh.inbox.post(_key(group, rank, self._tag), part) for rank, part in ranks]
+        self._posted.append((handles, parts))
+
+    def _send(self, number: int) -> None:
+        group = self._group
+        while self._sending and self._sending[0].done:
+            self._sending.popleft()
+        for rank in self._others:
+            if number < len(self._runs[rank]):
+                piece = piece_of(self._source, self._runs[rank][number])
+                self._sending.append(group.mesh.outbox.start(_key(group, rank, self._tag), piece))
+
+
+def piece_of(source: np.ndarray, run: np.ndarray) -> np.ndarray:
+    spans = run.tolist()
+    if len(spans) == 1:
+        return source[spans[0][0] : spans[0][1]]
+    copy = np.empty(size_of(run), np.uint8)
+    gather(source, run, copy)
+    return copy
+
+
+BLOCK_BYTES = 256 << 10  # size of the blocks that are read from each member and summed, small enough for the cache
+
+Places = Mapping[str, int]  # by worker id, the address of its tensor in its own memory
+
+
+@contextmanager
+def opened(group: "Group", source: np.ndarray) -> Iterator[Places]:
+    """Let all members read this one's tensor until all have left the block; yields the addresses of theirs.
+
+    The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
+    reach that round, so the others are interrupted, too, and never use a half-overwritten tensor.
+    """
+    yield _places(group, source)
+    for _ in range(2):
+        meet(group)
+
+
+def meet(group: "Group", place: int = 0) -> list[int]:
+    """Wait until all members have called this; returns the numbers that the others have passed."""
+    tag = group.next_tag()
+    send_notes(group, tag, group.peers, place.to_bytes(PLACE_BYTES))
+    return [int.from_bytes(note) for note in receive_notes(group, tag, group.peers, [PLACE_BYTES] * len(group.peers))]
+
+
+def _places(group: "Group", source: np.ndarray) -> Places:
+    return dict(zip(group.peers, meet(group, address_of(source)), strict=True))
+
+
+def reduce(
+    group: "Group", source: np.ndarray, places: Places, out: np.ndarray, own: np.ndarray, dtype: torch.dtype
+) -> None:
+    """Sum the spans `own`, (spans, 2) byte offsets, of opened tensors over all members, in order of rank."""
+    blocks = group.mesh.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
+    done = 0
+    for first, last in own.tolist():
+        for start in range(first, last, BLOCK_BYTES):
+            size = min(BLOCK_BYTES, last - start)
+            parts = [block[:size] for block in blocks]
+            parts[group.rank] = source[start : start + size]
+            for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
+                _read(group, rank, places[peer] + start, parts[rank])
+            add(parts, out[done : done + size], dtype)
+            done += size
+
+
+def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
+    """Every member sums a slice, and copies those of the others. `out` may be `source`."""
+    width = torch.empty(0, dtype=dtype).element_size()
+    cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
+    summed = np.empty(size_of(cuts[group.rank]), np.uint8)
+    with opened(group, source) as places:
+        reduce(group, source, places, summed, cuts[group.rank], dtype)
+        sums = _places(group, summed)  # now all have read the sources
+        scatter(summed, cuts[group.rank], out)
+        gather_in_place(group, sums, out, cuts)
+
+
+def gather_in_place(group: "Group", places: Places, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
+    """Copy the others' opened parts to their spans of `out`; `cuts` has them per member, (spans, 2) byte offsets."""
+    for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
+        done = 0
+        for start, stop in cuts[rank].tolist():
+            _read(group, rank, places[peer] + done, out[start:stop])
+            done += stop - start
+
+
+Copy = Callable[[int, np.ndarray, np.ndarray], None]
+
+
+class Shown:
+    """Flat tensors of all members, the same number of each, which all can read.
+
+    Attributes:
+        tables: (members, tensors, 2) int64: the address of each tensor in its member's memory, and its bytes per
+            element; zeros where a member has none.
+        copy: copies pieces of the memory of the member with a given rank to some places here.
+        meet: waits until all members have called this: then their changes so far can be read.
+    """
+
+    def __init__(
+        self, rank: int, mine: np.ndarray, places: Sequence[int], copy: Copy, meet: Callable[[], object]
+    ) -> None:
+        self.copy, self.meet = copy, meet
+        self.tables = np.empty((len(places), *mine.shape), np.int64)
+        self.tables[rank] = mine
+        for other, place in enumerate(places):
+            if other != rank:
+                here = np.array([[address_of(self.tables[other]), mine.nbytes]])
+                copy(other, np.array([[place, mine.nbytes]]), here)
+
+
+def copy(group: "Group", rank: int, there: np.ndarray, here: np.ndarray) -> None:
+    """Copy pieces of a member's memory; raises PeerLost when that can't be read any more."""
+    peer = group.members[rank]
+    link = group.mesh.links.get(peer)
+    if link is None or link.memory is None or not link.memory.copy(there, here):  # wait for the view without it
+        what = f"a view without worker {peer}, which has ended"
+        group.mesh.wait(lambda: False, what=lambda: what, needs=lambda: (peer,))
+
+
+def table_of(tensors: Sequence[torch.Tensor | None]) -> np.ndarray:
+    return np.array([(0, 0) if one is None else (one.data_ptr(), one.itemsize) for one in tensors], np.int64)
+
+
+def _read(group: "Group", rank: int, address: int, out: np.ndarray) -> None:
+    copy(group, rank, np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))

@@ -1,0 +1,391 @@
+"""One long-lived connection to another worker: framing, flow control, and a clean restart after an edit.
+
+The link knows no groups: it passes every frame to its owner, which provides the buffers for payload. Workers on one
+host also read each other's memory in place (cross-memory attach in MPI libraries). One copy replaces two through a
+socket. The kernel may forbid it, so each worker publishes a read probe: random bytes, and their address in its memory.
+A peer that reads the same bytes there has access, and to the right process.
+https://man7.org/linux/man-pages/man2/process_vm_readv.2.html
+"""
+
+import ctypes
+import os
+import select
+import socket
+import struct
+from collections import deque
+from typing import NamedTuple, Protocol
+
+import numpy as np
+
+from elaswave.control.protocol.handshake import Handshake
+from elaswave.control.protocol.wire import credentials
+from elaswave.errors import ProtocolError
+
+PROBE_BYTES = 24
+PIECES_MAX = 1024  # Linux's limit for a single read
+_TOKEN_BYTES = 16
+_PR_SET_PTRACER = 0x59616D61
+_LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class _Vector(ctypes.Structure):
+    _fields_ = (("base", ctypes.c_void_p), ("length", ctypes.c_size_t))
+
+
+_VECTOR = ctypes.POINTER(_Vector)
+_READ = getattr(_LIBC, "process_vm_readv", None)
+if _READ is not None:
+    _READ.argtypes = (ctypes.c_int, _VECTOR, ctypes.c_ulong, _VECTOR, ctypes.c_ulong, ctypes.c_ulong)
+    _READ.restype = ctypes.c_ssize_t
+
+
+class ReadProbe:
+    def __init__(self) -> None:
+        self._token = np.frombuffer(os.urandom(_TOKEN_BYTES), np.uint8)
+        self.published = struct.pack("<Q", address_of(self._token)) + self._token.tobytes()
+        # where the Yama security module restricts access, permit it to this worker's siblings
+        _LIBC.prctl(_PR_SET_PTRACER, ctypes.c_ulong(os.getppid()), 0, 0, 0)
+
+
+class PeerMemory:
+    def __init__(self, pid: int) -> None:
+        self._pid = pid
+
+    def read(self, address: int, out: np.ndarray) -> bool:
+        """Fill a flat uint8 array; false when the process has ended, or the address isn't mapped there."""
+        return self.copy(np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))
+
+    def copy(self, there: np.ndarray, here: np.ndarray) -> bool:
+        """Copy at most `PIECES_MAX` pieces of the process's memory into local memory; false as in `read`.
+
+        `there` and `here` are (p, 2) int64, address and size of each piece in bytes, both with the same total size.
+        """
+        vectors = [(ctypes.cast(pieces.ctypes.data, _VECTOR), len(pieces)) for pieces in (here, there)]
+        return _READ is not None and _READ(self._pid, *vectors[0], *vectors[1], 0) == int(here[:, 1].sum())
+
+
+def attach(sock: socket.socket, probe: bytes) -> PeerMemory | None:
+    """The memory of the process at the other end of a unix socket, which has sent `probe`; None if unreadable."""
+    if len(probe) != PROBE_BYTES:
+        return None
+    memory, found = PeerMemory(credentials(sock)[0]), np.empty(_TOKEN_BYTES, np.uint8)
+    (address,) = struct.unpack_from("<Q", probe)
+    return memory if memory.read(address, found) and found.tobytes() == probe[-_TOKEN_BYTES:] else None
+
+
+def address_of(array: np.ndarray) -> int:
+    address: int = array.__array_interface__["data"][0]
+    return address
+
+
+HEADER = struct.Struct("<BBHIIIQQ")
+HEADER_BYTES = HEADER.size
+FRAME_BYTES_MAX = 1 << 20
+INLINE_BYTES_MAX = 32 << 10
+ID_BYTES = 12
+HELLO_BYTES = HEADER_BYTES + ID_BYTES + PROBE_BYTES
+LAST = 1
+
+
+class Kind:
+    """The kinds of frames; each comment gives the meaning of `size`; `place`. No enum, as its members are slow."""
+
+    HELLO = 1  # size of the worker id and the read probe that follow; 0
+    DATA = 2  # bytes that follow
+    NOTE = 3  # bytes that follow, in one round of a collective: one per sender and tag; 0
+    READER = 4  # 0; 0: the sender can read all memory of the receiver
+    OFFER = 5  # bytes in the sender's memory; their address there
+    LOAN = 6  # the same, of a copy that the sender keeps until it is taken
+    TAKEN = 7  # 0; address of an offer of the receiver that the sender has read
+    EPOCH = 8  # 0; 1: the sender waits for the receiver, and asks for its epoch if that is newer; 0: the answer
+
+
+KINDS = frozenset(range(Kind.HELLO, Kind.EPOCH + 1))
+CARRIERS = frozenset((Kind.DATA, Kind.NOTE))  # frames that are followed by a payload
+
+
+class Frame(NamedTuple):
+    kind: int
+    last: bool
+    group: int
+    epoch: int
+    tag: int
+    size: int
+    place: int
+
+
+def pack(
+    kind: int, *, last: bool = False, group: int = 0, epoch: int = 0, tag: int = 0, size: int = 0, place: int = 0
+) -> bytes:
+    return HEADER.pack(kind, LAST if last else 0, 0, group, epoch, tag, size, place)
+
+
+def parse(buffer: bytes, offset: int) -> Frame:
+    """Parse the header at `offset`; raises ProtocolError when the kind is unknown, or a size is above its limit."""
+    kind, flags, _, group, epoch, tag, size, place = HEADER.unpack_from(buffer, offset)
+    if kind not in KINDS:
+        raise ProtocolError(f"unknown frame kind {kind}")
+    if kind in CARRIERS and size > (bound := FRAME_BYTES_MAX if kind == Kind.DATA else INLINE_BYTES_MAX):
+        raise ProtocolError(f"the peer sent a frame of {size} bytes; the limit is {bound}")
+    if kind in (Kind.OFFER, Kind.LOAN) and size > FRAME_BYTES_MAX:
+        raise ProtocolError(f"the peer sent an offer of {size} bytes; the limit is {FRAME_BYTES_MAX}")
+    return Frame(kind, bool(flags & LAST), group, epoch, tag, size, place)
+
+
+READ_BYTES = 16 << 10
+READS_MAX = 64  # limit of reads from one link in one turn
+BUFFERS_MAX = 32
+SYN_SENT = 2
+RETRIES_MAX, DIAL_RETRIES_MAX = 4, 2
+"""A host counts as unreachable after this many TCP retransmissions without an acknowledgement: about 3 s."""
+
+
+class Owner(Protocol):
+    """The mesh, as far as a link calls it."""
+
+    def payload_target(self, link: "Link", frame: Frame) -> memoryview: ...
+
+    def arrived(self, link: "Link", frame: Frame, payload: bytes | memoryview | None) -> None: ...
+
+    def came_up(self, link: "Link") -> None: ...
+
+    def broke(self, link: "Link", why: str) -> None: ...
+
+    def want_write(self, link: "Link", wanted: bool) -> None: ...
+
+
+class _Out:
+    """A queued frame; `started` once the kernel has accepted its first byte."""
+
+    __slots__ = ("rest", "started")
+
+    def __init__(self, rest: list[memoryview], *, started: bool = False) -> None:
+        self.rest, self.started = rest, started
+
+
+class Link:
+    """A connection to another worker, from its handshake on.
+
+    Attributes:
+        up: both sides have authenticated and sent their hello; `peer` is empty before.
+        memory: all memory of the peer, if it can be read.
+        read: the peer can read all memory of this worker.
+        offers: how many offered pieces of messages in flight the peer has not read yet.
+        loans: by address, copies that were offered, and that the peer has not read yet.
+        write_closed: the peer doesn't read any more; what it has sent is still read to the end.
+    """
+
+    def __init__(self, owner: Owner, sock: socket.socket, shake: Handshake, hello: bytes) -> None:
+        sock.setblocking(False)
+        self._owner, self.sock, self.fd, self._shake, self._hello = owner, sock, sock.fileno(), shake, hello
+        self.near = sock.family == socket.AF_UNIX
+        self.peer, self.up, self.dead, self.write_closed = "", False, False, False
+        self.memory: PeerMemory | None = None
+        self.read, self.offers = False, 0
+        self.loans: dict[int, np.ndarray] = {}
+        self._late_loans = self.loans  # of the epoch before: a peer that is still in it may read them
+        self._probe = b""
+        self._queue: deque[_Out] = deque()
+        self._wants_write = False
+        self._buffer = b""
+        self._frame: Frame | None = None
+        self._target: memoryview | None = None
+        self._missing = 0
+        self._payload: memoryview | None = None
+
+    def start(self) -> None:
+        self._introduce_with(self._shake.hello())
+
+    def _introduce_with(self, data: bytes) -> None:
+        """Send a part of the introduction, which belongs to no epoch and is never dropped."""
+        self._enqueue(_Out([memoryview(data)], started=True))
+
+    def open_memory(self) -> None:
+        """From now on read the peer's memory in place, if that is permitted, and notify the peer."""
+        self.memory = attach(self.sock, self._probe) if self.near else None
+        if self.memory is not None:
+            self.send(pack(Kind.READER))
+
+    def fetch(self, address: int, out: np.ndarray) -> bool:
+        """Fill `out` from the peer's memory; false when that can't be read any more."""
+        return self.memory is not None and not self.dead and self.memory.read(address, out)
+
+    def send(self, header: bytes, payload: memoryview | None = None) -> None:
+        """Queue a frame, and send as much as the kernel accepts; `payload` must not change until all is sent."""
+        if self.dead or self.write_closed:
+            return
+        out = _Out([memoryview(header)] if payload is None else [memoryview(header), payload])
+        if self._queue:
+            self._enqueue(out)
+            return
+        try:
+            sent = self.sock.send(header) if payload is None else self.sock.sendmsg(out.rest)
+        except BlockingIOError:
+            sent = 0
+        except OSError:
+            self._stop_writing()
+            return
+        if _advance(out, sent) < 0:
+            self._enqueue(out)
+
+    @property
+    def idle(self) -> bool:
+        return not self._queue and not self.write_closed
+
+    @property
+    def unanswered(self) -> bool:
+        """Whether the peer's host has stopped acknowledging; it still does when only the worker doesn't read."""
+        if self.near:
+            return False
+        state, _, retries = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
+        return retries >= (DIAL_RETRIES_MAX if state == SYN_SENT else RETRIES_MAX)
+
+    def _enqueue(self, out: _Out) -> None:
+        if not self.write_closed:
+            self._queue.append(out)
+            self.flush()
+
+    def _stop_writing(self) -> None:
+        """Stop writing after an error. The socket may still hold the peer's last messages, so reading goes on."""
+        self.write_closed = True
+        self._queue.clear()
+
+    def flush(self) -> None:
+        try:
+            while self._queue:
+                self._send_some()
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._stop_writing()
+        if self._wants_write != bool(self._queue):
+            self._wants_write = bool(self._queue)
+            self._owner.want_write(self, self._wants_write)
+
+    def _send_some(self) -> None:
+        buffers: list[memoryview] = []
+        for out in self._queue:
+            buffers += out.rest
+            if len(buffers) >= BUFFERS_MAX:
+                break
+        sent = self.sock.sendmsg(buffers) if len(buffers) > 1 else self.sock.send(buffers[0])
+        while self._queue and (sent := _advance(self._queue[0], sent)) >= 0:
+            self._queue.popleft()
+
+    def leave_epoch(self) -> None:
+        """Drop unsent frames, finish a half-sent one, and discard the rest of a half-received payload."""
+        self.offers, self._late_loans, self.loans = 0, self.loans, {}
+        self._queue = deque(out for out in self._queue if out.started)
+        if self._target is not None:
+            self._target = memoryview(bytearray(self._missing))
+
+    def on_event(self, mask: int) -> None:
+        if mask & select.EPOLLOUT:
+            self.flush()
+        if mask & ~select.EPOLLOUT and not self.dead:
+            try:
+                self._read()
+            except BlockingIOError:
+                return
+            except (OSError, ProtocolError) as error:
+                self._owner.broke(self, str(error))
+
+    def _read(self) -> None:
+        while not self.up:
+            if not self._introduce():
+                return
+        for _ in range(READS_MAX):
+            if self.dead:
+                return
+            if self._missing:
+                if not self._read_payload():
+                    return
+                continue
+            data = self.sock.recv(READ_BYTES)
+            if not data:
+                raise ProtocolError("the peer closed the connection")
+            self._parse(self._buffer + data if self._buffer else data)
+            if len(data) < READ_BYTES and not self._missing:
+                return
+
+    def _read_payload(self) -> bool:
+        assert self._target is not None
+        got = self.sock.recv_into(self._target, self._missing)
+        if not got:
+            raise ProtocolError("the peer closed the connection")
+        self._missing -= got
+        self._target = self._target[got:]
+        if self._missing:
+            return True
+        frame, self._frame, self._target = self._frame, None, None
+        assert frame is not None
+        self._owner.arrived(self, frame, self._payload)
+        return True
+
+    def _parse(self, data: bytes) -> None:
+        offset, end = 0, len(data)
+        while end - offset >= HEADER_BYTES and not self.dead:
+            frame = parse(data, offset)
+            offset += HEADER_BYTES
+            if frame.kind not in CARRIERS:
+                self._owner.arrived(self, frame, None)
+                continue
+            have = end - offset
+            if have >= frame.size:
+                payload = data[offset : offset + frame.size]
+                offset += frame.size
+                self._owner.arrived(self, frame, payload)
+                continue
+            target = self._owner.payload_target(self, frame)
+            target[:have] = data[offset:]
+            self._frame, self._payload, offset = frame, target, end
+            self._target, self._missing = target[have:], frame.size - have
+            break
+        self._buffer = data[offset:] if not self._missing else b""
+
+    def _introduce(self) -> bool:
+        wanted = self._shake.wanted_bytes
+        if wanted:
+            data = self.sock.recv(wanted)
+            if not data:
+                raise ProtocolError("the peer closed the connection before its hello")
+            answer = self._shake.receive(data)
+            if answer is not None:
+                self._introduce_with(answer)
+            if self._shake.done:
+                self._introduce_with(pack(Kind.HELLO, size=len(self._hello)) + self._hello)
+            return True
+        data = self.sock.recv(HELLO_BYTES - len(self._buffer))
+        if not data:
+            raise ProtocolError("the peer closed the connection before its hello")
+        self._buffer += data
+        if len(self._buffer) == HELLO_BYTES:
+            self._accept_hello(self._buffer)
+        return True
+
+    def _accept_hello(self, data: bytes) -> None:
+        frame = parse(data, 0)
+        self._buffer = b""
+        if frame.kind != Kind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:
+            raise ProtocolError("the peer's first frame is not a hello")
+        self.peer, self._probe = data[HEADER_BYTES:-PROBE_BYTES].decode("ascii", "replace"), data[-PROBE_BYTES:]
+        self.up = True
+        self._owner.came_up(self)
+
+    def close(self) -> None:
+        self.dead = True
+        self._queue.clear()
+        self.sock.close()
+
+
+def _advance(out: _Out, sent: int) -> int:
+    """Remove `sent` bytes from a frame; returns the rest of `sent`, or -1 if the frame isn't complete."""
+    while out.rest and sent >= len(out.rest[0]):
+        sent -= len(out.rest.pop(0))
+        out.started = True
+    if not out.rest:
+        return sent
+    if sent:
+        out.rest[0] = out.rest[0][sent:]
+        out.started = True
+    return -1

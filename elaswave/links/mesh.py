@@ -1,0 +1,470 @@
+"""The dynamic communicator: long-lived links, one epoll, and groups that are edited in place.
+
+Every blocking wait of the process is one epoll over links, listeners and the control channel. A new view on the control
+channel therefore interrupts any blocked operation, whatever its peer. After ElasWave,
+https://arxiv.org/abs/2510.00606, "in-place communication group edits".
+"""
+
+import os
+import select
+import socket
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import cache, partial
+from typing import Protocol
+
+import numpy as np
+import torch
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.device import DeviceNotifier, fetch_all
+from elaswave.config import Transport
+from elaswave.control.protocol.handshake import Handshake
+from elaswave.errors import DeadlineExceeded, LaunchError, PeerLost, ProtocolError
+from elaswave.links.group import Group, GroupSpec
+from elaswave.links.inbox import LEFT_BEHIND_S, Inbox, Outbox, Patience
+from elaswave.links.link import PROBE_BYTES, Kind, Link, ReadProbe, pack
+
+STRANGERS_MAX = 512
+STRANGER_TIMEOUT_S = 10.0
+BACKLOG = 512
+TCP_BUFFER_BYTES = 4 << 20
+KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 4}
+"""TCP keep-alive: probes an idle connection after 2 s, and closes it after 4 unanswered probes."""
+
+
+class Doors:
+    """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
+
+    def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
+        self._host_id, self._transport = host_id, transport
+        self.address: dict[str, object] = {"host_id": host_id}
+        self.strangers: dict[int, Deadline] = {}
+        listeners = []
+        if transport is not Transport.TCP:
+            listeners.append(here := socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
+            here.bind(f"\0elaswave-{worker_id}-{os.urandom(6).hex()}")
+            self.address["unix"] = here.getsockname()[1:].decode()
+        if transport is not Transport.SHM:
+            listeners.append(self._listen_afar(bind))
+        for listener in listeners:
+            listener.listen(BACKLOG)
+            listener.setblocking(False)
+        self.listeners = {listener.fileno(): listener for listener in listeners}
+
+    def _listen_afar(self, bind: str) -> socket.socket:
+        try:
+            listener = socket.create_server((bind, 0), family=_family(bind), backlog=BACKLOG)
+            _enlarge_buffers(listener)
+        except OSError as error:
+            raise LaunchError(f"elasticity.bind = {bind!r}: {error.strerror}") from error
+        self.address["tcp"] = [bind, listener.getsockname()[1]]
+        return listener
+
+    def accept(self, fd: int) -> socket.socket | None:
+        """A new connection at the listener `fd`; None when it has closed already, or there are too many strangers."""
+        try:
+            sock, _ = self.listeners[fd].accept()
+        except OSError:
+            return None
+        if len(self.strangers) < STRANGERS_MAX:
+            return sock
+        sock.close()
+        return None
+
+    def dial(self, peer: str, address: Mapping[str, object]) -> socket.socket:
+        near = self._transport is not Transport.TCP and address.get("host_id") == self._host_id
+        unix, tcp = address.get("unix"), address.get("tcp")
+        if near and isinstance(unix, str):
+            sock, target = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), f"\0{unix}"
+        elif isinstance(tcp, list | tuple) and len(tcp) == 2:
+            sock, target = socket.socket(_family(str(tcp[0])), socket.SOCK_STREAM), (str(tcp[0]), int(tcp[1]))
+            _enlarge_buffers(sock)
+        else:
+            raise ProtocolError(
+                f"worker {peer} cannot be reached with elasticity.transport = {str(self._transport)!r}: its address is "
+                f"{dict(address)}"
+            )
+        sock.setblocking(False)
+        try:
+            sock.connect(target)
+        except BlockingIOError:
+            pass
+        except OSError:
+            sock.close()
+            raise
+        return sock
+
+    def admit(self, sock: socket.socket) -> None:
+        if sock.family != socket.AF_UNIX:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for option, value in KEEPALIVE.items():
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+        self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
+
+    def overdue(self) -> list[int]:
+        return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
+
+    def close(self) -> None:
+        for listener in self.listeners.values():
+            listener.close()
+
+
+def _family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _enlarge_buffers(sock: socket.socket) -> None:
+    """Enlarge the socket's buffers before connecting, so that the kernel accepts a whole piece at once.
+
+    Only where all of the size is granted: the kernel cuts it to net.core.wmem_max and rmem_max, and then stops growing
+    the buffer (tcp(7)). The usual limit of 208 KiB makes a link with a round trip of 10 ms 11 times slower.
+    """
+    for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
+        if _is_granted(option, TCP_BUFFER_BYTES):
+            sock.setsockopt(socket.SOL_SOCKET, option, TCP_BUFFER_BYTES)
+
+
+@cache
+def _is_granted(option: int, num_bytes: int) -> bool:
+    with socket.socket() as probe:
+        probe.setsockopt(socket.SOL_SOCKET, option, num_bytes)
+        return probe.getsockopt(socket.SOL_SOCKET, option) >= num_bytes
+
+
+NO_GROUP = 0  # in place of the id of a group
+REPORT_S = 1.0  # interval at which a wait is reported to the watcher
+LOOK_S = 1.0  # longest time between two polls while a device computes
+
+
+class Watcher(Protocol):
+    def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
+        """Called every second while messages of `peers` are missing; `quiet_s`: since the last message on any link."""
+        ...
+
+    def goes_on(self) -> None: ...
+
+
+class Mesh:
+    """One process's links and groups; to be used by its main thread only.
+
+    Args:
+        host_id: equal for workers that can reach each other's unix sockets.
+        transport: auto, shm or tcp; only with auto do workers read each other's memory in place.
+        bind: address for links from other hosts; LaunchError if it is none of this machine.
+        timeout_s: longest wait inside one operation.
+        on_broken: called with a worker id and a reason when a link to it breaks.
+
+    Attributes:
+        address: what other workers need to connect to this one; JSON-able.
+        edits: how many times the groups have changed.
+        watcher: is notified of waits of a second or more.
+        on_wait: is called whenever a wait is about to block.
+    """
+
+    def __init__(
+        self,
+        *,
+        worker_id: str,
+        host_id: str,
+        secret: bytes,
+        transport: Transport = Transport.AUTO,
+        bind: str = "127.0.0.1",
+        timeout_s: float = 60.0,
+        on_broken: Callable[[str, str], None] | None = None,
+    ) -> None:
+        self.timeout_s = timeout_s
+        self.inbox, self._patience = Inbox(), Patience()
+        self.links: dict[str, Link] = {}
+        self.outbox = Outbox(self.links)
+        self.payload_target, self.arrived = self.inbox.payload_target, self.inbox.arrived  # links call these
+        self._secret, self._on_broken = secret, on_broken
+        self._reads_peers = transport is Transport.AUTO
+        self._groups: dict[str, Group] = {}
+        self._by_fd: dict[int, Link] = {}
+        self._scratch = np.empty(0, np.uint8)
+        self.watcher: Watcher | None = None
+        self.on_wait: Callable[[], None] = lambda: None
+        self._events = self.edits = 0
+        self._known: Mapping[str, object] = {}  # workers of this view; others may have connected from a later one
+        self._others: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
+        self._notifier: DeviceNotifier | None = None
+        self._open_doors = partial(Doors, host_id=host_id, transport=transport, bind=bind)
+        self.open(worker_id)
+
+    def open(self, worker_id: str) -> None:
+        """Listen for other workers. A fork of a process without links may `close` this mesh, and open it anew."""
+        self.worker_id = worker_id
+        self._others.clear()
+        self._probe = ReadProbe()
+        self._epoll = select.epoll()
+        self._doors = self._open_doors(worker_id)
+        self.address = self._doors.address
+        for fd in self._doors.listeners:
+            self._epoll.register(fd, select.EPOLLIN)
+
+    @property
+    def epoch(self) -> int:
+        return self._patience.epoch
+
+    def attach(self, fd: int, on_readable: Callable[[], None]) -> None:
+        """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`."""
+        self._others[fd] = on_readable
+        self._epoll.register(fd, select.EPOLLIN)
+
+    def detach(self) -> None:
+        """Stop watching everything but the links."""
+        while self._others:
+            self._epoll.unregister(self._others.popitem()[0])
+
+    def interrupt(self, epoch: int) -> None:
+        """Make every wait raise PeerLost until an edit reaches `epoch`."""
+        self._patience.interrupted = max(self._patience.interrupted, epoch)
+
+    def poll(self, timeout_s: float = 0.0) -> None:
+        """Make progress, waiting at most `timeout_s` for an event; raises PeerLost when a newer view interrupts."""
+        self._progress(timeout_s)
+        if self._patience.interrupted > self.epoch:
+            raise PeerLost(self._patience.interrupted)
+
+    def await_device(self, event: torch.Event) -> None:
+        """Wait for an event of a device, and process messages meanwhile; raises PeerLost as `poll` does."""
+        if event.query():
+            return
+        if self._notifier is None:
+            self._notifier = DeviceNotifier()
+            self.attach(self._notifier.fd, self._notifier.clear)
+        done = self._notifier.watch(event)
+        while not done():
+            self.poll(LOOK_S)
+
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Copy tensors to the host, and wait for all of them together, as in `await_device`."""
+        return fetch_all(tensors, self.await_device)
+
+    def group(self, name: str) -> Group:
+        return self._groups[name]
+
+    def send_note(self, peer: str, tag: int, payload: bytes) -> None:
+        """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here."""
+        if (link := self.links.get(peer)) is not None:
+            link.send(pack(Kind.NOTE, group=NO_GROUP, epoch=self.epoch, tag=tag, size=len(payload)) + payload)
+
+    def notes_with(self, tag: int) -> dict[str, bytes]:
+        """The newest note of this tag and epoch, by sender."""
+        wanted = NO_GROUP, self.epoch, tag
+        return {key[0]: bytes(payload) for key, payload in self.inbox.notes.items() if key[1:] == wanted}
+
+    def forget_note(self, peer: str, tag: int) -> None:
+        del self.inbox.notes[peer, NO_GROUP, self.epoch, tag]
+
+    def scratch(self, num_bytes: int) -> np.ndarray:
+        """Temporary memory for one collective, reused because page faults in new memory take longer than a sum."""
+        if len(self._scratch) < num_bytes:
+            self._scratch = np.empty(num_bytes, np.uint8)
+        return self._scratch[:num_bytes]
+
+    def close(self) -> None:
+        for link in list(self._by_fd.values()):
+            self._drop(link)
+        self._doors.close()
+        if self._notifier is not None:
+            self._notifier.close()
+        self._epoll.close()
+
+    def listeners(self) -> list[int]:
+        """Inodes of this process's listening sockets; no process may hold them after its end."""
+        return [os.fstat(fd).st_ino for fd in self._doors.listeners]
+
+    def edit(self, epoch: int, addresses: Mapping[str, Mapping[str, object]], groups: Mapping[str, GroupSpec]) -> None:
+        """Enter an epoch in place: keep healthy links, open missing ones, drop links and groups not named here."""
+        self._patience.enter(epoch)
+        links = self.links
+        for peer in links.keys() - addresses.keys():
+            if peer in self._known:
+                self._drop(links[peer])
+        self._known = addresses
+        self._edit_groups(groups, groups)
+        members = {peer for group in self._groups.values() for peer in group.peers}
+        self.outbox.clear()
+        for link in links.values():
+            link.leave_epoch()
+        self.inbox.enter(epoch, members)
+        if not members <= links.keys():
+            self.wait(
+                lambda: self._linked(members, addresses),
+                what=lambda: f"links to {sorted(members - links.keys())}",
+                needs=lambda: members - links.keys(),
+            )
+
+    def _linked(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
+        """Whether all members are linked; connects to missing ones: of two workers, the one with the larger id."""
+        missing = members - self.links.keys()
+        dialled = {link.peer for link in self._by_fd.values()} if missing else set()
+        for peer in sorted(missing - dialled):
+            if self.worker_id > peer:
+                self._dial(peer, addresses[peer])
+        return not missing
+
+    def regroup(self, groups: Mapping[str, GroupSpec]) -> None:
+        """Change this worker's groups within an epoch, without touching links or unchanged groups.
+
+        All members of all groups must call this between the same two operations. The one before must be a collective of
+        all members: then no message of a closing group is in flight. Use a new group only after a further collective of
+        all members, which ensures that all have the new groups.
+        """
+        known = {name: group.spec for name, group in self._groups.items()}
+        self._edit_groups(groups, [name for name in groups if groups[name] != known.get(name)])
+
+    def _edit_groups(self, groups: Mapping[str, GroupSpec], changed: Iterable[str]) -> None:
+        self.edits += 1
+        for name in self._groups.keys() - groups.keys():
+            del self._groups[name]
+        for name in changed:
+            if name in self._groups:
+                self._groups[name].edit(self.epoch, groups[name])
+            else:
+                self._groups[name] = Group(self, name, self.epoch, groups[name])
+        if len({group.id for group in self._groups.values()}) != len(self._groups):
+            raise ValueError(f"two of the groups {sorted(groups)} have the same id; rename one")
+
+    def wait(
+        self,
+        done: Callable[[], bool],
+        timeout_s: float | None = None,
+        what: Callable[[], str] = lambda: "an operation",
+        needs: Callable[[], Iterable[str]] = tuple,
+        look_s: float = LEFT_BEHIND_S,
+    ) -> None:
+        """Make progress until `done()`, which is called after every event, and every `look_s` seconds.
+
+        `what` describes the wait for reports; `needs` returns the workers whose messages are missing. Raises
+        DeadlineExceeded after `timeout_s`, by default the mesh's. Raises PeerLost when a newer view interrupts, or must
+        be about to arrive: for `LEFT_BEHIND_S` the link to a needed worker has been closed, or another member has been
+        in a newer epoch.
+        """
+        if done():
+            return
+        limit_s = self.timeout_s if timeout_s is None else timeout_s
+        start, waited_s = SYSTEM.monotonic(), 0.0
+        report_s, moved_s, events, reported = REPORT_S, 0.0, self._events, ""
+        asked = set[Link]()
+        try:
+            while True:
+                newer = self._patience.verdict(start + waited_s, self.inbox.ahead, needs)
+                if newer is not None:
+                    raise PeerLost(newer)
+                if waited_s >= limit_s:
+                    raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
+                self.on_wait()
+                self._progress(min(limit_s - waited_s, look_s))
+                if done():
+                    return
+                waited_s = SYSTEM.monotonic() - start
+                if self._events != events:
+                    events, moved_s = self._events, waited_s
+                if waited_s < report_s:
+                    continue
+                report_s, reported = waited_s + REPORT_S, reported or what()
+                self._close_unanswered()
+                self._ask_epoch(needs(), asked)
+                if self.watcher is not None:
+                    self.watcher.waits(needs(), reported, waited_s - moved_s)
+        finally:
+            if reported and self.watcher is not None:
+                self.watcher.goes_on()
+
+    def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
+        """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know."""
+        for peer in peers:
+            if (link := self.links.get(peer)) is not None and link not in asked:
+                asked.add(link)
+                link.send(pack(Kind.EPOCH, epoch=self.epoch, place=1))
+
+    def _progress(self, timeout_s: float) -> None:
+        for fd, mask in self._epoll.poll(timeout_s):
+            link = self._by_fd.get(fd)
+            if link is not None:
+                self._events += 1
+                link.on_event(mask)
+            elif fd in self._doors.listeners:
+                self._accept(fd)
+            elif fd in self._others:
+                self._others[fd]()
+        if self.outbox:
+            self.outbox.push()
+        if self._doors.strangers:
+            for fd in self._doors.overdue():
+                self._drop(self._by_fd[fd])
+
+    def _close_unanswered(self) -> None:
+        """Close connections to hosts that don't acknowledge; the kernel would retry for a quarter of an hour."""
+        for link in [link for link in self._by_fd.values() if link.unanswered]:
+            self.broke(link, "its host does not answer")
+            if not link.up and link.peer:
+                self._suspect(link.peer, "its host does not answer")
+
+    def _accept(self, fd: int) -> None:
+        sock = self._doors.accept(fd)
+        if sock is not None:
+            self._add_link(sock, initiator=False)
+
+    def _dial(self, peer: str, address: Mapping[str, object]) -> None:
+        try:
+            sock = self._doors.dial(peer, address)
+        except OSError as error:
+            self._suspect(peer, str(error))
+            return
+        self._add_link(sock, initiator=True).peer = peer
+
+    def _add_link(self, sock: socket.socket, *, initiator: bool) -> Link:
+        self._doors.admit(sock)
+        self._epoll.register(sock.fileno(), select.EPOLLIN)
+        probe = self._probe.published if sock.family == socket.AF_UNIX else bytes(PROBE_BYTES)
+        shake = Handshake(self._secret, initiator=initiator, context=b"link")
+        link = Link(self, sock, shake, self.worker_id.encode("ascii") + probe)
+        self._by_fd[link.fd] = link
+        link.start()
+        return link
+
+    def came_up(self, link: Link) -> None:
+        """A link is ready; of two links to the same worker, keep the newer one."""
+        self._doors.strangers.pop(link.fd, None)
+        older = self.links.get(link.peer)
+        if older is not None:
+            self._drop(older)
+        self.links[link.peer] = link
+        self._patience.broken.pop(link.peer, None)
+        if self._reads_peers:
+            link.open_memory()
+
+    def broke(self, link: Link, why: str) -> None:
+        """A link has broken: drop it and report the peer as suspect; the nodes decide whether the worker is dead."""
+        current = self.links.get(link.peer) is link
+        self.outbox.push()  # what the kernel has taken counts as sent, even if the peer has left since
+        self._drop(link)
+        if current:
+            self._patience.broken[link.peer] = SYSTEM.monotonic()
+        if link.up:
+            self._suspect(link.peer, why)
+
+    def want_write(self, link: Link, wanted: bool) -> None:
+        if not link.dead:
+            self._epoll.modify(link.fd, select.EPOLLIN | (select.EPOLLOUT if wanted else 0))
+
+    def _suspect(self, peer: str, why: str) -> None:
+        if self._on_broken is not None:
+            self._on_broken(peer, why)
+
+    def _drop(self, link: Link) -> None:
+        if link.dead:
+            return
+        self._by_fd.pop(link.fd, None)
+        self._doors.strangers.pop(link.fd, None)
+        try:
+            self._epoll.unregister(link.fd)
+        except OSError:
+            pass
+        if self.links.get(link.peer) is link:
+            del self.links[link.peer]
+        link.close()

@@ -1,0 +1,187 @@
+"""A torch.distributed process group over a Group of the mesh, so that DDP and user code run on it.
+
+The same object stays valid when an edit replaces the group's members: every call looks up rank and size again. An
+operation that is interrupted by a newer view raises PeerLost. DDP's reducer can't recover from an exception in the
+middle of a backward pass: wrap the module again after the edit, with `init_sync=False`.
+"""
+
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch.distributed import ReduceOp
+from torch.futures import Future
+
+from elaswave.links.group import TAG_MAX, Group
+from elaswave.links.mesh import Mesh
+
+Tensors = Sequence[torch.Tensor]
+EXTREMES = ((ReduceOp.MAX, torch.amax), (ReduceOp.MIN, torch.amin))
+
+
+class ElasticProcessGroup(dist.ProcessGroup):
+    """Collectives of the group `name` of a mesh, with torch's interface.
+
+    Supports sums, averages, maxima and minima of CPU tensors. Every call is complete when it returns.
+    """
+
+    def __init__(self, mesh: Mesh, name: str) -> None:
+        group = mesh.group(name)
+        super().__init__(group.rank, group.size)  # type: ignore[call-arg]  # the stubs lack this constructor
+        self._mesh, self._name = mesh, name
+
+    @property
+    def group(self) -> Group:
+        return self._mesh.group(self._name)
+
+    # torch calls these names; DDP's reducer, which is C++, the first three. The overloads in torch's stubs for the
+    # collectives are never called on a subclass.
+    def getBackendName(self) -> str:
+        return "elaswave"
+
+    def getRank(self) -> int:
+        return self.group.rank
+
+    def getSize(self) -> int:
+        return self.group.size
+
+    rank, size = getRank, getSize
+
+    # pyrefly: ignore [bad-override]
+    def allreduce(self, tensors: Tensors, opts: Any = None) -> dist.Work:
+        for operation, pick in EXTREMES:
+            if _operation(opts) == operation:
+                for tensor in tensors:
+                    _in_place(tensor, lambda x, pick=pick: self._extreme(x, pick))
+                return done(list(tensors))
+        average = _averages(opts)
+        for tensor in tensors:
+            _in_place(tensor, self.group.all_reduce)
+            if average:
+                tensor.div_(self.group.size)
+        return done(list(tensors))
+
+    def _extreme(self, x: torch.Tensor, pick: Callable[..., torch.Tensor]) -> None:
+        whole = x.new_empty(self.group.size * x.numel())
+        self.group.all_gather(x.view(-1), whole)
+        x.copy_(pick(whole.view(self.group.size, *x.shape), dim=0))
+
+    # pyrefly: ignore [bad-override]
+    reduce = allreduce_coalesced = allreduce  # the result of `reduce` on members other than the root is undefined
+
+    # pyrefly: ignore [bad-override]
+    def broadcast(self, tensors: Tensors, opts: Any) -> dist.Work:
+        for tensor in tensors:
+            _in_place(tensor, lambda x: self.group.broadcast(x, int(opts.rootRank)))
+        return done(list(tensors))
+
+    # pyrefly: ignore [bad-override]
+    def allgather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any = None) -> dist.Work:
+        for parts, own in zip(outputs, inputs, strict=True):
+            whole = own.new_empty(self.group.size * own.numel())
+            self.group.all_gather(own.contiguous().view(-1), whole)
+            for part, got in zip(parts, whole.chunk(self.group.size), strict=True):
+                part.copy_(got.view_as(part))
+        return done([part for parts in outputs for part in parts])
+
+    # pyrefly: ignore [bad-override]
+    def gather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any) -> dist.Work:
+        if self.group.rank == int(opts.rootRank):
+            return self.allgather(outputs, inputs)
+        self.allgather([[torch.empty_like(own) for _ in range(self.group.size)] for own in inputs], inputs)
+        return done([])
+
+    # pyrefly: ignore [bad-override]
+    def scatter(self, outputs: Tensors, inputs: Sequence[list[torch.Tensor]], opts: Any) -> dist.Work:
+        for number, output in enumerate(outputs):
+            whole = output.new_empty(self.group.size, *output.shape)
+            if self.group.rank == int(opts.rootRank):
+                torch.stack(inputs[number], out=whole)
+            self.group.broadcast(whole, int(opts.rootRank))
+            output.copy_(whole[self.group.rank])
+        return done(list(outputs))
+
+    def _allgather_base(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
+        _in_place(output, lambda whole: self.group.all_gather(input.contiguous().view(-1), whole.view(-1)))
+        return done([output])
+
+    def _reduce_scatter_base(
+        self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
+    ) -> dist.Work:
+        average, x = _averages(opts), inputTensor.contiguous().view(-1)
+        _in_place(outputTensor, lambda own: self.group.reduce_scatter(x, own.view(-1)))
+        if average:
+            outputTensor.div_(self.group.size)
+        return done([outputTensor])
+
+    # pyrefly: ignore [bad-override]
+    def reduce_scatter(self, outputs: Tensors, inputs: Sequence[list[torch.Tensor]], opts: Any = None) -> dist.Work:
+        for output, parts in zip(outputs, inputs, strict=True):
+            self._reduce_scatter_base(output, torch.cat([part.reshape(-1) for part in parts]), opts)
+        return done(list(outputs))
+
+    all_gather_single, reduce_scatter_single = _allgather_base, _reduce_scatter_base  # names in newer releases of torch
+
+    # pyrefly: ignore [bad-override]
+    def barrier(self, opts: Any = None) -> dist.Work:
+        self.group.barrier()
+        return done([])
+
+    def send(self, tensors: Tensors, dstRank: int, tag: int = 0) -> dist.Work:
+        for tensor in tensors:
+            self.group.send(tensor.contiguous(), dstRank, tag & TAG_MAX)
+        return done(list(tensors))
+
+    def recv(self, tensors: Tensors, srcRank: int, tag: int = 0) -> dist.Work:
+        for tensor in tensors:
+            _in_place(tensor, lambda x: self.group.recv(x, srcRank, tag & TAG_MAX))
+        return done(list(tensors))
+
+
+def _operation(opts: Any) -> Any:
+    return getattr(opts, "reduceOp", ReduceOp.SUM)
+
+
+def _averages(opts: Any) -> bool:
+    operation = _operation(opts)
+    if operation == ReduceOp.AVG:
+        return True
+    if operation != ReduceOp.SUM:
+        raise ValueError(f"reduce operation {operation} is not supported; use SUM, AVG, MAX or MIN")
+    return False
+
+
+def _in_place(tensor: torch.Tensor, operation: Callable[[torch.Tensor], object]) -> None:
+    with torch.no_grad():
+        if tensor.is_contiguous():
+            operation(tensor)
+            return
+        copy = tensor.contiguous()
+        operation(copy)
+        tensor.copy_(copy)
+
+
+class _Done(dist.Work):
+    def __init__(self, result: list[torch.Tensor]) -> None:
+        super().__init__()
+        self._result = result
+        self._future: Future[list[torch.Tensor]] = Future()
+        self._future.set_result(result)
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return True
+
+    def is_completed(self) -> bool:
+        return True
+
+    def result(self) -> list[torch.Tensor]:
+        return self._result
+
+    def get_future(self) -> Future[list[torch.Tensor]]:
+        return self._future
+
+
+def done(result: list[torch.Tensor]) -> dist.Work:
+    return _Done(result)

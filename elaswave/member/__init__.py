@@ -1,6 +1,0 @@
-"""A worker's life in a job, whatever it trains: joining, entering views, agreeing, leaving.
-
-An engine says what is trained, through the interface in `engine`.
-"""
-
-__all__ = ["carrier", "checkpoints", "engine", "identity", "joining", "life", "member", "speeds", "views"]

@@ -1,6 +1,0 @@
-"""Built-in models, and causal language models of transformers, as lists of layers.
-
-`shape` has their sizes without torch, for the planner.
-"""
-
-__all__ = ["based", "shape", "transformer"]

@@ -1,6 +1,0 @@
-"""The layers on one worker: forward, backward, and the sums of their gradients.
-
-`stage` computes, `executor` runs a worker's list of operations.
-"""
-
-__all__ = ["copies", "counting", "executor", "layers", "meter", "modules", "stage", "table", "weights"]

@@ -1,6 +1,0 @@
-"""Who computes which layers and micro-batches, in which order and at which clocks.
-
-Pure functions of a view, a model's costs and measured times; `scheduler` makes the plan.
-"""
-
-__all__ = ["cost_model", "dataflow", "estimate", "frequency", "plan", "scheduler", "timetable"]

@@ -1,0 +1,542 @@
+"""The events of a run by kind: their fields, what they mean, and which of them the report shows by itself.
+
+These classes are the only description of the fields:
+
+- writers give them to `Recorder.emit(Ballot, step=...)`, where the type checker finds missing, unknown and wrong ones;
+- the report reads events as objects of these classes;
+- the checker of runs (`faults.checker`) has its own reader, and takes the types from here;
+- docs/events.md is generated.
+
+A field with a default may be absent. The classes named `...Fields` are parts of an event that not every writer has.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import MISSING, dataclass, field, fields
+from functools import cache
+from statistics import fmean, median
+from types import NoneType
+from typing import (
+    Annotated,
+    Any,
+    ClassVar,
+    Literal,
+    TypedDict,
+    TypeGuard,
+    TypeVar,
+    dataclass_transform,
+    get_args,
+    get_type_hints,
+)
+
+from elaswave.base.encoding import duration, size
+from elaswave.run.events import Kind
+
+T = TypeVar("T")
+
+FIELDS: dict[Kind, type] = {}
+"""The class of each kind of event."""
+
+
+def recorded(*, init: Literal[False] = False) -> Any:
+    """A field that the recorder adds. So the type checker, which goes by `init`, does not want it from writers."""
+    return field()
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
+def common(plain: type[T]) -> type[T]:
+    """Makes a frozen dataclass of fields that several kinds of events have."""
+    return dataclass(frozen=True, slots=True, kw_only=True)(plain)
+
+
+@dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
+def event(kind: Kind) -> Callable[[type[T]], type[T]]:
+    """Makes a frozen dataclass of the fields of a kind of event."""
+
+    def make(plain: type[T]) -> type[T]:
+        made: Any = common(plain)
+        optional = {one.name for one in fields(made) if one.default is not MISSING}
+        made.__required_keys__ = frozenset(plain.__annotations__) - optional
+        made.kind = kind
+        FIELDS[kind] = made
+        return made
+
+    return make
+
+
+@dataclass(frozen=True, slots=True)
+class Column:
+    """Shows a field of `step_committed` in the report, as a column of its table of workers."""
+
+    title: str
+    text: Callable[[float], str]  # formats the value of a worker
+    summary: Callable[[Sequence[float]], float] = median  # makes it from the values of all steps
+
+
+@common
+class Event:
+    """What every event has: its time in wall seconds, and its writer, which is a worker or the service of a node."""
+
+    kind: ClassVar[Kind]
+    t: float = recorded()
+    rank: int | None = recorded()
+    worker_id: str = recorded()
+    pid: int | None = recorded()
+
+
+@common
+class ByWorker(Event):
+    """An event that only workers write."""
+
+    rank: int = recorded()
+    worker_id: str = recorded()
+
+
+@event(Kind.RUN)
+class Run(Event):
+    """A job has started; written by one worker."""
+
+    config: dict[str, Any]
+    """All settings."""
+    name: str
+    workers: int
+    """Members of the first view."""
+    command: str | None = None
+    """The command line that starts the same run."""
+
+
+@event(Kind.NODE)
+class Node(Event):
+    """An agent has started its node's service."""
+
+    node_id: str
+    pid: int | None
+    """Of the agent."""
+    address: Sequence[Any]
+    """Host and port of its listener."""
+    started_ticks: int
+    """As in `joined`."""
+    listeners: Sequence[int]
+    """As in `joined`."""
+    host: str | None = None
+    """Id of the machine on which the process runs."""
+
+
+@event(Kind.ENDED)
+class Ended(Event):
+    """All agents of `elaswave run` or `elaswave launch` have ended."""
+
+    status: int
+    """Exit status of the job; 128 plus the signal's number if a signal stopped it."""
+
+
+@event(Kind.JOINED)
+class Joined(Event):
+    """A worker has become a member."""
+
+    epoch: int
+    """Number of the view."""
+    step: int
+    """The last step that the worker has committed."""
+    node_id: str
+    started_ticks: int
+    """Start time of the process in clock ticks since boot; identifies a process together with its id."""
+    memory: int
+    """Inode of its shared memory, 0 for none."""
+    listeners: Sequence[int]
+    """Inodes of its listening sockets."""
+
+
+@event(Kind.LEFT)
+class Left(Event):
+    """A worker has left as planned."""
+
+    step: int
+    reason: str
+
+
+@event(Kind.VIEW)
+class ViewChange(Event):
+    """The members have changed; written by the primary before it publishes the view."""
+
+    epoch: int
+    members: Sequence[tuple[int, str, int]]
+    """Rank, worker and process id of each."""
+    reason: str
+    paused: bool
+    """There are too few members to run."""
+    node_id: str
+    """The primary's node."""
+    term: int
+    """How often the primary has changed."""
+    follows: int
+    """Number of the previous view, 0 for the first."""
+
+    def worker_ids(self) -> frozenset[str]:
+        return frozenset(worker_id for _, worker_id, _ in self.members)
+
+
+@event(Kind.SPAN)
+class Span(Event):
+    """The duration of a part of a step or a recovery. Long runs record only some steps: see `run.detailed_steps`."""
+
+    name: str
+    """`forward`, `backward`, `reduce`, `vote`, `step`, `gather`, `commit`, `snapshot`; or a phase of a recovery."""
+    t0: float
+    t1: float
+    step: int | None = None
+    epoch: int | None = None
+    micro_batch: int | None = None
+    layer: int | None = None
+    """The first computed layer."""
+    weights: int = 0
+    """1 if gradients of weights were computed separately from those of inputs."""
+
+
+class PassFields(TypedDict, total=False):
+    """Fields of `Span` that tell apart the forward and backward passes of a step."""
+
+    micro_batch: int
+    layer: int
+    weights: int
+
+
+@event(Kind.BALLOT)
+class Ballot(Event):
+    """The losses and gradients that a worker is about to add to a step's sums; written before it does."""
+
+    step: int
+    epoch: int
+    losses: Sequence[int]
+    """Micro-batches."""
+    gradients: Sequence[tuple[int, int, int]]
+    """Micro-batch, first layer, and last layer plus one."""
+    of: int | None = None
+    """Number of micro-batches of the step, if there are fewer than usual."""
+
+
+@event(Kind.STEP_COMMITTED)
+class Commit(ByWorker):
+    """A worker has committed a step."""
+
+    step: int
+    epoch: int
+    voted: int
+    """Number of the view whose members voted for the step."""
+    loss: float | None
+    """Mean over the step."""
+    norm: float | None = None
+    """Norm of the gradient, before clipping."""
+    digest: str | None
+    """Digest of the state, the same on all workers."""
+    tokens: int = 0
+    """Number of targets in the whole step's loss."""
+    micro_batches: Sequence[int]
+    """Those whose loss this worker has computed."""
+    of: int | None = None
+    """As in `ballot`."""
+    step_s: Annotated[float | None, Column("median step", duration)]
+    """Duration of the step."""
+    counted: int | None = None
+    """Number of micro-batches in the sums, according to the vote."""
+    copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
+    """Bytes sent to neighbours for snapshots since the previous step."""
+    last: int | None = None
+    """Number of the last step, if it differs from that in `run`."""
+    lr: float | None = None
+    mhz: int | None = None
+    """Clock of the worker's device, after it was set."""
+    energy_j: float | None = None
+    """Modelled energy of the step on this worker."""
+    energy_nominal_j: float | None = None
+    """The same at the device's nominal clock."""
+    device: str = ""
+    """Such as `cuda:3`; absent if the worker computes on the CPU."""
+    device_bytes: int = 0
+    """Peak memory of the worker on the device."""
+    device_total: int = 0
+    """Memory of the device; 0 if torch doesn't report it."""
+    device_busy: Annotated[int | None, Column("device busy", "{:.0f} %".format, fmean)] = None
+    """Recent utilization of the device in percent, by all processes."""
+    collectives: str = ""
+    """The collectives that carried gradients and weights, if not the links."""
+
+
+class SizeFields(TypedDict, total=False):
+    """Field of `Ballot` and `Commit` if a step is smaller than usual."""
+
+    of: int
+
+
+class CommitFields(TypedDict, total=False):
+    """Fields of `Commit`: if the config does not know the last step, clocks are set, or not the links carry tensors."""
+
+    last: int
+    mhz: int
+    energy_j: float
+    energy_nominal_j: float
+    collectives: str
+
+
+COLUMNS: dict[str, Column] = {
+    name: part
+    for name, hint in get_type_hints(Commit, include_extras=True).items()
+    for part in getattr(hint, "__metadata__", ())
+    if isinstance(part, Column)
+}
+"""By field what the report shows of `step_committed` for each worker."""
+
+
+@event(Kind.RECOVERY)
+class Recovered(ByWorker):
+    """A worker has entered a view, and resumes training. Written again in the same view after damage was repaired."""
+
+    epoch: int
+    step: int
+    """The last committed step."""
+    lost: Sequence[int]
+    """Lost ranks."""
+    lowest_rank: int
+    """The lowest rank of the view."""
+    cause: str
+    phases_s: Mapping[str, float]
+    """Seconds by phase."""
+    plan: str
+    """The reason for this plan."""
+    recomputed: int = 0
+    """Number of micro-batches that must be computed again, and of which this worker computes the first part."""
+    recomputed_share: float = 0.0
+    """The recomputed share of a step's work, over all workers."""
+    bytes_moved: int = 0
+    """Bytes of state that this worker has received."""
+    choice: str | None
+    """The decision whether to wait for a spare, null if none is expected."""
+    stage: int | None = None
+    """Pipeline stage, -1 for none."""
+    layers: Sequence[tuple[int, int]] = ()
+    """Layers that this worker holds, as ranges: first layer, and last layer plus one."""
+    micro_batches: int | None = None
+    """Number of micro-batches per step of which this worker computes a part."""
+    memory: int
+    """As in `joined`: a survivor keeps it."""
+    keeps: Sequence[int] = ()
+    """Ranks of whose state this worker has snapshots."""
+
+
+class RecoveryFields(TypedDict, total=False):
+    """Fields of `Recovered` that depend on what is trained."""
+
+    recomputed: int
+    recomputed_share: float
+    bytes_moved: int
+    keeps: Sequence[int]
+    stage: int
+    layers: Sequence[tuple[int, int]]
+    micro_batches: int
+
+
+@event(Kind.CLOCKS)
+class Clock(ByWorker):
+    """A worker knows which of the planned clocks were applied."""
+
+    epoch: int
+    step: int
+    asked_mhz: int
+    mhz: int
+    """The applied clock."""
+    settled: bool
+    """All members have their planned clocks."""
+    simulated: bool
+    reason: str
+
+
+@event(Kind.FAULT)
+class Fault(Event):
+    """A fault is about to be injected."""
+
+    what: str
+    """As in a scenario; `heal` ends the fault described in `more`."""
+    target_rank: int | None
+    target_pid: int | None
+    step: int | None
+    phase: str | None = None
+    name: str | None = None
+    """Unique in the run."""
+    more: dict[str, Any] | None = None
+    """Further settings of the fault in its scenario."""
+    where: str | None = None
+    """Where a bit was flipped, in words; the next five fields give the exact place."""
+    shard: int | None = None
+    version: int | None = None
+    tensor: str | None = None
+    element: int | None = None
+    bit: int | None = None
+    ahead_s: float | None = None
+    """Seconds by which a clock is ahead from now on."""
+
+
+class HarmFields(TypedDict, total=False):
+    """Fields of `Fault` that a worker knows of what it does to itself."""
+
+    where: str
+    shard: int | None
+    version: int | None
+    tensor: str
+    element: int
+    bit: int
+    ahead_s: float
+
+
+@event(Kind.COSTS)
+class Costs(Event):
+    """The compute times of the layers, as agreed by all members."""
+
+    step: int
+    epoch: int
+    layers: Sequence[Sequence[float | None]]
+    """Seconds per unit of work: forward, backward for inputs, backward for weights; null if unknown."""
+    message: float | None
+    """The same for a message between two stages."""
+
+
+@event(Kind.SLOW)
+class Slow(Event):
+    """A worker was found to be a straggler, or is none any more."""
+
+    step: int
+    epoch: int
+    target_rank: int
+    factor: float
+    """Its time relative to that of its peers."""
+    slow: bool
+    message: str
+    micro_batches: Sequence[int] | None = None
+    """Number of the worker's micro-batches before and after; absent if a spare replaces it. The same for `layers`."""
+    layers: Sequence[int] | None = None
+
+
+@event(Kind.SCALES)
+class Scales(Event):
+    """All workers repeat a step, as gradients exceeded the range of their sums, whose scales were changed."""
+
+    step: int
+    epoch: int
+    parameters: Sequence[str]
+    changes: int
+    """Number of changes since the start of the job."""
+    message: str
+
+
+@event(Kind.REST)
+class Rest(Event):
+    """A newcomer has to wait, as the last workers at its place were lost soon after they joined."""
+
+    worker_id: str
+    """Of the newcomer."""
+    node_id: str
+    rest_s: float
+    message: str
+
+
+@event(Kind.DEATH)
+class Death(Event):
+    """A node has detected the death of a worker."""
+
+    worker_id: str
+    """Of the dead worker, like the next two fields."""
+    rank: int | None
+    pid: int | None
+    evidence: str
+
+
+@event(Kind.SPARE)
+class Spare(Event):
+    """A spare is ready, or was activated."""
+
+    worker_id: str
+    """Of the spare, like the next field."""
+    pid: int | None
+    what: str
+    """`ready` or `activated`."""
+    local_rank: int | None = None
+    """The local rank that it takes over."""
+
+
+@event(Kind.METRICS)
+class Metrics(Event):
+    """Numbers logged by the script, each under its own name."""
+
+    step: int
+
+
+@event(Kind.CHECKPOINT)
+class Checkpoint(Event):
+    """A checkpoint is complete."""
+
+    step: int
+    path: str
+    bytes: int
+
+
+@event(Kind.ERROR)
+class Error(Event):
+    """An error has occurred, or damaged state was found."""
+
+    message: str
+    ended: bool | None = None
+    """The node has left the job with this error."""
+    reason: str | None = None
+    damaged: str | None = None
+    """`own shard`, `copy of shard` or `weights`; the next three fields give the exact place."""
+    shard: int | None = None
+    unit: int | None = None
+    step: int | None = None
+
+
+# -- reading events, which may be incomplete, invalid, or written by another version -------------------------------
+
+Raw = Mapping[str, Any]
+"""An event as it was read from a file."""
+TIME_MAX_S = 1e11
+
+
+def is_time(value: object) -> TypeGuard[float]:
+    """Whether it is a plausible time, in seconds since 1970."""
+    return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value < TIME_MAX_S
+
+
+def time_of(event: Raw) -> float:
+    """Sort key; events without a time come first."""
+    t = event.get("t")
+    return float(t) if is_time(t) else 0.0
+
+
+def number(value: object) -> float | None:
+    return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
+
+
+def integer(value: object) -> int | None:
+    return value if isinstance(value, int) and not isinstance(value, bool) else None
+
+
+def mapping(value: object) -> Mapping[str, Any]:
+    return value if isinstance(value, Mapping) else {}
+
+
+def read(kind: type[T], event: Raw) -> T:
+    """An event as an object of its class; raises ValueError if a field is missing or impossible.
+
+    Unknown fields are ignored, absent texts are empty.
+    """
+    adapter, absent = _reader(kind)
+    return adapter.validate_python(absent | {name: value for name, value in event.items() if value is not None})
+
+
+@cache
+def _reader(kind: type) -> tuple[Any, dict[str, Any]]:
+    """What checks and converts the fields; and values for those that have no default, but can do without a value."""
+    from pydantic import TypeAdapter
+
+    hints = get_type_hints(kind)
+    needed = {one.name: hints[one.name] for one in fields(kind) if one.default is MISSING}
+    free = {name: hint for name, hint in needed.items() if hint is str or NoneType in get_args(hint)}
+    return TypeAdapter(kind), {name: "" if hint is str else None for name, hint in free.items()}

@@ -1,0 +1,234 @@
+"""The event files of a run: `events/*.jsonl` in its folder, one for each process, with one line per event.
+
+A written line survives SIGKILL of its process, since the kernel has it. No other process writes to the file, so at most
+its last line can be incomplete.
+"""
+
+import heapq
+import json
+import os
+import re
+import sys
+import threading
+from collections import deque
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from pydantic_core import from_json
+
+from elaswave.base.encoding import for_json
+from elaswave.run.event_fields import Raw, time_of
+
+EVENTS_FOLDER = "events"
+WAITING_MAX = 20_000  # limit of events that wait in memory; the oldest are dropped first
+
+_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+_encoder = json.JSONEncoder(separators=(",", ":"), default=str, allow_nan=False)
+
+
+def _encode(event: Raw) -> str:
+    try:
+        return _encoder.encode(event)
+    except ValueError:
+        return _encoder.encode(for_json(event))
+
+
+class JsonlSink:
+    """A sink that never raises: the next event retries a failed write, and the first error is printed to stderr.
+
+    The first event creates the file. That of a worker without a rank (a spare) is `worker-<worker_id>.jsonl`, and is
+    renamed to `rank-<rank>-<worker_id>.jsonl` by the first event with a rank; a node writes `node-<id>.jsonl`.
+    Without a run folder, events wait for `open`.
+    """
+
+    def __init__(
+        self, run_folder: str | Path | None = None, *, worker_id: str | None = None, node_id: str | None = None
+    ) -> None:
+        if run_folder is not None and (worker_id is None) == (node_id is None):
+            raise ValueError("pass either worker_id or node_id")
+        self._folder = None if run_folder is None else Path(run_folder) / EVENTS_FOLDER
+        self._worker_id, self._node_id = worker_id, node_id
+        self._fd: int | None = None
+        self._named = self._torn = self._closed = self._complained = False
+        self._waiting: deque[bytes] = deque()
+        self._lock = threading.Lock()
+        self.path: Path | None = None
+        self.dropped = 0
+
+    def open(self, run_folder: Path, node_id: str) -> None:
+        """Write the waiting events and all later ones to the file of a node; it may be another one than before."""
+        with self._lock:
+            self._end_file()
+            self._folder, self._node_id = run_folder / EVENTS_FOLDER, node_id
+            self._named = self._torn = False
+            self._try()
+
+    def emit(self, event: Raw) -> None:
+        try:
+            line = _encode(event).encode() + b"\n"
+        except Exception as error:  # an error in telemetry must not end the training
+            self.dropped += 1
+            self._complain(error)
+            return
+        with self._lock:
+            self._waiting.append(line)
+            if len(self._waiting) > WAITING_MAX:
+                self._waiting.popleft()
+                self.dropped += 1
+            if self._worker_id is not None and self._fd is None:  # the fork of a spare has an id of its own
+                self._worker_id = event.get("worker_id", self._worker_id)
+            self._try(event.get("rank"))
+
+    def close(self) -> None:
+        with self._lock:
+            if self._fd is not None:
+                self._try()
+            self._closed = True
+            self._drop()
+            self._end_file()
+
+    def _try(self, rank: object = None) -> None:
+        try:
+            if self._closed:
+                self._drop()
+            elif self._folder is not None:
+                if not self._named:
+                    self._name(self._folder, rank)
+                while self._waiting:
+                    self._write(self._waiting[0])
+                    self._waiting.popleft()
+        except OSError as error:
+            self._complain(error)
+
+    def _write(self, line: bytes) -> None:
+        if self._fd is None:
+            raise OSError("the file is not open")
+        if self._torn:  # end the incomplete line that a full disk has left
+            line = b"\n" + line
+        written = os.write(self._fd, line)
+        self._torn = written < len(line)
+        if self._torn:
+            raise OSError(f"only {written} of {len(line)} bytes were written")
+
+    def _name(self, folder: Path, rank: object) -> None:
+        if self._node_id is not None:
+            path = folder / f"node-{self._node_id}.jsonl"
+        else:
+            path = folder / (f"rank-{rank}-" if isinstance(rank, int) else "worker-")
+            path = path.with_name(f"{path.name}{self._worker_id}.jsonl")
+        if self._fd is None:
+            folder.mkdir(parents=True, exist_ok=True)
+            self._fd = os.open(path, _FLAGS, 0o644)
+        elif self.path is not None and path != self.path:
+            self.path.rename(path)
+        self.path = path
+        self._named = self._node_id is not None or isinstance(rank, int)
+
+    def _drop(self) -> None:
+        self.dropped += len(self._waiting)
+        self._waiting.clear()
+
+    def _end_file(self) -> None:
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+
+    def _complain(self, error: Exception) -> None:
+        if self._complained:
+            return
+        self._complained = True
+        try:
+            where = self.path or self._folder
+            sys.stderr.write(f"elaswave: cannot write {where}, events may be lost: {error}\n")
+        except Exception:  # standard error may be closed as well
+            return
+
+
+CHUNK_BYTES = 1 << 20  # limit of bytes read from one file at a time
+INTEGER_MAX = 2**63 - 1
+LONG = re.compile(rb"(?<![.\d])\d{19}")  # matches every integer that may exceed `INTEGER_MAX`
+
+
+class Follower:
+    """Tails all event files of a run, whose folder may not exist yet; knows them by inode, as they are renamed."""
+
+    def __init__(self, run_folder: str | Path) -> None:
+        self.run_folder = Path(run_folder)
+        self.bad_lines = 0  # complete lines that were not JSON objects
+        self._offsets: dict[tuple[int, int], int] = {}
+
+    def poll(self) -> list[dict[str, Any]]:
+        """New events by time, at most `CHUNK_BYTES` of each file; an incomplete last line waits for the next call."""
+        return sorted((event for path in self._files() for event in self._read(path) or ()), key=time_of)
+
+    def stream(self) -> Iterator[dict[str, Any]]:
+        """All events so far, in order of time; holds only a part of each file in memory."""
+        return heapq.merge(*map(self._all_of, self._files()), key=time_of)
+
+    def drain(self) -> list[dict[str, Any]]:
+        return sorted(self.stream(), key=time_of)
+
+    def _all_of(self, path: Path) -> Iterator[dict[str, Any]]:
+        """All events of a file. Sorts each part, as events are out of order after a clock was set back."""
+        while (more := self._read(path)) is not None:
+            yield from sorted(more, key=time_of)
+
+    def _files(self) -> list[Path]:
+        try:
+            return sorted((self.run_folder / EVENTS_FOLDER).glob("*.jsonl"))
+        except FileNotFoundError:  # `latest` has just become a newer run, which has no events yet
+            return []
+
+    def _read(self, path: Path) -> list[dict[str, Any]] | None:
+        """The next part of a file; None when there is nothing new."""
+        try:
+            with path.open("rb") as file:
+                status = os.fstat(file.fileno())
+                key = (status.st_dev, status.st_ino)
+                start = self._offsets.get(key, 0)
+                if status.st_size <= start:
+                    return None
+                file.seek(start)
+                data = file.read(CHUNK_BYTES)
+        except OSError:  # renamed since it was listed; found under its new name next time
+            return None
+        end = data.rfind(b"\n") + 1
+        if not end and len(data) == CHUNK_BYTES:  # no event is this long: skip the garbage
+            self.bad_lines += 1
+            self._offsets[key] = start + len(data)
+            return []
+        if not end:
+            return None
+        self._offsets[key] = start + end
+        return self._parse(data[:end])
+
+    def _parse(self, data: bytes) -> list[dict[str, Any]]:
+        events, quick = [], LONG.search(data) is None
+        for line in filter(None, data.splitlines()):
+            event = _parsed(line, quick)
+            if isinstance(event, dict):
+                events.append(event)
+            else:
+                self.bad_lines += 1
+        return events
+
+
+def _parsed(line: bytes, quick: bool) -> Any:
+    """The value in a line, None if it is not JSON; the fast parser refuses some text, such as half surrogate pairs."""
+    if quick:
+        try:
+            return from_json(line)
+        except ValueError:
+            pass
+    try:
+        return json.loads(line, parse_int=bounded_integer)
+    except (ValueError, RecursionError):
+        return None
+
+
+def bounded_integer(digits: str) -> int:
+    """Parse an integer of at most 64 bits; no valid event has a larger one, and a float could not hold it."""
+    if abs(number := int(digits)) > INTEGER_MAX:
+        raise ValueError("an integer out of range")
+    return number

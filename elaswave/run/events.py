@@ -1,0 +1,117 @@
+"""The kinds of events that the system records, who receives them, and the seven phases of a recovery.
+
+An event is one JSON object: `t` (wall seconds), `kind` (a name from `Kind`), `rank`, `worker_id`, `pid`, and the
+fields of its kind, see `event_fields`. The same objects feed the JSONL files, the console, the trace and the report.
+"""
+
+from collections.abc import Callable, Mapping
+from enum import StrEnum
+from typing import Any, ClassVar, ParamSpec, Protocol, cast
+
+from elaswave.base.clock import SYSTEM, Clock
+
+P = ParamSpec("P")
+
+
+class Phase(StrEnum):
+    DETECT = "detect"
+    AGREE = "agree"
+    PLAN = "plan"
+    RELINK = "relink"
+    RESTORE = "restore"
+    MIGRATE = "migrate"
+    RESUME = "resume"
+
+
+BY_SCRIPT = "ended by the script"
+"""Reason of LEFT when the script has left its loop before `training.steps`, which also ends the job."""
+
+PHASES = frozenset(str(phase) for phase in Phase)
+
+
+class StepPart(StrEnum):
+    FORWARD = "forward"
+    BACKWARD = "backward"
+    REDUCE = "reduce"
+    VOTE = "vote"
+    STEP = "step"
+    GATHER = "gather"
+    COMMIT = "commit"
+    SNAPSHOT = "snapshot"
+
+
+Stage = StepPart  # the name in earlier releases
+
+
+class Kind(StrEnum):
+    """Kinds of events; `event_fields` documents the fields of each."""
+
+    RUN = "run"
+    NODE = "node"
+    ENDED = "ended"
+    JOINED = "joined"
+    LEFT = "left"
+    VIEW = "view"
+    SPAN = "span"
+    BALLOT = "ballot"
+    STEP_COMMITTED = "step_committed"
+    RECOVERY = "recovery"
+    CLOCKS = "clocks"
+    FAULT = "fault"
+    COSTS = "costs"
+    SLOW = "slow"
+    SCALES = "scales"
+    REST = "rest"
+    DEATH = "death"
+    SPARE = "spare"
+    METRICS = "metrics"
+    CHECKPOINT = "checkpoint"
+    ERROR = "error"
+
+
+class Described(Protocol):
+    """An event as an object of its class in `event_fields`."""
+
+    kind: ClassVar[Kind]
+
+
+class Sink(Protocol):
+    """Receives events. A sink must never raise into the training."""
+
+    def emit(self, event: Mapping[str, Any]) -> None: ...
+
+    def close(self) -> None: ...
+
+
+class Recorder:
+    """Adds the time and `identity`, such as rank and process id, to events, and passes them to the sinks in order."""
+
+    def __init__(
+        self, sinks: tuple[Sink, ...] = (), identity: Mapping[str, Any] | None = None, clock: Clock = SYSTEM
+    ) -> None:
+        self._sinks = sinks
+        self.identity: dict[str, Any] = dict(identity or {})
+        self.clock = clock
+        self._deferred = list[Callable[[], None]]()
+
+    def defer(self, record: Callable[[], None]) -> None:
+        """Have something recorded before all later events, except spans: what it tells isn't known yet."""
+        self._deferred.append(record)
+
+    def settle(self) -> None:
+        while self._deferred:
+            self._deferred.pop(0)()
+
+    def emit(self, kind: Callable[P, Described], *_: P.args, **fields: P.kwargs) -> None:
+        """Record an event; `kind` is its class in `event_fields`, so that the type checker can check `fields`."""
+        name = cast(type[Described], kind).kind
+        if name is not Kind.SPAN:
+            self.settle()
+        event = {"t": self.clock.wall(), "kind": str(name), **self.identity, **fields}
+        for sink in self._sinks:
+            sink.emit(event)
+
+    def close(self) -> None:
+        self.settle()
+        for sink in self._sinks:
+            sink.close()

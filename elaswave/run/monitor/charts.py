@@ -1,0 +1,284 @@
+"""Charts of a run as inline SVG, which takes its colours from the page; faults are marked in all of them."""
+
+import math
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from elaswave.base.encoding import duration, percent
+from elaswave.run.events import Phase
+from elaswave.run.monitor import markup
+from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
+from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.state import thin
+from elaswave.run.monitor.steps import Step
+from elaswave.run.monitor.summary import Report
+from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, Part, Window
+
+MOST_BARS = 24  # recoveries drawn as bars; the slowest, when there are more
+SEGMENTS = (*(str(phase) for phase in Phase), "redo")
+LEGEND = markup.legend("seg-", {name: name for name in SEGMENTS})
+MOST_TREADS = 400  # steps up to which throughput is drawn as a staircase, each step as wide as it lasted
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    """A part of a row, from `start` to `stop` on its axis; `look` is its class, `inset` what the row is higher."""
+
+    start: float
+    stop: float
+    look: str
+    title: str
+    inset: float = 3.0
+    text: str = ""  # inside, if there is room
+
+
+def _row(
+    name: str, boxes: Iterable[Box], x: Axis, top: float, height: float, *, note: str = "", lost: float | None = None
+) -> Markup:
+    """Boxes beside a name; `note` stands behind them, and a cross where a worker was `lost`."""
+    middle, end = top + height / 2, 0.0
+    pieces = [el("text", name, x=x.start - 10, y=middle + 4, class_="tick end")] if name else []
+    for box in boxes:
+        start, stop = x(box.start), x(box.stop)
+        size = {"width": max(0.5, stop - start - 0.5), "height": height - 2 * box.inset}
+        title = el("title", box.title)
+        pieces.append(el("rect", title, x=start, y=top + box.inset, **size, rx=min(2.0, height / 4), class_=box.look))
+        if box.text and height >= 20 and stop - start > 130:
+            pieces.append(el("text", box.text, x=start + 8, y=middle + 4, class_="worker"))
+        end = max(end, stop)
+    if lost is not None:
+        pieces.append(markup.cross(x(lost), middle, min(5.0, height / 3)))
+    return join([*pieces, el("text", note, x=end + 10, y=middle + 4, class_="value")] if note else pieces)
+
+
+def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
+    shown = [one for one in recoveries if one.mttr_s is not None]
+    if len(shown) > MOST_BARS:
+        shown = sorted(sorted(shown, key=lambda one: -(one.mttr_s or 0))[:MOST_BARS], key=lambda one: one.epoch)
+    if not shown:
+        return empty("no recovery has completed")
+    row, top, bottom = 34.0, 8.0, 34.0
+    height = top + row * len(shown) + bottom
+    x = Axis(0.0, max(one.mttr_s or 0.0 for one in shown), 150.0, WIDTH - 84.0)
+    lines = [
+        el("line", x1=x(v), x2=x(v), y1=top, y2=height - bottom, class_="grid") for v in markup.nice_ticks(0, x.high, 6)
+    ]
+    bars = []
+    for number, one in enumerate(shown):
+        boxes, at = [], 0.0
+        for name, seconds in {**one.phases_s, "redo": one.redo_s or 0.0}.items():
+            title = f"{name}: {duration(seconds)}"
+            boxes += [Box(at, at + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
+            at += seconds
+        name = f"{_ranks(one)}, view {one.epoch}"
+        bars.append(_row(name, boxes, x, top + row * number, row, note=duration(one.mttr_s)))
+    return figure(height, *lines, x_labels(x, height - bottom, _time, 6), *bars)
+
+
+def _ranks(one: Recovery) -> str:
+    return f"rank{'s' * (len(one.lost_ranks) > 1)} {', '.join(map(str, one.lost_ranks))}"
+
+
+def _whom(one: Recovery) -> str:
+    return f"{_ranks(one)}: {one.cause}"
+
+
+def _time(seconds: float) -> str:
+    return duration(seconds) if seconds else "0"
+
+
+def loss_chart(report: Report) -> Markup:
+    """Loss by step, faults marked; the reference run lies under it as a broad pale line."""
+    own = _losses(report.ledger.steps)
+    other = _losses(report.reference.steps) if report.reference else []
+    if not own:
+        return empty("no step was committed")
+    height, top, bottom = 300.0, 34.0, 34.0
+    values = [loss for _, loss in own + other]
+    pad = 0.06 * (max(values) - min(values)) or 0.5
+    x = Axis(own[0][0], max(own[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
+    y = Axis(min(values) - pad, max(values) + pad, height - bottom, top)
+    lines = [
+        el("path", d=path([(x(s), y(v)) for s, v in thin(points)]), class_=name, fill="none")
+        for name, points in (("reference", other), ("loss", own))
+        if points
+    ]
+    labels = x_labels(x, height - bottom, lambda v: f"{v:g}", 8, first="step ", whole=True)
+    marks = _marks(report.recoveries, x, top, height - bottom)
+    return figure(height, markup.y_grid(x, y, lambda v: f"{v:g}"), labels, marks, *lines)
+
+
+def members_chart(report: Report) -> Markup:
+    """A lane per rank: which worker held it, from when to when, and how it ended."""
+    history = report.history
+    ranks = sorted({member.rank for member in history.members})
+    if not ranks:
+        return empty("no worker joined")
+    row = 26.0 if len(ranks) <= 16 else max(5.0, 416.0 / len(ranks))
+    top, bottom = 26.0, 34.0
+    height = top + row * len(ranks) + bottom
+    x, start = _time_axis(report), history.started_t
+    windows = [_window(x, one, start, top, height - bottom) for one in report.recoveries]
+    views = [
+        el("line", x1=x(v.t - start), x2=x(v.t - start), y1=top - 4, y2=height - bottom, class_="view")
+        for v in history.views
+    ]
+    named = {rank: f"rank {rank}" for i, rank in enumerate(ranks) if row >= 12 or i % math.ceil(12 / row) == 0}
+    seen: set[int] = set()
+    lanes = []
+    for member in history.members:
+        until = f"lost at step {member.left_step}: {member.reason}" if member.lost else member.reason or "to the end"
+        title = f"worker {member.worker_id} (pid {member.pid}), from step {member.joined_step}, {until}"
+        end = (history.ended_t if member.left_t is None else member.left_t) - start
+        look = "life later" if member.rank in seen else "life first"
+        box = Box(member.joined_t - start, end, look, title, inset=min(4.0, row / 5), text=member.worker_id)
+        place = top + row * ranks.index(member.rank)
+        lanes.append(_row(named.pop(member.rank, ""), [box], x, place, row, lost=end if member.lost else None))
+        seen.add(member.rank)
+    return figure(height, *windows, *views, _view_labels(report, x, top), *lanes, _time_ticks(x, height - bottom))
+
+
+def throughput_chart(report: Report) -> Markup:
+    """Tokens per second over the same time as the members; in a short run every step keeps its rate while it lasted."""
+    start = report.history.started_t
+    if len(report.rates) > MOST_TREADS:
+        points = thin([(rate.t - start, rate.tokens_per_s) for rate in report.rates])
+    else:
+        points = [(t - start, rate.tokens_per_s) for rate in report.rates for t in (rate.t - rate.seconds, rate.t)]
+    if not points:
+        return empty("fewer than two steps were committed")
+    height, top, bottom = 200.0, 14.0, 34.0
+    x = _time_axis(report)
+    y = Axis(0.0, 1.08 * max(rate for _, rate in points), height - bottom, top)
+    drawn = [(x(t), y(rate)) for t, rate in points]
+    area = f"{path(drawn)}L{drawn[-1][0]:.1f},{y(0):.1f}L{drawn[0][0]:.1f},{y(0):.1f}Z"
+    return figure(
+        height,
+        *(_window(x, one, start, top, height - bottom) for one in report.recoveries),
+        markup.y_grid(x, y, _short),
+        el("path", d=area, class_="area"),
+        el("path", d=path(drawn), class_="rate", fill="none"),
+        _time_ticks(x, height - bottom),
+    )
+
+
+def _marks(recoveries: Sequence[Recovery], x: Axis, top: float, bottom: float) -> Markup:
+    """Faults in a chart over steps: one mark for all of a step, named where there is room."""
+    by_step: dict[int, list[Recovery]] = {}
+    for one in recoveries:
+        by_step.setdefault(one.step + 1, []).append(one)
+    marks, taken_to = [], x.start
+    places = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
+    for (at, group), (after, _) in pairwise(places):
+        label = "; ".join(map(_whom, group))
+        width, room = 7.5 * len(label) + 20, after - 6 - at
+        left = width > room and at - width >= taken_to
+        shown = left or width <= room
+        told = "; ".join(f"{_whom(one)} at step {one.step + 1}, back in {duration(one.mttr_s)}" for one in group)
+        line = el("line", x1=at, x2=at, y1=top, y2=bottom, class_="fault")
+        place = {"x": at - 9 if left else at + 9, "y": top - 6, "class_": "tick bad end" if left else "tick bad"}
+        name = el("text", label if shown else "", **place)
+        marks.append(el("g", el("title", told), line, markup.cross(at, top - 10, 4.0), name))
+        taken_to = at + (width if shown and not left else 6)
+    return join(marks)
+
+
+def _window(x: Axis, one: Recovery, start_t: float, top: float, bottom: float) -> Markup:
+    if one.fault_t is None:
+        return Markup("")
+    x0 = x(one.fault_t - start_t)
+    x1 = x(one.committed_t - start_t) if one.committed_t is not None else x.end
+    title = el("title", f"{_whom(one)}, back in {duration(one.mttr_s)}")
+    return el("rect", title, x=x0, y=top, width=max(2.0, x1 - x0), height=bottom - top, class_="window")
+
+
+def _view_labels(report: Report, x: Axis, top: float) -> Markup:
+    pieces, last = [], -100.0
+    for view in report.history.views:
+        at = x(view.t - report.history.started_t)
+        if at - last > 60 and at < x.end - 30:
+            title = el("title", view.reason)
+            pieces.append(el("text", title, f"view {view.epoch}", x=at + 3, y=top - 8, class_="tick"))
+            last = at
+    return join(pieces)
+
+
+def _time_axis(report: Report) -> Axis:
+    span_s = max(report.history.ended_t - report.history.started_t, 1e-3)
+    return Axis(0.0, span_s, LEFT, WIDTH - RIGHT)
+
+
+def _time_ticks(x: Axis, y: float) -> Markup:
+    unit, size = ("min", 60.0) if x.high > 300 else ("s", 1.0)
+    return x_labels(Axis(x.low / size, x.high / size, x.start, x.end), y, lambda v: f"{v:g} {unit}", 8)
+
+
+def _losses(steps: Sequence[Step]) -> list[tuple[float, float]]:
+    return [(float(step.step), step.loss) for step in steps if step.loss is not None and math.isfinite(step.loss)]
+
+
+def _short(value: float) -> str:
+    for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if value >= size:
+            return f"{value / size:g}{letter}"
+    return f"{value:g}"
+
+
+MOST_LANES = 16  # ranks that are drawn: those that were lost, and the lowest of the others
+MOST_BLOCKS = 4000  # blocks of a picture; longer ones come first
+STAGE_COLOURS = 6
+ROW, TOP, BOTTOM = 22.0, 26.0, 30.0
+NAMES = {
+    FORWARD: "forward",
+    BACKWARD: "backward",
+    WEIGHTS: "gradients of weights, deferred",
+    SHARED: "reduce to commit",
+    RECOVERY: "recovery",
+}
+TIMELINE_LEGEND = markup.legend("t-", {**NAMES, "bubble": "waits"})
+TITLES = {"healthy": "the last healthy step", "hit": "the step that was hit", "after": "the first whole step after it"}
+
+
+def window_chart(window: Window) -> Markup:
+    """A lane per rank over the time of one step; where nothing is drawn a rank waits."""
+    lanes = sorted(window.lanes, key=lambda lane: (lane.lost_s is None, lane.rank))[:MOST_LANES]
+    lanes.sort(key=lambda lane: (lane.rank, lane.lost_s is None))
+    height = TOP + ROW * len(lanes) + BOTTOM
+    x = Axis(0.0, window.seconds, LEFT, WIDTH - RIGHT)
+    lasting = sorted((block.stop_s - block.start_s for lane in lanes for block in lane.blocks), reverse=True)
+    shortest = lasting[MOST_BLOCKS] if len(lasting) > MOST_BLOCKS else 0.0
+    rows = []
+    for number, lane in enumerate(lanes):
+        boxes = [Box(0.0, window.seconds, "t-bubble", "waits")]
+        for block in lane.blocks:
+            if (seconds := block.stop_s - block.start_s) >= shortest:
+                told = f"rank {lane.rank}: {block.name}, {duration(seconds)}"
+                boxes.append(Box(block.start_s, block.stop_s, f"t-{block.kind}", told))
+        lost = None if lane.lost_s is None else min(lane.lost_s, x.high)
+        rows.append(_row(f"rank {lane.rank}", boxes, x, TOP + ROW * number, ROW, lost=lost))
+    more = f", {len(lanes)} of {len(window.lanes)} ranks" if len(lanes) < len(window.lanes) else ""
+    told = f"step {window.step}, {TITLES[window.name]}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
+    title = el("text", told, x=LEFT, y=TOP - 10, class_="value")
+    return figure(height, title, *rows, x_labels(x, height - BOTTOM, _time, 8))
+
+
+def plan_chart(parts: Sequence[Part]) -> Markup:
+    """A row per rank over the layers: what it holds, what it held before, its micro-batches and its clock."""
+    shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:MOST_LANES]
+    shown.sort(key=lambda part: (part.stage is None, part.stage or 0, part.rank))
+    top = 12.0
+    layers = max((stop for part in parts for _, stop in (*part.layers, *part.before)), default=1)
+    height = top + ROW * len(shown) + BOTTOM
+    x = Axis(0.0, float(layers), LEFT + 40, WIDTH - 205.0)
+    rows = []
+    for number, part in enumerate(shown):
+        stage = "lost" if part.lost else "idle" if part.stage is None else f"stage {part.stage}"
+        boxes = [Box(*one, "p-before", "held before", inset=2) for one in part.before]
+        look = f"p-stage{(part.stage or 0) % STAGE_COLOURS}"
+        boxes += [Box(a, b, look, f"rank {part.rank}, {stage}: layers {a} to {b - 1}", inset=4) for a, b in part.layers]
+        clock = f", {part.mhz} MHz" if part.mhz is not None else ""
+        note = "" if part.lost else f"{part.micro_batches} micro-batch{'' if part.micro_batches == 1 else 'es'}{clock}"
+        lost = x.high if part.lost else None
+        rows.append(_row(f"rank {part.rank}, {stage}", boxes, x, top + ROW * number, ROW, note=note, lost=lost))
+    return figure(height, *rows, x_labels(x, height - BOTTOM, lambda v: f"{v:g}", 8, first="layer ", whole=True))

@@ -1,0 +1,329 @@
+"""What happened in a run, as frozen values: the input of all reports. Times are wall seconds.
+
+Invalid events are counted and left out, so that a report is possible for every run.
+"""
+
+import json
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate
+from typing import Any
+
+from elaswave.run import event_fields
+from elaswave.run.event_fields import Clock, Commit, Death, Raw, Recovered, Span, ViewChange, integer, mapping, read
+from elaswave.run.events import PHASES, Kind
+from elaswave.run.monitor.state import RunState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Fault:
+    """An injected fault; its time is shortly before it happened."""
+
+    t: float
+    what: str
+    rank: int | None
+    pid: int | None
+    step: int | None
+    phase: str | None
+    more: Mapping[str, object] = field(default_factory=dict)  # further keys of the fault in its scenario
+    where: str = ""  # location of a flipped bit, in words
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Membership:
+    rank: int
+    worker_id: str
+    pid: int | None
+    joined_t: float  # wall seconds of its first event or view
+    joined_step: int  # last committed step when it joined
+    left_t: float | None  # None while it is a member, or when the run ended with it
+    left_step: int | None  # last committed step of the job when it went
+    reason: str  # why it left, from its own or its node's events; empty if it stayed to the end
+    lost: bool  # it died, and neither left as planned nor stayed to the end
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Note:
+    """An error, damage that was found, a checkpoint or other remark, as one line."""
+
+    t: float
+    kind: str
+    rank: int | None
+    text: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class History:
+    """All lists are in order of time."""
+
+    run: RunState = field(default_factory=RunState)  # its state after the last event
+    config: Mapping[str, Any] = field(default_factory=dict)  # the run's settings as nested mappings; empty when unknown
+    name: str = ""
+    command: str = ""  # that started the run; may be empty
+    started_t: float = 0.0
+    ended_t: float = 0.0
+    members: tuple[Membership, ...] = ()
+    views: tuple[ViewChange, ...] = ()
+    commits: tuple[Commit, ...] = ()
+    recovered: tuple[Recovered, ...] = ()
+    clocks: tuple[Clock, ...] = ()
+    faults: tuple[Fault, ...] = ()
+    deaths: tuple[Death, ...] = ()
+    spans: tuple[Span, ...] = ()
+    notes: tuple[Note, ...] = ()
+    skipped: int = 0  # number of invalid events
+
+    def setting(self, section: str, key: str) -> Any:
+        return mapping(self.config.get(section)).get(key)
+
+    def view_at(self, epoch: int) -> ViewChange | None:
+        return next((view for view in self.views if view.epoch == epoch), None)
+
+
+def history_build(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
+    """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
+    kinds = (Commit, Clock, ViewChange, Recovered, Fault, Death, Span, Note)
+    found: dict[type, list[Any]] = {kind: [] for kind in kinds}
+    first: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
+    start, ended_t, skipped, run = {}, 0.0, 0, RunState()
+    for event in sorted(events, key=event_fields.time_of) if isinstance(events, Sequence) else events:
+        if not event_fields.is_time(t := event.get("t")):
+            continue
+        run.observe(event)
+        ended_t, kind = float(t), str(event.get("kind"))
+        if kind == Kind.RUN:
+            start = start or event
+        elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
+            first.setdefault((kind, str(event["worker_id"])), event)
+        if reader := _READERS.get(kind):
+            try:
+                fact = reader(event)
+            except (KeyError, TypeError, ValueError, OverflowError):
+                skipped += 1
+            else:
+                found[type(fact)].append(fact)
+    by_epoch: dict[int, ViewChange] = {}
+    for view in found[ViewChange]:
+        by_epoch.setdefault(view.epoch, view)
+    views = [view for _, view in sorted(by_epoch.items())]
+    settings = config or mapping(start.get("config"))
+    last_step = integer(mapping(settings.get("training")).get("steps"))
+    return History(
+        run=run,
+        config=settings,
+        name=str(start.get("name") or mapping(settings.get("run")).get("name") or ""),
+        command=str(start.get("command", "")),
+        started_t=run.started_t,
+        ended_t=ended_t,
+        members=_memberships(first, views, found[Commit], found[Death], last_step),
+        views=tuple(views),
+        commits=tuple(found[Commit]),
+        recovered=tuple(found[Recovered]),
+        clocks=tuple(found[Clock]),
+        faults=tuple(found[Fault]),
+        deaths=tuple(found[Death]),
+        spans=tuple(sorted(found[Span], key=lambda span: span.t0)),
+        notes=tuple(found[Note]),
+        skipped=skipped,
+    )
+
+
+First = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and left
+
+
+def _memberships(
+    first: First, views: Sequence[ViewChange], commits: Sequence[Commit], deaths: Sequence[Death], last_step: int | None
+) -> tuple[Membership, ...]:
+    times, newest = [commit.t for commit in commits], list(accumulate((commit.step for commit in commits), max))
+    last = newest[-1] if last_step is None and newest else last_step
+    finishers = {commit.worker_id for commit in commits if commit.step == last}  # their end is no loss
+    death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
+
+    def step_at(t: float) -> int:
+        place = bisect_right(times, t)
+        return newest[place - 1] if place else 0
+
+    found = []
+    for worker_id, (rank, pid, seen_t) in _ranks(first, views).items():
+        start = first.get((Kind.JOINED, worker_id), {})
+        joined_t = min(seen_t, float(start.get("t", seen_t)))
+        left_t, reason, lost = _end_of(worker_id, first.get((Kind.LEFT, worker_id)), death_of.get(worker_id), views)
+        found.append(
+            Membership(
+                rank=rank,
+                worker_id=worker_id,
+                pid=pid,
+                joined_t=joined_t,
+                joined_step=max(integer(start.get("step")) or 0, step_at(joined_t)),  # a newcomer's own step is 0
+                left_t=left_t,
+                left_step=None if left_t is None else step_at(left_t),
+                reason=reason,
+                lost=lost,
+            )
+        )
+    return tuple(sorted(found, key=lambda member: (member.rank, member.joined_t)))
+
+
+def _ranks(first: First, views: Sequence[ViewChange]) -> dict[str, tuple[int, int | None, float]]:
+    """Worker id -> (rank, pid, first seen): from the views, or from its own event if it died before the first view."""
+    found: dict[str, tuple[int, int | None, float]] = {}
+    for view in views:
+        for rank, worker_id, pid in view.members:
+            found.setdefault(worker_id, (rank, pid, view.t))
+    for (kind, worker_id), event in first.items():
+        if kind == Kind.JOINED and (rank := integer(event.get("rank"))) is not None:
+            found.setdefault(worker_id, (rank, integer(event.get("pid")), float(event["t"])))
+    return found
+
+
+def _end_of(
+    worker_id: str, left: Raw | None, death: Death | None, views: Sequence[ViewChange]
+) -> tuple[float | None, str, bool]:
+    """When and why a worker stopped being a member, and whether it died; not if it died after a planned leave."""
+    if left is not None:
+        return float(left["t"]), str(left.get("reason") or "left"), False
+    if death is not None:
+        return death.t, death.evidence, True
+    held = [view.epoch for view in views if worker_id in view.worker_ids()]
+    gone = next((view for view in views if held and view.epoch > held[-1]), None)
+    return (gone.t, gone.reason, True) if gone else (None, "", False)
+
+
+def _recovered(event: Raw) -> Recovered:
+    plan, stage = event.get("plan"), integer(event.get("stage"))
+    told = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
+    return read(Recovered, {**event, "plan": told, "stage": None if stage is None or stage < 0 else stage})
+
+
+def _fault(event: Raw) -> Fault:
+    e = read(event_fields.Fault, event)
+    more, where = mapping(e.more), e.where or ""
+    return Fault(
+        t=e.t, what=e.what, rank=e.target_rank, pid=e.target_pid, step=e.step, phase=e.phase, more=more, where=where
+    )
+
+
+def _note(event: Raw) -> Note:
+    t, kind, rank = float(event["t"]), event["kind"], integer(event.get("rank"))
+    match kind:
+        case Kind.ERROR:
+            e = read(event_fields.Error, event)
+            return Note(t=t, kind="damage" if e.damaged else "error", rank=rank, text=e.message)
+        case Kind.SLOW:
+            e = read(event_fields.Slow, event)
+            return Note(t=t, kind="slow", rank=e.target_rank, text=e.message)
+        case Kind.REST:
+            e = read(event_fields.Rest, event)
+            return Note(t=t, kind="rest", rank=None, text=f"node {e.node_id}: {e.message}")
+        case Kind.SCALES:
+            e = read(event_fields.Scales, event)
+            return Note(t=t, kind="scales", rank=None, text=f"step {e.step}: {e.message}")
+        case _:
+            e = read(event_fields.Checkpoint, event)
+            return Note(t=t, kind="checkpoint", rank=rank, text=f"checkpoint of step {e.step}: {e.path}")
+
+
+_READERS: dict[str, Callable[[Raw], object]] = {
+    Kind.STEP_COMMITTED: partial(read, Commit),
+    Kind.VIEW: partial(read, ViewChange),
+    Kind.RECOVERY: _recovered,
+    Kind.CLOCKS: partial(read, Clock),
+    Kind.FAULT: _fault,
+    Kind.DEATH: partial(read, Death),
+    Kind.SPAN: partial(read, Span),
+    **dict.fromkeys((Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.CHECKPOINT), _note),
+}
+
+
+def config_toml(config: Mapping[str, Any]) -> str:
+    parts = []
+    for section, values in config.items():
+        if isinstance(values, Mapping):
+            lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
+            parts.append("\n".join([f"[{section}]", *lines]))
+    return "\n\n".join(parts) + "\n"
+
+
+def faults_toml(faults: Sequence[Fault]) -> str:
+    groups: dict[str, set[int]] = {}
+    for fault in faults:
+        if fault.what != "heal":
+            values = {"what": fault.what, "step": fault.step or 1, "phase": fault.phase or None, **fault.more}
+            lines = [f"{key} = {_toml(value)}" for key, value in values.items() if value is not None]
+            ranks = groups.setdefault("\n".join(["[[fault]]", *lines]), set())
+            if fault.rank is not None and fault.more.get("victim") != "coordinator":
+                ranks.add(fault.rank)
+    parts = [text + (f"\nranks = {_toml(sorted(ranks))}" if ranks else "") for text, ranks in groups.items()]
+    return "\n\n".join(parts) + "\n"
+
+
+def _toml(value: object) -> str:
+    """A TOML value; JSON's strings, numbers and booleans are TOML's too."""
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(f"{_toml(str(key))} = {_toml(entry)}" for key, entry in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_toml, value)) + "]"
+    if isinstance(value, str):
+        return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007F")
+    return json.dumps(value)
+
+
+# -- as a Chrome trace for Perfetto (ui.perfetto.dev): a lane per worker ------------------------------------------
+# Format: https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
+
+
+def trace(history: History) -> dict[str, Any]:
+    """Chrome trace events, times in microseconds from the start of the run."""
+    lanes: dict[str, tuple[int, Membership]] = {}  # by worker id, its lane within its rank
+    for member in history.members:
+        lanes[member.worker_id] = 1 + sum(other.rank == member.rank for _, other in lanes.values()), member
+    return {"displayTimeUnit": "ms", "traceEvents": [*_names(lanes), *_spans(history, lanes), *_instants(history)]}
+
+
+def _group(rank: int | None) -> int:
+    return 0 if rank is None else rank + 1
+
+
+def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
+    def name(what: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
+        return {"ph": "M", "name": what, "pid": pid, "tid": tid, "args": arguments}
+
+    yield name("process_name", 0, 0, name="job")
+    for rank in sorted({member.rank for _, member in lanes.values()}):
+        yield name("process_name", rank + 1, 0, name=f"rank {rank}")
+        yield name("process_sort_index", rank + 1, 0, sort_index=rank + 1)
+    for lane, member in lanes.values():
+        yield name("thread_name", member.rank + 1, lane, name=f"worker {member.worker_id} (pid {member.pid})")
+
+
+def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
+    for span in history.spans:
+        if span.worker_id not in lanes:
+            continue
+        lane, member = lanes[span.worker_id]
+        yield {
+            "ph": "X",
+            "name": span.name,
+            "cat": "recovery" if span.name in PHASES else "step",
+            "pid": member.rank + 1,
+            "tid": lane,
+            "ts": round(1e6 * (span.t0 - history.started_t), 1),
+            "dur": max(0.0, round(1e6 * (span.t1 - span.t0), 1)),
+            "args": {"step": span.step, "epoch": span.epoch},
+        }
+
+
+def _instants(history: History) -> Iterator[dict[str, Any]]:
+    """Faults, deaths, views and notes; `s` is the scope of the mark: the whole trace, or one process."""
+    found: list[tuple[float, str, str, int | None, str]] = []
+    for fault in history.faults:
+        whom = "" if fault.rank is None else f" rank {fault.rank}"
+        found.append((fault.t, f"{fault.what}{whom}", "fault", fault.rank, "g"))
+    found += [(death.t, f"death seen: {death.evidence}", "fault", death.rank, "p") for death in history.deaths]
+    found += [(view.t, f"view {view.epoch}: {view.reason}", "view", None, "g") for view in history.views]
+    found += [(note.t, f"{note.kind}: {note.text}", note.kind, note.rank, "p") for note in history.notes]
+    for t, name, category, rank, scope in found:
+        ts = round(1e6 * (t - history.started_t), 1)
+        yield {"ph": "i", "name": name, "cat": category, "pid": _group(rank), "tid": 0, "ts": ts, "s": scope}

@@ -1,0 +1,278 @@
+"""The page about a run: text, charts and evidence in a single file."""
+
+from datetime import UTC, datetime
+from statistics import median
+
+from elaswave.base.encoding import duration, milliseconds, percent, size
+from elaswave.run.event_fields import COLUMNS
+from elaswave.run.events import Phase
+from elaswave.run.monitor import charts
+from elaswave.run.monitor.history import config_toml, faults_toml
+from elaswave.run.monitor.markup import MOST_ROWS, Markup, document, el, fold, legend, section, table, tile
+from elaswave.run.monitor.recoveries import Healing, Recovery
+from elaswave.run.monitor.state import State
+from elaswave.run.monitor.steps import Verdict, rate_around
+from elaswave.run.monitor.summary import Report, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.timeline import parts, windows
+
+MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
+_FAULT_SOURCE = {
+    "fault": "as it was injected",
+    "death": "from the first evidence of the death",
+    "silence": "from the last step before the host fell silent",
+    "phase": "from the survivor's first phase",
+}
+
+
+MEMBERS = {"own": "first worker of a rank", "later": "replacement", "window": "from a fault to the next committed step"}
+
+
+def page(report: Report) -> str:
+    sections = [_header(report), _tiles(report), _loss(report), _members(report)]
+    if report.recoveries:
+        sections += [_recoveries(report), *_steps_around(report)]
+    if report.healings:
+        sections.append(_healings(report))
+    if report.changes:
+        sections.append(_changes(report))
+    made = "Made from the events in this folder. "
+    footer = el("footer", made, el("code", "trace.json"), " opens in ui.perfetto.dev.")
+    main = el("main", *sections, _evidence(report), _reproduce(report), footer)
+    return document(f"{report.history.name or 'run'}: ElasWave report", main)
+
+
+def _header(report: Report) -> Markup:
+    history = report.history
+    started = datetime.fromtimestamp(history.started_t, UTC).strftime("%d %B %Y, %H:%M UTC")
+    wall = duration(history.ended_t - history.started_t)
+    top = el("p", "ElasWave  ·  ", el("b", history.name or "run"), f"  ·  {started}  ·  {wall}", class_="eyebrow")
+    pieces = [top, el("h1", _headline(report)), el("p", _lead(report), class_="lead")]
+    if report.failures:
+        pieces.append(el("ul", *(el("li", failure) for failure in report.failures), class_="failures"))
+    return el("header", *pieces)
+
+
+def _headline(report: Report) -> str:
+    if report.state.is_bad:
+        return "The run has failed." if report.state is State.FAILED else "The run was lost."
+    if report.failures:
+        return "A promise was broken."
+    if report.state.goes_on:
+        return "The run is in progress."
+    if report.state is State.STOPPED:
+        return "Stopped as asked."
+    if not report.recoveries:
+        return "A quiet run."
+    if report.comparison is not None:
+        return "Wounded, and equal to the last bit."
+    return f"Workers died. {'The run went on.' if report.ledger.unconfirmed_samples else 'Nothing was lost.'}"
+
+
+def _lead(report: Report) -> str:
+    died = sum(len(one.lost_ranks) for one in report.recoveries)
+    first = f"{report.last_step:,} steps on {_workers(report)} workers. "
+    if not died:
+        return first + "No worker was lost."
+    middle = f"{died} worker{'s' * (died != 1)} died"
+    if report.mttrs_s:
+        middle += f", and the survivors committed their next step {duration(median(report.mttrs_s))} after the fault"
+    middle += " (median)." if len(report.mttrs_s) > 1 else "."
+    equal = report.comparison
+    end = f" Against the unharmed run: {equal.reason}." if equal is not None and equal.verdict is Verdict.EQUAL else ""
+    return first + middle + end
+
+
+def _tiles(report: Report) -> Markup:
+    accounts, mttrs_s, tiles = report.ledger, report.mttrs_s, []
+    lost, twice, steps = accounts.samples_lost, accounts.duplicate_samples, accounts.steps
+    if len(mttrs_s) > 1:
+        about = f"worst {duration(max(mttrs_s))} of {len(mttrs_s)}"
+        tiles.append(tile("MTTR, median", duration(median(mttrs_s)), about))
+    elif mttrs_s:
+        tiles.append(tile("MTTR", duration(mttrs_s[0]), "fault to next committed step"))
+    about = f"{accounts.samples:,} trained, {twice} twice"
+    tiles.append(tile(f"{accounts.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
+    target = f"of {report.target_steps:,}" if report.target_steps else "no target known"
+    tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.state.is_bad else ""))
+    if (found := report.comparison) is not None:
+        about = f"of {found.common_steps:,} steps, to the unharmed run"
+        tone = "good" if found.verdict is Verdict.EQUAL else "bad"
+        tiles.append(tile("Bitwise equal", f"{found.equal_steps:,}", about, tone))
+    elif steps:
+        agree, about = len(steps) - len(accounts.disagreements), f"of {len(steps):,} losses and digests"
+        tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if accounts.disagreements else "good"))
+    if report.rates:
+        rate = median(rate.tokens_per_s for rate in report.rates)
+        tiles.append(tile("Throughput", f"{rate:,.0f}", "tokens/s, median step"))
+    if steps and steps[-1].loss is not None:
+        first = "-" if steps[0].loss is None else f"{steps[0].loss:.4f}"
+        tiles.append(tile("Final loss", f"{steps[-1].loss:.4f}", f"from {first}"))
+    return el("dl", *tiles, class_="tiles")
+
+
+def _loss(report: Report) -> Markup:
+    keys = {"own": "this run"} | ({} if report.reference is None else {"ref": "unharmed run"})
+    note = "Mean over the whole batch of each step; dashed lines mark lost workers."
+    return section("Loss", note, legend("k-", keys), charts.loss_chart(report))
+
+
+def _members(report: Report) -> Markup:
+    return section(
+        "Members and throughput",
+        "A rank is a slot; the worker is the process that holds it.",
+        legend("k-", MEMBERS),
+        charts.members_chart(report),
+        el("h3", "Tokens per second, step by step"),
+        charts.throughput_chart(report),
+    )
+
+
+def _recoveries(report: Report) -> Markup:
+    note = (
+        "Time from the fault to the next committed step of the slowest survivor, divided into its phases; redo is the "
+        "rest of the interrupted step. Recomputed work includes the whole share of lost workers, as their progress is "
+        "unknown."
+    )
+    header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
+    times, taken = [], []
+    for one in report.recoveries[:MOST_ROWS]:
+        phases = (one.phases_s.get(str(phase)) for phase in Phase)
+        spent = map(milliseconds, (*phases, one.redo_s, one.mttr_s, one.stall_s))
+        lost = f"rank {', '.join(map(str, one.lost_ranks))}"
+        times.append([str(one.epoch), lost, one.cause, str(one.step + 1), *spent])
+        rates = ("-" if rate is None else f"{rate:,.0f}" for rate in rate_around(report.rates, one.epoch))
+        plan = one.plan + (f" (overtaken by view {one.superseded_by})" if one.superseded_by is not None else "")
+        source = _FAULT_SOURCE.get(one.fault_time_source, "unknown")
+        taken.append([str(one.epoch), source, *rates, _again(one), size(one.bytes_moved), plan])
+    more = ["view", "time of fault", "tokens/s before", "after", "recomputed", "moved", "plan"]
+    return section(
+        "Recoveries",
+        note,
+        charts.LEGEND,
+        charts.mttr_chart(report.recoveries),
+        el("h3", "In milliseconds"),
+        table(header, times, left=(1, 2), strong=(len(header) - 2,)),
+        el("h3", "What it took"),
+        table(more, taken, left=(1, 6)),
+    )
+
+
+def _steps_around(report: Report) -> list[Markup]:
+    """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
+    pieces: list[Markup] = []
+    for one in report.recoveries[:MOST_PICTURES]:
+        shown, planned = windows(report.history, one), parts(report.history, one)
+        if shown or planned:
+            before, after = (percent(x) if x is not None else "-" for x in report.busy.around(one))
+            pieces.append(el("h3", f"View {one.epoch}: workers computed {before} of the time before, {after} after"))
+            pieces += map(charts.window_chart, shown)
+        if planned:
+            pieces += [el("h3", f"The plan of view {one.epoch}: layers by rank"), charts.plan_chart(planned)]
+    note = (
+        "Each lane is a worker. Times are wall times: with more workers than cores, workers also wait for cores. "
+        "Outlines in a plan are layers that a worker held before."
+    )
+    return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
+
+
+def _again(one: Recovery | Healing) -> str:
+    return f"{percent(one.recomputed_share)} of a step, in {one.recomputed} micro-batches"
+
+
+def _healings(report: Report) -> Markup:
+    start_t, rows = report.history.started_t, []
+    for one in report.healings[:MOST_ROWS]:
+        stall, damaged = milliseconds(one.stall_s), "; ".join(one.found) or "-"
+        rows.append([f"{one.t - start_t:.2f} s", str(one.step + 1), one.cause, stall, _again(one), damaged])
+    header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
+    note = "State with a wrong digest; the same members restored it from intact copies."
+    return section("Repaired damage", note, table(header, rows, left=(2, 5)))
+
+
+def _changes(report: Report) -> Markup:
+    rows = []
+    for one in report.changes[:MOST_ROWS]:
+        stall, moved = milliseconds(one.stall_s), size(one.bytes_moved)
+        rows.append([str(one.epoch), one.cause, str(one.step + 1), str(one.members), stall, moved, one.plan])
+    header = ["view", "change", "from step", "members", "stall ms", "moved", "plan"]
+    note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
+    return section("Planned changes", note, table(header, rows, left=(1, 6)))
+
+
+def _evidence(report: Report) -> Markup:
+    history, start_t = report.history, report.history.started_t
+    views = [
+        [f"{v.t - start_t:.3f} s", str(v.epoch), str(len(v.members)), v.reason + ("; paused" if v.paused else "")]
+        for v in history.views[:MOST_ROWS]
+    ]
+    pieces = [
+        table(["", ""], _totals(report), left=(0, 1)),
+        _table_of_workers(report),
+        fold("Views", table(["time", "view", "members", "reason"], views, left=(3,))),
+    ]
+    if history.notes:
+        notes = [
+            [f"{n.t - start_t:.2f} s", n.kind, "-" if n.rank is None else str(n.rank), n.text]
+            for n in history.notes[:MOST_ROWS]
+        ]
+        title = "Errors, damage, slow workers and checkpoints"
+        pieces.append(fold(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
+    return section("Evidence", "Totals from the commits of all ranks.", *pieces)
+
+
+def _totals(report: Report) -> list[list[str]]:
+    accounts, found = report.ledger, report.comparison
+    unit = accounts.unit.capitalize()
+    last = accounts.steps[-1] if accounts.steps else None
+    loss = "-" if last is None or last.loss is None else f"{last.loss!r} = {last.loss.hex()}"
+    rows = [
+        ["State digest after the last step", last.digest or "not recorded" if last else "-"],
+        ["Loss of the last step, exact", loss],
+    ]
+    if found is not None:
+        rows.append(["Against the unharmed run", found.reason])
+        rows += [[f"Differs: {d.what}", f"{d.a} / {d.b}"] for d in found.differences]
+    rows += [
+        [f"{unit} trained, each once", f"{accounts.samples:,}"],
+        [f"{unit} missing / trained twice", f"{accounts.samples_lost:,} / {accounts.duplicate_samples:,}"],
+        [f"{unit} confirmed only by the vote of their step", f"{accounts.unconfirmed_samples:,}"],
+        ["Steps repeated after a fault during a commit", f"{sum(step.attempts > 1 for step in accounts.steps):,}"],
+        ["Steps with different results between ranks", ", ".join(map(str, accounts.disagreements[:10])) or "none"],
+    ]
+    if report.devices:
+        rows.append(["Devices", devices_text(report.devices)])
+    if by := carriers_text(report.history):
+        rows.append(["Sums of gradients by", by])
+    if report.energy is not None:
+        rows.append([report.energy.label.capitalize(), energy_text(report.energy)])
+    return [*rows, ["Views", f"{len(report.history.views)}"], ["Invalid events", f"{report.history.skipped}"]]
+
+
+def _table_of_workers(report: Report) -> Markup:
+    shown = {name: one for name, one in COLUMNS.items() if any(name in own for own in report.figures.values())}
+    rows = []
+    for member in report.history.members[:MOST_ROWS]:
+        own = report.figures.get(member.worker_id, {})
+        until = "-" if member.left_step is None else str(member.left_step)
+        end = ("lost: " if member.lost else "") + (member.reason or "stayed to the end")
+        who = [str(member.rank), member.worker_id, str(member.pid or "-"), str(member.joined_step), until]
+        rows.append([*who, *(one.text(own[name]) if name in own else "-" for name, one in shown.items()), end])
+    titles = [column.title for column in shown.values()]
+    header = ["rank", "worker", "pid", "joined after step", "left after step", *titles, ""]
+    return fold("Workers", table(header, rows, left=(1, len(header) - 1)))
+
+
+def _reproduce(report: Report) -> Markup:
+    history = report.history
+    command = f"elaswave launch run.toml --workers {_workers(report)}" + " --faults faults.toml" * bool(history.faults)
+    pieces = [el("pre", history.command or command)]
+    if history.config:
+        pieces.append(fold("run.toml", el("pre", config_toml(history.config))))
+    if history.faults:
+        pieces.append(fold("faults.toml", el("pre", faults_toml(history.faults))))
+    return section("Run it again", "The same settings and the same faults.", *pieces)
+
+
+def _workers(report: Report) -> int:
+    views = [len(view.members) for view in report.history.views if view.members]
+    return views[0] if views else len({member.rank for member in report.history.members})

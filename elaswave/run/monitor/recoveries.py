@@ -1,0 +1,429 @@
+"""How long each recovery took, phase by phase: from the fault to the slowest survivor's next committed step."""
+
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from statistics import median
+
+from elaswave.base.encoding import duration, milliseconds, percent
+from elaswave.base.topology import CUT_OFF
+from elaswave.config import Elasticity
+from elaswave.run.event_fields import Commit, Raw, Recovered, Span
+from elaswave.run.events import PHASES, Kind, Phase
+from elaswave.run.monitor.history import Fault, History, Membership, history_build
+from elaswave.run.monitor.state import RunState
+
+HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
+NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
+_NEVER = float("inf")
+Commits, Phases = Mapping[str, Sequence[Commit]], Mapping[str, Sequence[Span]]  # by worker
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Change:
+    """A change of membership between two steps, in which no worker was lost."""
+
+    t: float
+    epoch: int
+    step: int
+    cause: str
+    members: int
+    stall_s: float | None  # between the commits before and after, on the slowest member, minus a healthy step
+    bytes_moved: int
+    plan: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Healing:
+    """State that was found damaged, and restored from intact copies by the same members."""
+
+    t: float
+    epoch: int
+    step: int  # from which the job continued; older than the last committed one if no intact copy of that was left
+    cause: str  # the damage, in words
+    found: tuple[str, ...]  # the damaged parts, with their ranks
+    stall_s: float | None  # as in `Change`
+    recomputed: int  # this and the next one: as in `Recovery`
+    recomputed_share: float
+    bytes_moved: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Recovery:
+    """One change of membership after a loss, seen from its slowest survivor."""
+
+    epoch: int  # of the view that replaced the lost members
+    step: int  # last committed step when it happened
+    cause: str  # what happened, in words
+    lost_ranks: tuple[int, ...]  # of the workers that died; the next one has their ids
+    lost_workers: tuple[str, ...]
+    fault_t: float | None  # wall seconds of the fault; None: unknown
+    # `fault`: written before it was injected, `death`: earliest evidence, `silence`: a bit early, `phase`: a bit late
+    fault_time_source: str
+    committed_t: float | None
+    slowest_rank: int | None  # the survivor whose next commit came last
+    phases_s: Mapping[str, float]  # the seven phases of that survivor, from the fault on; gaps count to the one before
+    redo_s: float | None  # from the end of the last phase to its next commit: the interrupted step, computed again
+    mttr_s: float | None  # sum of `phases_s` and `redo_s`; None when no survivor has committed a step since
+    stall_s: float | None  # `mttr_s` minus a median healthy step
+    recomputed: int  # micro-batches that were computed again, in whole or in part, over all workers
+    recomputed_share: float  # the same as a share of a step's work; the whole work of lost workers counts
+    bytes_moved: int  # received by all workers
+    plan: str  # the plan's reason
+    superseded_by: int | None  # epoch of a later recovery that began before this one led to a commit
+
+
+def changes(history: History) -> tuple[Change, ...]:
+    commits_of, found = _by_worker(history.commits), []
+    for epoch, group in sorted(_by_epoch(history.recovered).items())[1:]:
+        if any(recovered.lost for recovered in group):
+            continue
+        members = [one for one in group if _was_member(history, one)] or group
+        view = history.view_at(epoch)
+        found.append(
+            Change(
+                t=min(one.t for one in group),
+                epoch=epoch,
+                step=max(one.step for one in members),
+                cause=(view.reason if view else "") or members[0].cause,
+                members=len(view.members) if view else len(group),
+                stall_s=_stall_s(members, commits_of),
+                bytes_moved=sum(one.bytes_moved for one in group),
+                plan=next((one.plan for one in members if one.plan), ""),
+            )
+        )
+    return tuple(found)
+
+
+def healings(history: History) -> tuple[Healing, ...]:
+    commits_of, found = _by_worker(history.commits), []
+    for group in (group for rounds in _rounds(history.recovered).values() for group in rounds[1:]):
+        start, end = min(one.t - sum(one.phases_s.values()) for one in group), max(one.t for one in group)
+        notes = [note for note in history.notes if note.kind == "damage" and start <= note.t <= end]
+        found.append(
+            Healing(
+                t=min(one.t for one in group),
+                epoch=group[0].epoch,
+                step=group[0].step,
+                cause=group[0].cause,
+                found=tuple(sorted({f"rank {note.rank}: {note.text}" for note in notes})),
+                stall_s=_stall_s(group, commits_of),
+                recomputed=sum(one.recomputed for one in group),
+                recomputed_share=max(one.recomputed_share for one in group),
+                bytes_moved=sum(one.bytes_moved for one in group),
+            )
+        )
+    return tuple(found)
+
+
+def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
+    """Longest interruption of one of these members: time between its commits around it, minus a healthy step."""
+    gaps = []
+    for one in members:
+        own = commits_of.get(one.worker_id, ())
+        place = bisect_right(own, one.t, key=lambda commit: commit.t)
+        step_s = _healthy_step_s(own, one.t)
+        if 0 < place < len(own) and step_s is not None:
+            gaps.append(max(0.0, own[place].t - own[place - 1].t - step_s))
+    return max(gaps, default=None)
+
+
+def _was_member(history: History, one: Recovered) -> bool:
+    return any(view.epoch < one.epoch and one.worker_id in view.worker_ids() for view in history.views)
+
+
+def _by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
+    return {epoch: rounds[0] for epoch, rounds in _rounds(recovered).items()}
+
+
+def _rounds(recovered: Iterable[Recovered]) -> dict[int, list[list[Recovered]]]:
+    """By view, the recoveries that entered it, followed by those that repaired damage in it."""
+    groups: dict[int, list[list[Recovered]]] = {}
+    seen: dict[tuple[int, str], int] = {}
+    for one in recovered:
+        number = seen[one.epoch, one.worker_id] = seen.get((one.epoch, one.worker_id), -1) + 1
+        rounds = groups.setdefault(one.epoch, [])
+        rounds.extend([] for _ in range(number + 1 - len(rounds)))
+        rounds[number].append(one)
+    return groups
+
+
+def _by_worker(commits: Iterable[Commit]) -> dict[str, list[Commit]]:
+    found: dict[str, list[Commit]] = {}
+    for commit in commits:
+        found.setdefault(commit.worker_id, []).append(commit)
+    return found
+
+
+def _healthy_step_s(own: Sequence[Commit], before_t: float) -> float | None:
+    """Median duration of a worker's last healthy steps before a time, without the first step of a view."""
+    seconds: list[float] = []
+    for place in range(bisect_left(own, before_t, key=lambda commit: commit.t) - 1, 0, -1):
+        commit = own[place]
+        if commit.step_s is not None and own[place - 1].epoch == commit.epoch:
+            seconds.append(commit.step_s)
+            if len(seconds) == HEALTHY_STEPS:
+                break
+    return median(seconds) if seconds else None
+
+
+def recoveries(history: History) -> tuple[Recovery, ...]:
+    groups = {epoch: group for epoch, group in _by_epoch(history.recovered).items() if any(r.lost for r in group)}
+    if not groups:
+        return ()
+    commits_of = _by_worker(history.commits)
+    phases_of: dict[str, list[Span]] = {}
+    for span in history.spans:
+        if span.name in PHASES:
+            phases_of.setdefault(span.worker_id, []).append(span)
+    return tuple(_recovery(history, epoch, group, commits_of, phases_of) for epoch, group in sorted(groups.items()))
+
+
+def _recovery(
+    history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
+) -> Recovery:
+    lost = _lost_workers(history, epoch)
+    lost_ranks = tuple(sorted({rank for one in group for rank in one.lost} | {member.rank for member in lost}))
+    told = [one for one in group if one.lost]
+    survivors = [one for one in told if _was_member(history, one)] or told
+    phases = {one.worker_id: phases_of.get(one.worker_id, ()) for one in survivors}
+    fault_t, source = _fault_time(history, lost_ranks, lost, survivors, phases)
+    next_t = {one.worker_id: _next_commit_t(commits_of.get(one.worker_id, ()), one, fault_t) for one in survivors}
+    dead = {member.worker_id for member in history.members if member.lost}
+    awaited = [one for one in survivors if next_t[one.worker_id] < _NEVER or one.worker_id not in dead] or survivors
+    slowest = max(awaited, key=lambda one: next_t[one.worker_id])
+    end_t = next_t[slowest.worker_id]
+    committed_t = None if end_t == _NEVER else end_t
+    phases_s, redo_s = _tile(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
+    mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
+    step_s = _healthy_step_s(commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
+    later = [r.epoch for r in history.recovered if r.lost and r.epoch > epoch and slowest.t < r.t < end_t]
+    return Recovery(
+        epoch=epoch,
+        step=min(one.step for one in survivors),
+        cause=_cause(history, told, lost_ranks, lost),
+        lost_ranks=lost_ranks,
+        lost_workers=tuple(member.worker_id for member in lost),
+        fault_t=fault_t,
+        fault_time_source=source,
+        committed_t=committed_t,
+        slowest_rank=slowest.rank,
+        phases_s=phases_s,
+        redo_s=redo_s,
+        mttr_s=mttr_s,
+        stall_s=None if mttr_s is None or step_s is None else mttr_s - step_s,
+        recomputed=sum(one.recomputed for one in group),
+        recomputed_share=max(one.recomputed_share for one in group),
+        bytes_moved=sum(one.bytes_moved for one in group),
+        plan=next((one.plan for one in told if one.plan), ""),
+        superseded_by=min(later, default=None),
+    )
+
+
+def _lost_workers(history: History, epoch: int) -> tuple[Membership, ...]:
+    """Members that died since the previous recovery, also in views that led to no recovery."""
+    new = history.view_at(epoch)
+    settled = max((one.epoch for one in history.recovered if one.epoch < epoch), default=0)
+    before = frozenset[str]().union(*(v.worker_ids() for v in history.views if settled <= v.epoch < epoch))
+    gone = before - new.worker_ids() if new else frozenset()
+    return tuple(member for member in history.members if member.lost and member.worker_id in gone)
+
+
+def _fault_time(
+    history: History,
+    lost_ranks: Sequence[int],
+    lost: Sequence[Membership],
+    survivors: Sequence[Recovered],
+    phases: Phases,
+) -> tuple[float | None, str]:
+    until = min(one.t for one in survivors)
+    if faults := _faults(history, lost_ranks, lost, until):
+        return min(fault.t for fault in faults), "fault"
+    workers = {member.worker_id for member in lost}
+    if (silent_t := _silent_since(history, workers)) is not None:
+        return silent_t, "silence"
+    if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until]:
+        return min(deaths), "death"
+    epochs = {one.epoch for one in survivors}
+    starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
+    return (min(starts), "phase") if starts else (None, "unknown")
+
+
+def _silent_since(history: History, workers: set[str]) -> float | None:
+    """The last commit before a view has left these workers out for their node's silence; None if none has.
+
+    Nothing records when a host was cut off or lost power. If that commit is long ago, the script did something else
+    meanwhile, such as an evaluation: then the longest time that the control plane takes to notice counts.
+    """
+    for before, view in pairwise(history.views):
+        if workers & (before.worker_ids() - view.worker_ids()) and CUT_OFF in view.reason:
+            lease_s = history.setting("elasticity", "suspicion_s") or Elasticity().suspicion_s
+            committed_t = [commit.t for commit in history.commits if commit.t < view.t]
+            return max([view.t - NOTICED_LEASES * lease_s, *committed_t])
+    return None
+
+
+def _faults(history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float) -> list[Fault]:
+    """Injected faults that hit the lost workers; matched by rank alone if their pids are unknown."""
+    pids = {member.pid for member in lost if member.pid is not None}
+    return [
+        fault
+        for fault in history.faults
+        if fault.t <= until and fault.rank in lost_ranks and (not pids or fault.pid is None or fault.pid in pids)
+    ]
+
+
+def _cause(history: History, told: Sequence[Recovered], lost_ranks: Sequence[int], lost: Sequence[Membership]) -> str:
+    faults = _faults(history, lost_ranks, lost, min(one.t for one in told))
+    if faults:
+        return ", ".join(sorted({f"{one.what} in {one.phase}" if one.phase else one.what for one in faults}))
+    workers = {member.worker_id for member in lost}
+    evidence = sorted({death.evidence for death in history.deaths if death.worker_id in workers and death.evidence})
+    return ", ".join(evidence) or next((one.cause for one in told if one.cause), "lost")
+
+
+def _next_commit_t(own: Sequence[Commit], one: Recovered, fault_t: float | None) -> float:
+    start = 0 if fault_t is None else bisect_right(own, fault_t, key=lambda commit: commit.t)
+    return next((commit.t for commit in own[start:] if commit.epoch >= one.epoch and commit.step > one.step), _NEVER)
+
+
+def _tile(
+    spans: Sequence[Span], told_s: Mapping[str, float], fault_t: float | None, committed_t: float | None
+) -> tuple[dict[str, float], float | None]:
+    """Seconds by phase, and those from the last phase to the commit.
+
+    Every phase lasts until the next one starts; everything from the fault to the second phase is DETECT.
+    """
+    phases_s = {str(phase): 0.0 for phase in Phase}
+    end = committed_t if committed_t is not None else _NEVER
+    inside = [s for s in spans if fault_t is not None and s.t1 > fault_t and s.t0 < end and s.name != Phase.DETECT]
+    if fault_t is None or not inside:
+        phases_s.update({name: told_s[name] for name in phases_s if name in told_s})
+        left_s = None if committed_t is None or fault_t is None else committed_t - fault_t - sum(phases_s.values())
+        return phases_s, left_s
+    last_t = min(end, inside[-1].t1)
+    starts = [fault_t, *(max(fault_t, span.t0) for span in inside), last_t]
+    names = [str(Phase.DETECT), *(span.name for span in inside)]
+    for name, start, stop in zip(names, starts[:-1], starts[1:], strict=True):
+        phases_s[name] += stop - start
+    return phases_s, None if committed_t is None else committed_t - last_t
+
+
+RECOVERIES_MAX = 200
+CHANGES_MAX, COMMITS_MAX = 4_000, 1_000  # limits of kept events
+CHANGES_EACH, COMMITS_EACH, MEMBERS_MIN = 40, 20, 8
+"""A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
+PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
+# no set: in a damaged event a list may stand here
+_UNUSED = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOCKS, Kind.CHECKPOINT)
+
+
+@dataclass(slots=True, kw_only=True)
+class LiveRun(RunState):
+    """The state of a live run, with its recoveries: each is measured once, from the newest events."""
+
+    recoveries: deque[Recovery] = field(default_factory=lambda: deque(maxlen=RECOVERIES_MAX))  # the newest
+    mttrs_s: list[float] = field(default_factory=list)  # of all recoveries
+    awaited: dict[int, set[str]] = field(default_factory=dict)  # by epoch: survivors that have not committed since
+    _changes: deque[Raw] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
+    _commits: deque[Raw] = field(default_factory=lambda: deque(maxlen=COMMITS_MAX))
+    _patient_until: int = 0
+
+    def take(self, events: Iterable[Raw]) -> None:
+        for event in events:
+            self.observe(event)
+            self.measure(event)
+
+    def measure(self, event: Raw) -> list[Recovery]:
+        """The recoveries that an event completes; call it after `observe`."""
+        kind, epoch, worker_id = event.get("kind"), event.get("epoch"), str(event.get("worker_id"))
+        if kind == Kind.STEP_COMMITTED:
+            self._commits.append(event)
+            return self._complete(worker_id) if self.awaited else []
+        if kind not in _UNUSED and (kind != Kind.SPAN or str(event.get("name")) in PHASES):
+            self._changes.append(event)
+        if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
+            self.awaited.setdefault(epoch, set()).add(worker_id)
+            self._patient_until = self.step + 1 + PATIENCE_STEPS
+        return []
+
+    def _complete(self, worker_id: str) -> list[Recovery]:
+        """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
+        for awaited in self.awaited.values():
+            awaited.discard(worker_id)
+        overdue = self.step > self._patient_until
+        done = [epoch for epoch, awaited in self.awaited.items() if overdue or not awaited]
+        if not done:
+            return []
+        members = max(MEMBERS_MIN, len(self.ranks))
+        newest = [*list(self._changes)[-members * CHANGES_EACH :], *list(self._commits)[-members * COMMITS_EACH :]]
+        measured = {one.epoch: one for one in recoveries(history_build(newest)) if one.mttr_s is not None}
+        for epoch in done:
+            del self.awaited[epoch]
+        found = [measured[epoch] for epoch in done if epoch in measured]
+        self.recoveries.extend(found)
+        self.mttrs_s.extend(one.mttr_s or 0.0 for one in found)
+        return found
+
+
+WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
+
+HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
+
+
+def recovery_line(one: Recovery) -> str:
+    ranks = ", ".join(str(rank) for rank in one.lost_ranks)
+    parts = [*one.phases_s.items(), ("redo", one.redo_s or 0.0)]
+    told = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
+    return f"back in {duration(one.mttr_s)} after the loss of rank {ranks} ({one.cause}): {told} ms"
+
+
+def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> str:
+    """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
+    if not recoveries:
+        return "no worker was lost"
+    rows = [
+        (
+            str(one.epoch),
+            " ".join(f"rank {rank}" for rank in one.lost_ranks),
+            one.cause,
+            str(one.step + 1),
+            percent(one.recomputed_share),
+            *(milliseconds(one.phases_s.get(str(phase))) for phase in Phase),
+            milliseconds(one.redo_s),
+            milliseconds(one.mttr_s),
+        )
+        for one in recoveries
+    ]
+    wide = table(HEADER, rows, left=(1, 2))
+    if width is None or max(map(len, wide.splitlines())) <= width:
+        return wide
+    turned = (zip(HEADER, *part, strict=True) for part in _fitting(rows, width))
+    return "\n\n".join(table(first, others, left=(0,)) for first, *others in turned)
+
+
+def _fitting(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
+    """Groups of rows that fit side by side; at least one row each."""
+    start, used = 0, max(map(len, HEADER))
+    for number, row in enumerate(rows):
+        needed = 2 + max(map(len, row))
+        if used + needed > width and number > start:
+            yield rows[start:number]
+            start, used = number, max(map(len, HEADER))
+        used += needed
+    yield rows[start:]
+
+
+def table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
+    """Align text in columns: to the right, or to the left for the columns in `left`."""
+    widths = [max(len(row[i]) for row in (header, *rows)) for i in range(len(header))]
+
+    def line(row: Sequence[str]) -> str:
+        cells = (
+            cell.ljust(w) if i in left else cell.rjust(w) for i, (cell, w) in enumerate(zip(row, widths, strict=True))
+        )
+        return "  ".join(cells).rstrip()
+
+    return "\n".join([line(header), "  ".join("-" * width for width in widths), *map(line, rows)])

@@ -1,0 +1,431 @@
+"""The state of a run, from its events: displays, metrics, fault injection and the report read this one."""
+
+import math
+import re
+from collections import Counter, deque
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import StrEnum
+from statistics import median
+
+from elaswave.config import ENDLESS
+from elaswave.run.event_fields import Raw, is_time, mapping
+from elaswave.run.events import BY_SCRIPT, PHASES, Kind
+
+LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
+STOPPED_BY_SIGNAL = 128  # higher exit statuses mean that a signal stopped the job
+LINES_MAX = 50  # limit of kept messages
+POINTS_MAX = 4000  # limit of points per curve; above it the curve is reduced to half, without losing its peaks
+ERRORS_MAX = 32  # number of last errors that are not repeated
+EVERY_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
+RATE_STEPS = 8  # number of recent steps over which the shown rate is measured
+USUAL_STEPS = 50  # number of recent steps whose median is the usual step time
+SILENT_STEPS, SILENT_S = 10.0, 5.0
+"""A worker is shown as silent after this many usual step times and this many seconds without a commit."""
+_KIND_OF_ERROR = re.compile(r"^[A-Z]\w*: ")
+
+
+class State(StrEnum):
+    STARTING = "starting"
+    RUNNING = "running"
+    WAITING = "waiting for workers"
+    FINISHED = "finished"
+    STOPPED = "stopped as asked"
+    FAILED = "failed"
+    LOST = "lost"  # its processes have ended without an error message
+
+    @property
+    def goes_on(self) -> bool:
+        return self in (State.STARTING, State.RUNNING, State.WAITING)
+
+    @property
+    def is_bad(self) -> bool:
+        return self in (State.FAILED, State.LOST)
+
+
+class Tone(StrEnum):
+    CALM = "calm"
+    GOOD = "good"
+    BAD = "bad"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Line:
+    """A message, `t` seconds after the first event."""
+
+    t: float
+    text: str
+    tone: Tone = Tone.CALM
+
+    def __str__(self) -> str:
+        return f"[{self.t:7.2f} s] {self.text}"
+
+
+@dataclass(frozen=True, slots=True)
+class Agent:
+    """The agent of a node. Its id and start time `ticks` identify the process; `host` may be empty."""
+
+    pid: int
+    ticks: int
+    host: str = ""
+    address: str = ""
+
+
+@dataclass(slots=True, kw_only=True)
+class Slot:
+    rank: int
+    worker_id: str = ""
+    pid: int | None = None
+    ticks: int = 0  # start time of the process; 0: unknown
+    node_id: str = ""
+    member: bool = False  # the worker is in the newest view
+    step: int = 0  # last committed step, at `committed_t`; 0 before its first
+    committed_t: float | None = None
+    step_s: float | None = None
+    stage: int | None = None  # this and the next two: from the newest plan
+    layers: tuple[tuple[int, int], ...] = ()  # ranges: start, stop
+    micro_batches: int | None = None
+    keeps: frozenset[int] = frozenset()  # ranks of whose shards it has copies
+    copied_bytes: int = 0
+    mhz: int | None = None  # its clock; None when no clocks are set
+    device: str = ""  # its accelerator; empty for the CPU
+    device_bytes: int = 0  # its peak memory there
+    device_total: int = 0  # memory of the accelerator; 0 if not reported
+    device_busy: int | None = None  # utilization of the accelerator in percent; None if not reported
+    slowdown: float = 1.0  # its time relative to its peers; 1 unless it is a straggler
+    phase: str = ""  # of the current recovery; empty if there is none
+    remark: str = ""  # the last message about the rank
+
+
+@dataclass(slots=True, kw_only=True)
+class RunState:
+    """What is known of a run, as of its newest event; inside a worker, from the worker's own events."""
+
+    total_steps: int = 0  # of the whole run, 0 when unknown
+    started_t: float = 0.0  # time of the first event; 0 before it
+    heard_t: float = 0.0  # time of the newest event
+    step: int = 0  # newest committed step
+    loss: float | None = None
+    epoch: int = 0  # of the newest view; also the next two. Views of workers that leave after the last step don't count
+    ranks: tuple[int, ...] = ()
+    paused: bool = False
+    slots: dict[int, Slot] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
+    agents: dict[str, Agent] = field(default_factory=dict)  # by node id
+    leader: str = ""  # the primary's node, which has published the newest view
+    spares: set[int] = field(default_factory=set)  # process ids of waiting spares
+    seen: Counter[str] = field(default_factory=Counter)  # number of events of each kind
+    error: str = ""  # that ended the job, or the last error of a node
+    checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
+    lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
+    losses: list[tuple[float, float]] = field(default_factory=list)  # by step; a limited number of points
+    rates: list[tuple[float, float]] = field(default_factory=list)  # the same, in tokens per second
+    _ended: bool = False
+    _status: int | None = None
+    _members: int | None = None
+    _view: int = 0
+    _left: set[str] = field(default_factory=set)
+    _dead: set[str] = field(default_factory=set)
+    _errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
+    _tokens: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
+    _seconds: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    _first: tuple[int, float] | None = None
+    _last_t: float = 0.0
+    _told_t: float = float("-inf")
+
+    def take(self, events: Iterable[Raw]) -> None:
+        for event in events:
+            self.observe(event)
+
+    def observe(self, event: Raw) -> Line | None:
+        """Process an event; returns a line if it is worth one. Ignores invalid events."""
+        t, kind = event.get("t"), event.get("kind")
+        if not is_time(t) or not isinstance(kind, str):
+            return None
+        self.started_t = self.started_t or float(t)
+        self.heard_t = max(self.heard_t, float(t))
+        self.seen[kind] += 1
+        try:
+            handle = getattr(self, f"_on_{kind}", None)
+            told = handle(event) if handle else None
+        except (KeyError, TypeError, ValueError, IndexError, OverflowError):
+            return None
+        if told is None:
+            return None
+        line = Line(t=max(0.0, t - self.started_t), text=told[0], tone=told[1])
+        if kind != Kind.STEP_COMMITTED:
+            self.lines.append(line)
+        return line
+
+    def state(self, *, over: bool) -> State:
+        """State of the run; `over`: all of its processes have ended."""
+        if self._status is not None:
+            if self._status > STOPPED_BY_SIGNAL:
+                return State.STOPPED
+            return State.FAILED if self._status else State.FINISHED
+        if self._left & LEFT_AT_THE_END:
+            return State.FINISHED
+        if self._ended:
+            return State.FAILED
+        if self._members == 0 and self._left:
+            return State.STOPPED
+        if over:
+            if self.finished:
+                return State.FINISHED
+            return State.FAILED if self.error else State.LOST
+        if self._members is None:
+            return State.STARTING
+        return State.WAITING if self.paused else State.RUNNING
+
+    def told(self, state: State) -> str:
+        step = f"step {self.step}" + (f" of {self.total_steps}" if self.total_steps else "")
+        after = f"after {step}" if self.step else "before its first step"
+        match state:
+            case State.STARTING:
+                return "starting: the workers import torch and find each other"
+            case State.RUNNING | State.WAITING:
+                return f"{state}, {step} is done" if self.step else str(state)
+            case State.FINISHED if self.total_steps > self.step:
+                return f"finished by the script {after}"
+            case State.FAILED if self.error:
+                return f"failed {after}: {self.error}"
+            case State.LOST:
+                return f"lost {after}: its processes have ended without an error message"
+            case _:
+                return f"{state} {after}"
+
+    def summary(self) -> str:
+        parts = [f"step {self.step}" + (f"/{self.total_steps}" if self.total_steps else "")]
+        if self.loss is not None:
+            parts.append(f"loss {self.loss:.4f}")
+        if (rate := self.tokens_per_s) is not None:
+            parts.append(f"{rate:,.0f} tokens/s")
+        if self.ranks:
+            parts.append(_workers(self.ranks))
+        return "  ".join([*parts, f"view {self.epoch}"])
+
+    @property
+    def finished(self) -> bool:
+        return 0 < self.total_steps <= self.step
+
+    @property
+    def elapsed_s(self) -> float:
+        return self.heard_t - self.started_t
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """Rate over the last steps of the current view; None before the second step, or if tokens are not reported."""
+        if len(self._tokens) < 2:
+            return None
+        seconds, tokens = self._tokens[-1][0] - self._tokens[0][0], sum(n for _, n in list(self._tokens)[1:])
+        return tokens / seconds if seconds > 0 and tokens else None
+
+    @property
+    def step_s(self) -> float | None:
+        return median(self._seconds) if self._seconds else None
+
+    @property
+    def goodput(self) -> float | None:
+        """The time of all steps at the usual pace, as a share of the time since the first; None before two steps."""
+        if self._first is None or self.step_s is None or self._last_t <= self._first[1]:
+            return None
+        return min(1.0, (self.step - self._first[0]) * self.step_s / (self._last_t - self._first[1]))
+
+    @property
+    def members(self) -> list[Slot]:
+        return [slot for _, slot in sorted(self.slots.items()) if slot.member]
+
+    def state_of(self, slot: Slot, now_t: float, *, ended: bool = False) -> str:
+        if 0 < self.total_steps <= slot.step:
+            return "done"
+        if ended:
+            return "ended"
+        if not slot.member:
+            return "free"
+        if slot.phase:
+            return f"recovering: {slot.phase}"
+        if self.paused:
+            return "waiting for others"
+        if slot.committed_t is None:
+            return "joining"
+        silent_s = now_t - slot.committed_t
+        if silent_s > max(SILENT_S, SILENT_STEPS * (self.step_s or 0.0)):
+            return f"no step for {silent_s:.0f} s"
+        return "slow" if slot.slowdown > 1 else "training"
+
+    def _slot(self, rank: object) -> Slot:
+        if not isinstance(rank, int):
+            raise TypeError("not a rank")
+        return self.slots.setdefault(rank, Slot(rank=rank))
+
+    def _holder(self, rank: object, worker_id: str, pid: int) -> Slot:
+        """The slot of a rank, which is a new one if another worker has held it."""
+        slot = self._slot(rank)
+        if slot.worker_id != worker_id or slot.pid != pid:
+            slot = Slot(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
+            self.slots[slot.rank] = slot
+        slot.member = True
+        return slot
+
+    # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
+
+    def _on_node(self, e: Raw) -> None:
+        host, address = str(e.get("host", "")), str((e.get("address") or [""])[0])
+        self.agents[str(e["node_id"])] = Agent(int(e["pid"]), int(e.get("started_ticks", 0)), host, address)
+
+    def _on_run(self, e: Raw) -> tuple[str, Tone]:
+        steps = int(mapping(mapping(e.get("config")).get("training")).get("steps") or 0)
+        self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
+        of = f", {self.total_steps} steps" if self.total_steps else ""
+        return f"run {e.get('name', '')}: {e.get('workers', '?')} workers{of}", Tone.CALM
+
+    def _on_view(self, e: Raw) -> tuple[str, Tone] | None:
+        epoch, members = int(e["epoch"]), [(int(rank), str(who), int(pid)) for rank, who, pid in e["members"]]
+        if epoch <= self._view:
+            return None
+        self._view, self._members, self.leader = epoch, len(members), str(e.get("node_id", ""))
+        for slot in self.slots.values():
+            slot.member = False
+        for member in members:
+            self._holder(*member)
+        if self.finished:
+            return None
+        fewer = len(members) < len(self.ranks)
+        self.epoch, self.ranks, self.paused = epoch, tuple(rank for rank, *_ in members), bool(e.get("paused"))
+        self._tokens.clear()
+        state = _workers(self.ranks) + (", paused" if self.paused else "")
+        return f"view {epoch}: {state}; {e.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
+
+    def _on_step_committed(self, e: Raw) -> tuple[str, Tone] | None:
+        step, t = int(e["step"]), float(e["t"])
+        self.error, self._ended = "", False  # that of a node which others have gone on without
+        is_new = step > self.step
+        if is_new:
+            self.step, self.total_steps = step, int(e.get("last") or self.total_steps)
+            self.loss = None if e.get("loss") is None else float(e["loss"])
+            self._tokens.append((t, int(e.get("tokens") or 0)))
+            self._first, self._last_t = self._first or (step, t), t
+            if not self._view:  # inside a worker there are no views
+                self.epoch = int(e.get("epoch", 0))
+            if self.loss is not None:
+                self.losses = _with(self.losses, (float(step), self.loss))
+            if (rate := self.tokens_per_s) is not None:
+                self.rates = _with(self.rates, (float(step), rate))
+        if isinstance(e.get("rank"), int):
+            self._worker_committed(self._slot(e["rank"]), e)
+        if not is_new or (step != self.total_steps and t - self._told_t < EVERY_S):
+            return None
+        self._told_t = t
+        return self.summary(), Tone.CALM
+
+    def _worker_committed(self, slot: Slot, e: Raw) -> None:
+        slot.step, slot.committed_t, slot.phase = int(e["step"]), float(e["t"]), ""
+        slot.step_s = None if e.get("step_s") is None else float(e["step_s"])
+        slot.mhz = None if e.get("mhz") is None else int(e["mhz"])
+        slot.device, slot.device_bytes = str(e.get("device") or ""), int(e.get("device_bytes") or 0)
+        slot.device_total = int(e.get("device_total") or 0)
+        slot.device_busy = None if e.get("device_busy") is None else int(e["device_busy"])
+        slot.copied_bytes = int(e.get("copied_bytes") or 0)
+        if slot.step == self.step and slot.step_s is not None:
+            self._seconds.append(slot.step_s)
+
+    def _on_recovery(self, e: Raw) -> None:
+        slot, stage = self._slot(e["rank"]), e.get("stage")
+        slot.phase, slot.keeps = "", frozenset(e.get("keeps") or ())
+        slot.stage = None if stage is None or int(stage) < 0 else int(stage)
+        slot.layers = tuple((int(start), int(stop)) for start, stop in e.get("layers") or ())
+        slot.micro_batches = None if e.get("micro_batches") is None else int(e["micro_batches"])
+
+    def _on_span(self, e: Raw) -> None:
+        if e["name"] in PHASES:
+            self._slot(e["rank"]).phase = str(e["name"])
+
+    def _on_joined(self, e: Raw) -> tuple[str, Tone] | None:
+        slot = self._holder(e["rank"], str(e.get("worker_id", "")), int(e["pid"]))
+        slot.node_id, slot.ticks = str(e.get("node_id", "")), int(e.get("started_ticks", 0))
+        if not self.step:  # the line about the first view covers them
+            return None
+        slot.remark = f"joined after step {self.step}"
+        step = max(self.step, int(e.get("step") or 0))  # a newcomer has not committed any step yet
+        return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
+
+    def _on_left(self, e: Raw) -> tuple[str, Tone] | None:
+        self._left.add(str(e.get("reason", "")))
+        self.step = max(self.step, int(e.get("step", 0)))  # a run that resumes after its last step commits none
+        if self.finished:
+            return None
+        return f"rank {e['rank']} left after step {e.get('step', self.step)}: {e.get('reason', '')}", Tone.CALM
+
+    def _on_death(self, e: Raw) -> tuple[str, Tone] | None:
+        self.spares.discard(e.get("pid", 0))
+        rank, evidence = e.get("rank"), e.get("evidence", "")
+        if rank is not None:
+            self._slot(rank).remark = f"lost: {evidence}"
+        if e["worker_id"] in self._dead or self.finished:
+            return None
+        self._dead.add(e["worker_id"])
+        return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
+
+    def _on_spare(self, e: Raw) -> tuple[str, Tone] | None:
+        if e["what"] == "ready":
+            self.spares.add(int(e["pid"]))
+            return None
+        self.spares.discard(int(e["pid"]))
+        return f"spare activated (pid {e['pid']})", Tone.CALM
+
+    def _on_fault(self, e: Raw) -> tuple[str, Tone]:
+        more, rank = mapping(e.get("more")), e.get("target_rank")
+        where = f" in {e['phase']}" if e.get("phase") else ""
+        pid = f" (pid {e['target_pid']})" if e.get("target_pid") else ""
+        whom = "" if rank is None else f" rank {rank}{pid}"
+        if sides := more.get("sides"):
+            whom = f" between hosts {' | '.join(', '.join(map(str, side)) for side in sides)}"
+        if e["what"] == "heal":
+            return f"fault ended: {more.get('what')}{whom} at step {e.get('step')}", Tone.GOOD
+        return f"fault: {e['what']}{whom} at step {e.get('step')}{where}", Tone.BAD
+
+    def _on_slow(self, e: Raw) -> tuple[str, Tone]:
+        self._slot(e["target_rank"]).slowdown = float(e["factor"]) if e["slow"] else 1.0
+        return str(e["message"]), Tone.BAD if e["slow"] else Tone.GOOD
+
+    def _on_scales(self, e: Raw) -> tuple[str, Tone]:
+        return f"step {e.get('step')}: {e['message']}", Tone.CALM
+
+    def _on_checkpoint(self, e: Raw) -> tuple[str, Tone]:
+        self.checkpoint_step = max(self.checkpoint_step, int(e["step"]))
+        return f"checkpoint of step {e['step']}: {e.get('path', '')}", Tone.CALM
+
+    def _on_error(self, e: Raw) -> tuple[str, Tone] | None:
+        """Only the first worker's line when all find the same, and none of the node that ends the job for it."""
+        message = str(e.get("message", ""))
+        if e.get("rank") is None and e.get("worker_id") is None:
+            self.error, self._ended = message, self._ended or bool(e.get("ended"))
+        if (same := _KIND_OF_ERROR.sub("", message)) in self._errors:
+            return None
+        self._errors.append(same)
+        who = "" if e.get("rank") is None else f"rank {e['rank']}: "
+        return f"error: {who}{message}", Tone.BAD
+
+    def _on_ended(self, e: Raw) -> None:
+        self._status = int(e["status"])
+
+
+def _workers(ranks: tuple[int, ...]) -> str:
+    return f"{len(ranks)} worker{'s' * (len(ranks) != 1)}"
+
+
+def _with(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
+    points.append(point)
+    return thin(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points
+
+
+def thin(points: Sequence[tuple[float, float]], most: int = 1200) -> list[tuple[float, float]]:
+    """At most `most` points that still show every peak: the lowest and highest of each stretch."""
+    if len(points) <= most:
+        return list(points)
+    size = math.ceil(2 * len(points) / most)
+    kept: list[tuple[float, float]] = []
+    for start in range(0, len(points), size):
+        stretch = points[start : start + size]
+        ends = {min(stretch, key=lambda point: point[1]), max(stretch, key=lambda point: point[1])}
+        kept.extend(sorted(ends))
+    return kept

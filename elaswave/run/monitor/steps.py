@@ -1,0 +1,266 @@
+"""The steps of a run: that no micro-batch was lost or counted twice, their speed, and whether two runs are equal."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from itertools import islice, pairwise
+from statistics import median
+from typing import Any
+
+from elaswave.config import LOOP, settings_in
+from elaswave.run.event_fields import Commit
+from elaswave.run.monitor.history import History
+
+GAPS_MAX, MICRO_BATCHES_MAX = 1000, 1 << 20  # one wrong number in a file must not exhaust the memory
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    step: int
+    t: float  # when its last rank committed, wall seconds
+    epoch: int  # newest view in which a rank committed it
+    loss: float | None  # of the lowest rank; `agreed` says whether all ranks have the same bits
+    digest: str | None
+    agreed: bool
+    tokens: int
+    micro_batches: int
+    duplicates: tuple[int, ...]  # micro-batch ids that several ranks counted, or that the step does not have
+    missing: tuple[int, ...]  # micro-batch ids that no rank counted
+    unconfirmed: tuple[int, ...]  # in the sum, but in no event: a member died between the vote and its commit
+    attempts: int  # views in which somebody committed it; more than one after a fault in the middle of a commit
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ledger:
+    steps: tuple[Step, ...]
+    gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
+    num_gaps: int  # their number
+    samples_per_micro_batch: int  # 1 if the config is unknown; then samples are micro-batches
+    micro_batches_per_step: int | None
+    unit: str = "samples"  # "samples", or "batches" in a loop written by the user, whose batches may differ in size
+
+    @property
+    def samples(self) -> int:
+        return self.samples_per_micro_batch * sum(step.micro_batches for step in self.steps)
+
+    @property
+    def duplicate_samples(self) -> int:
+        return self.samples_per_micro_batch * sum(len(step.duplicates) for step in self.steps)
+
+    @property
+    def samples_lost(self) -> int:
+        """Samples that were never trained, including those of missing steps."""
+        missing = sum(len(step.missing) for step in self.steps)
+        return self.samples_per_micro_batch * (missing + self.num_gaps * (self.micro_batches_per_step or 0))
+
+    @property
+    def unconfirmed_samples(self) -> int:
+        return self.samples_per_micro_batch * sum(len(step.unconfirmed) for step in self.steps)
+
+    @property
+    def disagreements(self) -> tuple[int, ...]:
+        return tuple(step.step for step in self.steps if not step.agreed)
+
+
+def ledger(history: History) -> Ledger:
+    size, batch = history.setting("training", "micro_batch_size"), history.setting("training", "train_batch_size")
+    expected = batch // size if isinstance(size, int) and isinstance(batch, int) and size > 0 else None
+    expected = expected if expected is not None and expected <= MICRO_BATCHES_MAX else None
+    groups: dict[int, list[Commit]] = {}
+    for commit in history.commits:
+        groups.setdefault(commit.step, []).append(commit)
+    numbers = range(min(groups), max(groups) + 1) if groups else range(0)
+    return Ledger(
+        steps=tuple(_step(history, number, commits, expected) for number, commits in sorted(groups.items())),
+        gaps=tuple(islice((number for number in numbers if number not in groups), GAPS_MAX)),
+        num_gaps=numbers.stop - numbers.start - len(groups),
+        samples_per_micro_batch=size if isinstance(size, int) else 1,
+        micro_batches_per_step=expected,
+        unit="batches" if history.setting("model", "name") == LOOP else "samples",
+    )
+
+
+def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> Step:
+    expected = next((commit.of for commit in commits if commit.of is not None), expected)
+    kept = _final_attempt(commits, expected)
+    counts = Counter(m for commit in kept for m in commit.micro_batches)
+    wanted = set(counts) if expected is None else set(range(expected))
+    absent = tuple(sorted(wanted - counts.keys()))
+    vouched = expected is not None and any(commit.counted == expected for commit in kept)
+    silent = bool(absent) and not vouched and _somebody_silent(history, number, kept)
+    first = min(kept, key=lambda commit: (commit.rank, commit.t))
+    return Step(
+        step=number,
+        t=max(commit.t for commit in kept),
+        epoch=max(commit.epoch for commit in kept),
+        loss=first.loss,
+        digest=first.digest,
+        agreed=len({(_bits(commit.loss), commit.digest) for commit in kept}) == 1,
+        tokens=max(commit.tokens for commit in kept),
+        micro_batches=len(wanted & counts.keys()) + (len(absent) if vouched or silent else 0),
+        duplicates=tuple(sorted(m for m, count in counts.items() if count > 1 or m not in wanted)),
+        missing=() if vouched or silent else absent,
+        unconfirmed=absent if silent else (),
+        attempts=len({commit.epoch for commit in commits}),
+    )
+
+
+def _bits(loss: float | None) -> str | None:
+    """A text that identifies the bits, also of NaN and signed zero."""
+    return None if loss is None else loss.hex()
+
+
+def _final_attempt(commits: Sequence[Commit], expected: int | None) -> list[Commit]:
+    """The commits that count.
+
+    When the newest view's ranks account for the whole step, the step was replayed there and earlier commits were
+    rolled back. Otherwise one attempt was finished over two views, and a rank's newest word counts.
+    """
+    newest_epoch = max(commit.epoch for commit in commits)
+    newest = _last_word(commit for commit in commits if commit.epoch == newest_epoch)
+    ids = {m for commit in newest for m in commit.micro_batches}
+    earlier = {m for commit in commits for m in commit.micro_batches}
+    whole = len(ids) >= expected if expected is not None else ids >= earlier
+    return newest if whole else _last_word(commits)
+
+
+def _last_word(commits: Iterable[Commit]) -> list[Commit]:
+    return list({one.worker_id: one for one in sorted(commits, key=lambda one: (one.epoch, one.t))}.values())
+
+
+def _somebody_silent(history: History, number: int, kept: Sequence[Commit]) -> bool:
+    """Whether a member of the view in which a step was computed has not reported it.
+
+    That is the oldest view in which a rank committed it, or the one before a recovery that found it complete.
+    """
+    epoch = min(commit.epoch for commit in kept)
+    if any(one.epoch == epoch and one.step >= number for one in history.recovered):
+        epoch = max((view.epoch for view in history.views if view.epoch < epoch), default=epoch)
+    view = history.view_at(epoch)
+    return view is not None and not view.worker_ids() <= {commit.worker_id for commit in kept}
+
+
+RATE_STEPS = 20  # steps on each side of a change whose median rate is compared
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rate:
+    """Tokens per second of one step, measured from the commit before to its own."""
+
+    step: int
+    t: float
+    epoch: int
+    seconds: float
+    tokens_per_s: float
+
+
+def rates(steps: Sequence[Step]) -> tuple[Rate, ...]:
+    return tuple(
+        Rate(step=step.step, t=step.t, epoch=step.epoch, seconds=seconds, tokens_per_s=step.tokens / seconds)
+        for before, step in pairwise(steps)
+        if step.step == before.step + 1 and (seconds := step.t - before.t) > 0
+    )
+
+
+def median_rate_by_epoch(measured: Sequence[Rate]) -> Mapping[int, float]:
+    """Median tokens per second in each view, without its first step, which carries the cost of the change."""
+    by_epoch: dict[int, list[float]] = {}
+    for rate in measured:
+        by_epoch.setdefault(rate.epoch, []).append(rate.tokens_per_s)
+    return {epoch: median(values[1:]) for epoch, values in by_epoch.items() if len(values) > 1}
+
+
+def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, float | None]:
+    """Median tokens per second of the last steps before a view and of the first full ones in it."""
+    before = [rate for rate in measured if rate.epoch < epoch]
+    same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch][-RATE_STEPS:]
+    after = [rate.tokens_per_s for rate in measured if rate.epoch == epoch][1 : RATE_STEPS + 1]
+    return (median(same) if same else None, median(after) if after else None)
+
+
+IDENTITY = ("model", "data", "training", "optimizer")  # sections that determine the bits of a run; others must not
+SELDOM = ("training.denormals", "training.device")  # only told when the bits differ, as they seldom matter
+
+
+class Verdict(StrEnum):
+    EQUAL = "equal"
+    DIFFERENT = "different"
+    INCOMPARABLE = "incomparable"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Difference:
+    what: str
+    a: str
+    b: str
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    verdict: Verdict
+    equal_steps: int  # steps in both with the same bits
+    common_steps: int  # steps in both
+    digests_compared: int  # common steps with a state digest in both runs; of others, only the loss is compared
+    first_mismatch_step: int | None  # None when all common steps are equal
+    differences: tuple[Difference, ...]  # settings that must be equal and are not, or the values of the first mismatch
+    last_steps: tuple[int, int]  # newest step of each run
+    reason: str  # in one line
+
+
+def compare(a: History, b: History) -> Comparison:
+    steps_a, steps_b = ({step.step: step for step in ledger(one).steps} for one in (a, b))
+    common = sorted(steps_a.keys() & steps_b.keys())
+    last = max(steps_a, default=0), max(steps_b, default=0)
+    differing = _differing_settings(a.config, b.config)
+    settings = tuple(one for one in differing if one.what not in SELDOM)
+    found = {number: told for number in common if (told := _step_differences(steps_a[number], steps_b[number]))}
+    first = min(found, default=None)
+    digests = sum(steps_a[number].digest is not None and steps_b[number].digest is not None for number in common)
+    runs = (a, steps_a), (b, steps_b)
+    resumed = [min(steps, default=0) for history, steps in runs if history.setting("checkpoint", "resume")]
+    start = max(resumed, default=0)
+    verdict = Verdict.DIFFERENT
+    if settings or not common:
+        verdict = Verdict.INCOMPARABLE
+        reason = "the runs have different settings" if settings else "the runs have no step in common"
+    elif first is not None:
+        reason = f"step {first} differs"
+    elif {number for number in steps_a.keys() ^ steps_b.keys() if number >= start}:
+        reason = f"equal as far as both go, but one ends at step {last[0]}, the other at {last[1]}"
+    else:
+        verdict = Verdict.EQUAL
+        by = "losses and parameters" if digests == len(common) else f"losses (and the state of {digests} steps)"
+        reason = f"all {len(common)} steps are equal, bit for bit: {by}"
+        reason += f"; one run goes on from a checkpoint and begins at step {start}" if start else ""
+    return Comparison(
+        verdict=verdict,
+        equal_steps=len(common) - len(found),
+        common_steps=len(common),
+        digests_compared=digests,
+        first_mismatch_step=first,
+        differences=settings or (() if first is None else (*found[first], *differing)),
+        last_steps=last,
+        reason=reason,
+    )
+
+
+def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:
+    if not a or not b:
+        return ()
+    left, right = settings_in(a), settings_in(b)
+    return tuple(
+        Difference(what=f"{section}.{key}", a=repr(left[section].get(key)), b=repr(right[section].get(key)))
+        for section in IDENTITY
+        for key in sorted({*left[section], *right[section]})
+        if left[section].get(key) != right[section].get(key)
+    )
+
+
+def _step_differences(a: Step, b: Step) -> tuple[Difference, ...]:
+    found = []
+    if _bits(a.loss) != _bits(b.loss):
+        found.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))
+    if a.digest is not None and b.digest is not None and a.digest != b.digest:
+        found.append(Difference(what="digest", a=a.digest, b=b.digest))
+    return tuple(found)

@@ -1,0 +1,303 @@
+"""All results of a run, and `report.json`, which has them as plain values."""
+
+from collections import Counter
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from datetime import UTC, datetime
+from statistics import fmean, median
+from typing import Any
+
+from elaswave.base import encoding
+from elaswave.base.encoding import size
+from elaswave.run.event_fields import COLUMNS
+from elaswave.run.events import Phase
+from elaswave.run.monitor import steps
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.recoveries import Change, Healing, Recovery, changes, healings, recoveries
+from elaswave.run.monitor.state import State
+from elaswave.run.monitor.steps import Comparison, Ledger, Rate, Verdict, compare, ledger, rates
+from elaswave.run.monitor.timeline import Busy, busy_steps, parts
+
+SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning
+MOST_ERRORS = 3  # how many of its last errors a failed run shows
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Energy:
+    """Energy of workers with managed clocks, by the model of `planner.frequency` from measured compute times."""
+
+    joules: float  # of all steps with a known value
+    nominal_joules: float  # of the same steps, with all devices at their nominal clocks
+    steps: int  # their number
+    simulated: bool  # no clock was really set; the effect of clocks on time is modelled, too
+    refused: int  # how often a device applied another clock than the requested one
+
+    @property
+    def change(self) -> float:
+        """Relative difference to nominal clocks; negative if energy was saved."""
+        return self.joules / self.nominal_joules - 1.0 if self.nominal_joules else 0.0
+
+    @property
+    def label(self) -> str:
+        return "energy, modelled, clocks simulated" if self.simulated else "energy, modelled"
+
+
+def energy(history: History) -> Energy | None:
+    """None if no worker has reported any. A step that was committed in two views counts once for every worker."""
+    told = {(one.worker_id, one.step): one for one in history.commits if one.energy_j is not None}
+    if not told:
+        return None
+    return Energy(
+        joules=sum(commit.energy_j or 0.0 for commit in told.values()),
+        nominal_joules=sum(commit.energy_nominal_j or 0.0 for commit in told.values()),
+        steps=len({step for _, step in told}),
+        simulated=any(clock.simulated for clock in history.clocks),
+        refused=sum(clock.mhz != clock.asked_mhz for clock in history.clocks),
+    )
+
+
+def energy_text(found: Energy) -> str:
+    """One line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
+    refused = f"; {found.refused} requests were clipped or refused" if found.refused else ""
+    told = f"{encoding.energy(found.joules)}, {encoding.energy(found.joules / found.steps)} a step"
+    return f"{told}; {100 * found.change:+.1f} % against nominal clocks{refused}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Device:
+    rank: int
+    worker_id: str
+    name: str  # of the device, such as `cuda:3`
+    bytes_most: int  # peak memory of the worker
+    bytes_all: int  # memory of the device; 0: unknown
+    busy: float | None  # mean utilization, sampled at the end of each step; None: unknown
+
+
+def devices(history: History) -> tuple[Device, ...]:
+    last = {commit.worker_id: commit for commit in history.commits if commit.device}
+    percents = dict[str, list[int]]()
+    for commit in history.commits:
+        if commit.device_busy is not None:
+            percents.setdefault(commit.worker_id, []).append(commit.device_busy)
+    found = [
+        Device(
+            rank=one.rank,
+            worker_id=one.worker_id,
+            name=one.device,
+            bytes_most=one.device_bytes,
+            bytes_all=one.device_total,
+            busy=fmean(percents[one.worker_id]) / 100 if one.worker_id in percents else None,
+        )
+        for one in last.values()
+    ]
+    return tuple(sorted(found, key=lambda one: (one.rank, one.worker_id)))
+
+
+def devices_text(found: tuple[Device, ...]) -> str:
+    """One line, such as `4 ranks on cuda; one worker used at most 12.1 GiB of 80 GiB; busy for 93% of the time`."""
+    kinds = list({one.rank: one.name.partition(":")[0] for one in found}.values())  # ranks outlive their workers
+    most = max(found, key=lambda one: one.bytes_most)
+    told = ", ".join(f"{count} rank{'s' * (count > 1)} on {kind}" for kind, count in Counter(kinds).items())
+    of = f" of {size(most.bytes_all)}" if most.bytes_all else ""
+    busy = [one.busy for one in found if one.busy is not None]
+    share = f"; busy for {fmean(busy):.0%} of the time" if busy else ""
+    return f"{told}; one worker used at most {size(most.bytes_most)}{of}{share}"
+
+
+def carriers_text(history: History) -> str:
+    """What carried the gradient sums, such as `nccl in 95 of 120 steps, else links`; empty: links only."""
+    carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
+    told = [f"{kind} in {count}" for kind, count in Counter(carried.values()).most_common()]
+    number = len({commit.step for commit in history.commits})
+    return f"{', '.join(told)} of {number} steps, else links" if told else ""
+
+
+def figures(history: History) -> Mapping[str, Mapping[str, float]]:
+    """By worker and field of its commits what has a `Column`; workers and fields without any value are left out."""
+    values: dict[str, dict[str, list[float]]] = {}
+    for commit in history.commits:
+        for name in COLUMNS:
+            if (value := getattr(commit, name)) is not None:
+                values.setdefault(commit.worker_id, {}).setdefault(name, []).append(value)
+    return {who: {name: COLUMNS[name].summary(told) for name, told in own.items()} for who, own in values.items()}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Report:
+    history: History
+    ledger: Ledger
+    rates: tuple[Rate, ...]
+    recoveries: tuple[Recovery, ...]
+    changes: tuple[Change, ...]
+    healings: tuple[Healing, ...]
+    comparison: Comparison | None
+    reference: Ledger | None
+    energy: Energy | None
+    devices: tuple[Device, ...]
+    figures: Mapping[str, Mapping[str, float]]  # of each worker, by its id and a field of its commits
+    busy: Busy
+    over: bool = True  # none of the run's processes is left
+
+    @property
+    def state(self) -> State:
+        return self.history.run.state(over=self.over)
+
+    @property
+    def target_steps(self) -> int | None:
+        target = self.history.setting("training", "steps")
+        return target if isinstance(target, int) else None
+
+    @property
+    def last_step(self) -> int:
+        return self.ledger.steps[-1].step if self.ledger.steps else 0
+
+    @property
+    def mttrs_s(self) -> tuple[float, ...]:
+        """Of every recovery that led to a commit, including those that another fault interrupted."""
+        return tuple(one.mttr_s for one in self.recoveries if one.mttr_s is not None)
+
+    @property
+    def failures(self) -> tuple[str, ...]:
+        found, accounts = [], self.ledger
+        if self.state.is_bad:
+            found.append(told := self.history.run.told(self.state))
+            errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in told]
+            found.extend(list(dict.fromkeys(reversed(errors)))[:MOST_ERRORS])
+        if accounts.samples_lost:
+            found.append(f"{accounts.samples_lost} {accounts.unit} were never trained")
+        if accounts.duplicate_samples:
+            found.append(f"{accounts.duplicate_samples} {accounts.unit} were trained twice")
+        if accounts.disagreements:
+            found.append(f"ranks disagree about step {accounts.disagreements[0]}")
+        if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
+            found.append(f"not equal to the reference: {self.comparison.reason}")
+        found.extend(
+            f"the job did not recover from the loss of rank {', '.join(map(str, r.lost_ranks))} in view {r.epoch}"
+            for r in self.recoveries
+            if r.mttr_s is None
+        )
+        return tuple(found)
+
+
+def report_build(history: History, reference: History | None = None, *, over: bool = True) -> Report:
+    """Compute all results of a run; `over`: none of its processes is left. The reference must be bitwise equal."""
+    accounts = ledger(history)
+    return Report(
+        history=history,
+        ledger=accounts,
+        rates=rates(accounts.steps),
+        recoveries=recoveries(history),
+        changes=changes(history),
+        healings=healings(history),
+        comparison=compare(history, reference) if reference is not None else None,
+        reference=ledger(reference) if reference is not None else None,
+        energy=energy(history),
+        devices=devices(history),
+        figures=figures(history),
+        busy=busy_steps(history),
+        over=over,
+    )
+
+
+def as_json(report: Report) -> dict[str, Any]:
+    """Content of `report.json`; numbers that JSON does not have become null."""
+    history, mttrs_s = report.history, report.mttrs_s
+    shares = [one.recomputed_share for one in report.recoveries]
+
+    def told(values: Any, *names: str) -> dict[str, Any]:
+        """Fields of a dataclass, all or these, with wall times as seconds from the start of the run."""
+        found = {}
+        for name, value in ({name: getattr(values, name) for name in names} or asdict(values)).items():
+            if name == "t" or name.endswith("_t"):
+                name = "t_s" if name == "t" else f"{name[:-2]}_s"
+                value = None if value is None else value - history.started_t
+            found[name] = value
+        return found
+
+    def recovery(one: Recovery) -> dict[str, Any]:
+        rate_before, rate_after = steps.rate_around(report.rates, one.epoch)
+        busy_before, busy_after = report.busy.around(one)
+        return {
+            **told(one),
+            "phases_s": {str(phase): one.phases_s.get(str(phase), 0.0) for phase in Phase},
+            "tokens_per_s_before": rate_before,
+            "tokens_per_s_after": rate_after,
+            "busy_before": busy_before,
+            "busy_after": busy_after,
+            "parts": [asdict(part) for part in parts(history, one)],
+        }
+
+    values = {
+        "schema": SCHEMA,
+        "name": history.name,
+        "started_utc": datetime.fromtimestamp(history.started_t, UTC).isoformat(timespec="seconds"),
+        "wall_s": history.ended_t - history.started_t,
+        "state": str(report.state),
+        "ok": not report.failures,
+        "failures": report.failures,
+        "config": history.config,
+        "steps": _steps(report),
+        "samples_lost": report.ledger.samples_lost,
+        "digest": _digest(report),
+        "mttr": {
+            "median_s": median(mttrs_s) if mttrs_s else None,
+            "max_s": max(mttrs_s, default=None),
+            "n": len(mttrs_s),
+        },
+        "recomputed_share": {
+            "median": median(shares) if shares else None,
+            "max": max(shares, default=None),
+            "n": len(shares),
+        },
+        "energy": _energy(report.energy),
+        "devices": [asdict(one) for one in report.devices],
+        "recoveries": [recovery(one) for one in report.recoveries],
+        "changes": [told(one) for one in report.changes],
+        "healings": [told(one) for one in report.healings],
+        "members": [told(one) | {"figures": report.figures.get(one.worker_id, {})} for one in history.members],
+        "views": [told(one, "t", "epoch", "members", "reason", "paused") for one in history.views],
+        "faults": [told(one) for one in history.faults],
+        "notes": [told(one) for one in history.notes],
+        "skipped_events": history.skipped,
+    }
+    return encoding.for_json(values)
+
+
+def _steps(report: Report) -> dict[str, Any]:
+    accounts = report.ledger
+    return {
+        "number": len(accounts.steps),
+        "last": report.last_step,
+        "target": report.target_steps,
+        "final_loss": accounts.steps[-1].loss if accounts.steps else None,
+        "samples": accounts.samples,
+        "duplicate_samples": accounts.duplicate_samples,
+        "missing_samples": accounts.samples_lost,
+        "unconfirmed_samples": accounts.unconfirmed_samples,
+        "missing_steps": accounts.gaps,
+        "disagreeing_steps": accounts.disagreements,
+        "attempted_again": [step.step for step in accounts.steps if step.attempts > 1],
+        "tokens_per_s": median([rate.tokens_per_s for rate in report.rates]) if report.rates else None,
+        "tokens_per_s_by_epoch": steps.median_rate_by_epoch(report.rates),
+        "losses": [step.loss for step in accounts.steps],
+        "digests": [step.digest for step in accounts.steps],
+    }
+
+
+def _digest(report: Report) -> dict[str, Any]:
+    final = report.ledger.steps[-1].digest if report.ledger.steps else None
+    if (found := report.comparison) is None:
+        return {"final": final, "reference": None, "first_mismatch_step": None}
+    return {
+        "final": final,
+        "reference": str(found.verdict),
+        "first_mismatch_step": found.first_mismatch_step,
+        "equal_steps": found.equal_steps,
+        "reason": found.reason,
+    }
+
+
+def _energy(found: Energy | None) -> dict[str, Any] | None:
+    if found is None:
+        return None
+    return {**asdict(found), "change": found.change, "joules_per_step": found.joules / found.steps, "modelled": True}

@@ -1,0 +1,169 @@
+"""What each rank did in the steps around a recovery, how busy workers were, and the plan that followed."""
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from dataclasses import dataclass
+from statistics import median
+
+from elaswave.run.event_fields import Clock, Recovered, Span
+from elaswave.run.events import PHASES, StepPart
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.recoveries import Recovery
+
+UTILISATION_STEPS = 20  # steps before and after a recovery whose utilization is compared
+FORWARD, BACKWARD, WEIGHTS, SHARED, RECOVERY = "forward", "backward", "weights", "shared", "recovery"
+"""Kinds of blocks; `shared` is the end of a step, which all do together: reduction, vote, update, commit."""
+_COMPUTES = (StepPart.FORWARD, StepPart.BACKWARD)
+_SHOWN = PHASES | frozenset(map(str, StepPart))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Block:
+    """One block of a lane; seconds from the start of its window."""
+
+    kind: str  # `FORWARD`, `BACKWARD` (of inputs, or whole), `WEIGHTS`, `SHARED` or `RECOVERY`
+    name: str  # in words
+    start_s: float
+    stop_s: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lane:
+    """One worker in a window; `lost_s` is the time of its death."""
+
+    rank: int
+    worker_id: str
+    blocks: tuple[Block, ...]
+    lost_s: float | None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Window:
+    name: str  # `healthy`, `hit` or `after`
+    step: int
+    seconds: float  # from its first operation to its last commit
+    lanes: tuple[Lane, ...]
+    busy: float  # share of the time in which ranks compute, over all lanes; gaps in a lane are waiting time
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Part:
+    rank: int
+    stage: int | None
+    layers: tuple[tuple[int, int], ...]
+    before: tuple[tuple[int, int], ...]  # layers that its worker held in the previous plan; () for a new worker
+    micro_batches: int
+    mhz: int | None  # its clock; None: unknown
+    lost: bool  # its worker is dead, and the plan does not contain it
+
+
+def windows(history: History, one: Recovery) -> tuple[Window, ...]:
+    """The steps around a recovery that are recorded in detail, in order."""
+    ends: dict[int, float] = {}
+    for commit in history.commits:
+        ends[commit.step] = max(ends.get(commit.step, commit.t), commit.t)
+    later = [commit.step for commit in history.commits if commit.epoch == one.epoch and commit.step > one.step + 1]
+    steps = {"healthy": one.step, "hit": one.step + 1, "after": min(later, default=0)}
+    found = (_window(history, one, name, step, ends[step]) for name, step in steps.items() if step in ends)
+    return tuple(window for window in found if window is not None)
+
+
+def _window(history: History, one: Recovery, name: str, step: int, end_t: float) -> Window | None:
+    start_t = min((s.t0 for s in history.spans if s.step == step and s.micro_batch is not None), default=None)
+    if start_t is None:
+        return None
+    rows: dict[tuple[int, str], list[Block]] = {}
+    for span in history.spans:
+        if span.rank is None or span.t1 <= start_t or span.t0 >= end_t or span.name not in _SHOWN:
+            continue
+        block = Block(
+            kind=_kind(span),
+            name=span.name if span.micro_batch is None else f"{span.name} of micro-batch {span.micro_batch}",
+            start_s=max(span.t0, start_t) - start_t,
+            stop_s=min(span.t1, end_t) - start_t,
+        )
+        rows.setdefault((span.rank, span.worker_id), []).append(block)
+    hit = one.lost_workers if name == "hit" and one.fault_t is not None else ()
+    lost_s = max(0.0, (one.fault_t or 0.0) - start_t)
+    lanes = tuple(
+        Lane(rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in hit else None)
+        for (rank, worker_id), blocks in sorted(rows.items())
+    )
+    seconds = max(end_t - start_t, 1e-9)
+    work = (FORWARD, BACKWARD, WEIGHTS)
+    computed = sum(block.stop_s - block.start_s for lane in lanes for block in lane.blocks if block.kind in work)
+    return Window(name=name, step=step, seconds=seconds, lanes=lanes, busy=computed / (seconds * max(1, len(lanes))))
+
+
+def _kind(span: Span) -> str:
+    if span.name in PHASES:
+        return RECOVERY
+    if span.name == StepPart.BACKWARD:
+        return WEIGHTS if span.weights else BACKWARD
+    return FORWARD if span.name == StepPart.FORWARD else SHARED
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Busy:
+    # in order: the share of time in which workers computed, and the only view, or else None
+    steps: tuple[tuple[int, float, int | None], ...]
+
+    def around(self, one: Recovery) -> tuple[float | None, float | None]:
+        numbers = [step for step, *_ in self.steps]
+        first, second = bisect_right(numbers, one.step), bisect_right(numbers, one.step + 1)
+        earliest = one.step - UTILISATION_STEPS
+        before = [busy for step, busy, _ in self.steps[:first][-UTILISATION_STEPS:] if step > earliest]
+        after = [busy for _, busy, epoch in self.steps[second:][:UTILISATION_STEPS] if epoch == one.epoch]
+        return (median(before) if before else None, median(after) if after else None)
+
+
+def busy_steps(history: History) -> Busy:
+    computed_s: dict[tuple[int, str], float] = {}
+    for span in history.spans:
+        if span.name in _COMPUTES and span.step is not None:
+            key = span.step, span.worker_id
+            computed_s[key] = computed_s.get(key, 0.0) + span.t1 - span.t0
+    busy_s, lasted_s, epochs = dict[int, float](), dict[int, float](), dict[int, set[int]]()
+    for commit in history.commits:
+        epochs.setdefault(commit.step, set()).add(commit.epoch)
+        if (seconds := computed_s.get((commit.step, commit.worker_id))) is not None:
+            busy_s[commit.step] = busy_s.get(commit.step, 0.0) + seconds
+            lasted_s[commit.step] = lasted_s.get(commit.step, 0.0) + (commit.step_s or 0.0)
+    return Busy(
+        steps=tuple(
+            (step, busy_s[step] / lasted_s[step], next(iter(epochs[step])) if len(epochs[step]) == 1 else None)
+            for step in sorted(busy_s)
+            if lasted_s[step] > 0
+        )
+    )
+
+
+def parts(history: History, one: Recovery) -> tuple[Part, ...]:
+    """The plan of a recovery by rank, from the events of its members; () if they lack it."""
+    told = _last(r for r in history.recovered if r.epoch == one.epoch)
+    if not any(r.micro_batches is not None for r in told.values()):
+        return ()
+    before = _last(r for r in history.recovered if r.epoch < one.epoch)
+    clocks: dict[str, Clock] = {clock.worker_id: clock for clock in history.clocks if clock.epoch == one.epoch}
+    members = [
+        Part(
+            rank=r.rank,
+            stage=r.stage,
+            layers=tuple(r.layers),
+            before=tuple(before[worker_id].layers) if worker_id in before else (),
+            micro_batches=r.micro_batches or 0,
+            mhz=clocks[worker_id].mhz if worker_id in clocks else None,
+            lost=False,
+        )
+        for worker_id, r in told.items()
+    ]
+    lost = [
+        Part(rank=r.rank, stage=r.stage, layers=(), before=tuple(r.layers), micro_batches=0, mhz=None, lost=True)
+        for worker_id, r in before.items()
+        if worker_id in one.lost_workers
+    ]
+    return tuple(sorted([*members, *lost], key=lambda part: (part.rank, not part.lost)))
+
+
+def _last(rows: Iterable[Recovered]) -> dict[str, Recovered]:
+    return {row.worker_id: row for row in sorted(rows, key=lambda row: row.t)}

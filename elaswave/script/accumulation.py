@@ -1,0 +1,87 @@
+"""Each step begins without gradients: notices scripts that count on those of earlier steps, or on their memory."""
+
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.errors import ConfigError
+from elaswave.script.kept import is_cut
+
+if TYPE_CHECKING:
+    from elaswave.engines.loop.loop import Loop
+    from elaswave.engines.loop.step import Step
+
+EARLY = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
+
+
+class UnusedGradients:
+    """Follows steps whose gradients the script has neither given to an optimizer nor zeroed.
+
+    Plain torch would add them to those of the next step. A script that zeroes gradients behind its next update relies
+    on that. It is refused if it does so from the start of its loop, or twice in a row. Otherwise it may only have left
+    out a bad step, and is told what has happened.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.begin_loop()
+
+    def begin_loop(self) -> None:
+        self._earlier = self._smallest_gradient()
+        self._is_updated = False  # an optimizer has stepped since the last commit
+        self._committed: tuple[Step, bool] | None = None  # the last step, and whether an optimizer has stepped in it
+        self._first_unused = 0  # of the steps since the last update; 0: none
+        self._was_suspect = False  # the last update has followed unused steps
+
+    def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
+        """A gradient from before the loop, and a copy of it."""
+        gradients = [parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None]
+        dense = [gradient for gradient in gradients if not is_cut(gradient) and not gradient.is_sparse]
+        smallest = min(dense, key=torch.numel, default=None)
+        return None if smallest is None else (smallest, smallest.detach().clone())
+
+    def note_update(self) -> None:
+        """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
+        self._is_updated = True
+        if self._earlier is None or self._loop.computing:
+            return
+        (gradient, copy), self._earlier = self._earlier, None
+        is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
+        if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
+            why = (
+                "finds no gradients: they were written to the tensors that .grad had before the loop, as a captured "
+                "CUDA graph does. Each batch begins with .grad = None; behind the replay, set .grad to a clone of those"
+            )
+            raise ConfigError("optimizer.step()", f"step {self._loop.member.step + 1}", why)
+
+    def note_commit(self, step: "Step") -> None:
+        self._committed = step, self._is_updated
+        self._is_updated = False
+
+    def check(self) -> None:
+        """The gradients of the last step are about to be discarded; raises ConfigError if the script counts on them."""
+        if self._committed is None or not self._loop.kept.optimizers:
+            return
+        (step, is_updated), self._committed = self._committed, None
+        if not is_updated:
+            is_left = step.has_finite_gradients and self._has_gradients()
+            self._first_unused = (self._first_unused or step.number) if is_left else 0
+            return
+        first, self._first_unused = self._first_unused, 0
+        was_suspect, self._was_suspect = self._was_suspect, first > 0
+        if not first:
+            return
+        loop = self._loop
+        batches = (step.number - first + 1) * loop.epochs.per_step
+        why = (
+            f"the gradients of step {first} were never used: each step begins without gradients, so they don't add up "
+            f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
+            "step; to leave a step out, call zero_grad() in it"
+        )
+        if (was_suspect or first - loop.before <= EARLY) and not self._has_gradients():
+            raise ConfigError("optimizer.step()", f"step {step.number}", why)
+        loop.hints.tell("unused", why)
+
+    def _has_gradients(self) -> bool:
+        gradients = (parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None)
+        return any(is_cut(gradient) or bool(gradient.any()) for gradient in gradients)

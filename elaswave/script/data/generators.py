@@ -1,0 +1,267 @@
+"""The script's own random generators: found wherever they are kept, and seeded for each batch.
+
+A generator that goes on from batch to batch would give a batch other numbers on each worker, and every worker the same
+ones. So within a batch it is seeded by the batch's place and by the path that leads to it. Afterwards it gets its state
+back: what the script draws between the steps doesn't depend on the batches that a worker has had.
+"""
+
+import gc
+import hashlib
+import random
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cache
+from inspect import CO_OPTIMIZED
+from itertools import islice
+from traceback import walk_stack
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from elaswave.state.rng import key_of
+
+KINDS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+GLOBAL = (torch.default_generator, vars(random)["_inst"], vars(np.random.mtrand)["_rand"])
+"""The generators behind `torch.rand`, `random.random` and `np.random.rand`; see `epochs.seed_all`."""
+LEAVES = (str, bytes, int, float, type(None), torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType)
+ENTRIES_MAX = 256  # a longer container is taken to hold samples, unless one of so many entries leads to a generator
+OBJECTS_MAX = 200_000  # at most so many objects are looked into, the nearest first
+PRODUCT = __name__.partition(".")[0]
+STANDARD_LIBRARY = sysconfig.get_path("stdlib")
+
+
+def state_of(generator: Any) -> Any:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    return generator.bit_generator.state
+
+
+def state_text(generator: Any) -> str:
+    """A state in a form that can be compared."""
+
+    def text_of(state: Any) -> str:
+        if isinstance(state, dict):
+            return repr({name: text_of(part) for name, part in state.items()})
+        if isinstance(state, torch.Tensor | np.ndarray):
+            return np.asarray(state).tobytes().hex()
+        return repr(state)
+
+    return text_of(state_of(generator))
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, torch.Generator | np.random.RandomState):
+        generator.set_state(state)
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.bit_generator.state = state
+
+
+def seed(generator: Any, key: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(key)
+    elif isinstance(generator, random.Random):
+        generator.seed(key)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(key).state
+    elif isinstance(generator._bit_generator, np.random.MT19937):
+        generator.seed([key >> 32, key & 0xFFFFFFFF])
+    else:
+        generator.set_state(np.random.RandomState(type(generator._bit_generator)(key)).get_state(legacy=False))
+
+
+@contextmanager
+def restoring(generators: Collection[Any]) -> Iterator[None]:
+    """After this context the generators have the states that they had before."""
+    states = [state_of(generator) for generator in generators]
+    try:
+        yield
+    finally:
+        for generator, state in zip(generators, states, strict=True):
+            set_state(generator, state)
+
+
+class OwnGenerators:
+    """The generators that some code can reach, each with a key that is the same on all workers."""
+
+    def __init__(self) -> None:
+        self.keys: dict[Any, int] = {}
+
+    def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
+        """Take the generators that can be reached from these objects; returns whether any is new."""
+        left_out = {*GLOBAL, *seeded_otherwise}
+        known, self.keys = self.keys, {}
+        # Those with the same state get the same key: a script may seed two alike, for an image and its mask.
+        key_by_state = dict[str, int]()
+        for path, generator in reachable(roots):
+            if generator not in left_out:
+                key = known.get(generator) or int.from_bytes(hashlib.blake2b(path.encode(), digest_size=8).digest())
+                self.keys[generator] = key_by_state.setdefault(state_text(generator), key)
+        return bool(self.keys.keys() - known.keys())
+
+    def seed(self, *place: int) -> None:
+        for generator, key in self.keys.items():
+            seed(generator, key_of(*place, key))
+
+    @contextmanager
+    def seeded(self, *place: int) -> Iterator[None]:
+        """Within this context, what the generators draw depends only on the place."""
+        with restoring(self.keys):
+            self.seed(*place)
+            yield
+
+
+# -- finding them ----------------------------------------------------------------------------------------------------
+
+
+class Reached(NamedTuple):
+    """An object, with the one that holds it and its name there."""
+
+    thing: Any
+    name: str | int
+    holder: "Reached | None"
+
+    def way_back(self) -> Iterator["Reached"]:
+        reached: Reached | None = self
+        while reached is not None:
+            yield reached
+            reached = reached.holder
+
+
+def script_variables() -> dict[str, Any]:
+    """The variables of the script's running code, from the outermost function inwards."""
+    variables = dict[str, Any]()
+    for frame, _ in reversed([*walk_stack(sys._getframe())]):
+        code = frame.f_code
+        if not _is_installed(code.co_filename) and not _is_product(frame.f_globals.get("__name__")):
+            held = dict(_named_by(code, frame.f_globals))
+            if code.co_flags & CO_OPTIMIZED:
+                local_variables = frame.f_locals
+                held |= local_variables
+                if sys.version_info < (3, 13):
+                    local_variables.clear()  # a copy that the frame keeps, and with it old values
+            variables |= {f"{code.co_qualname}:{name}": value for name, value in held.items()}
+    return variables
+
+
+def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """Every generator that can be reached from some objects, with the shortest path to it."""
+    waiting = deque(Reached(thing, name, None) for name, thing in roots.items())
+    seen = dict[int, Any]()  # holds the objects, so that no id is used again
+    shortened = set[int]()
+    while waiting and len(seen) < OBJECTS_MAX:
+        reached = waiting.popleft()
+        thing, kind = reached.thing, type(reached.thing)  # `isinstance` would ask proxies for their class
+        if id(thing) in seen or issubclass(kind, (*LEAVES, random.SystemRandom)):
+            continue
+        seen[id(thing)] = thing
+        if not issubclass(kind, KINDS):
+            entries = _entries(thing, ENTRIES_MAX + 1)
+            if len(entries) > ENTRIES_MAX:
+                shortened.add(id(thing))
+            waiting.extend(Reached(part, name, reached) for name, part in (*entries, *_parts(thing)))
+            continue
+        yield "/".join(str(step.name) for step in reached.way_back()), thing
+        for holder in reached.way_back():
+            if id(holder.thing) in shortened:
+                shortened.remove(id(holder.thing))
+                waiting.extend(Reached(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
+
+
+def _entries(thing: Any, most: int) -> list[tuple[str | int, Any]]:
+    """The first entries of a container, without running code of its class."""
+    kind = type(thing)
+    if issubclass(kind, dict):
+        items = [*islice(dict.items(thing), most)]
+        return [(key if type(key) is str else number, value) for number, (key, value) in enumerate(items)]
+    for base in (list, tuple, deque, set, frozenset):
+        if issubclass(kind, base):
+            return [*enumerate(islice(base.__iter__(thing), most))]
+    return []
+
+
+def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
+    """What an object refers to, besides its entries: attributes, its class, and what its code uses."""
+    kind = type(thing)
+    if kind in (dict, list, tuple) or _is_product(_module_of(kind)):
+        return
+    if kind is FunctionType:
+        yield from _parts_of_function(thing)
+    elif issubclass(kind, type):
+        yield from _parts_of_class(thing)
+    else:
+        with suppress(Exception):  # it has no attributes, or is a proxy that asks another object for them
+            yield from [*object.__getattribute__(thing, "__dict__").items()]
+        yield "class", kind
+        if not issubclass(kind, (dict, list, tuple, deque, set, frozenset)):
+            yield from enumerate(gc.get_referents(thing))  # slots, and what methods, partials and iterators hold
+
+
+def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]]:
+    code = function.__code__
+    yield from zip(code.co_freevars, function.__closure__ or (), strict=True)
+    yield "defaults", (function.__defaults__, function.__kwdefaults__, vars(function))
+    if _is_installed(code.co_filename) or _is_product(function.__module__):
+        yield from _generators_among(function.__globals__)
+    else:
+        yield from _named_by(code, function.__globals__)
+
+
+def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
+    name = _module_of(kind)
+    module = getattr(sys.modules.get(name), "__dict__", {})
+    is_installed = name != "__main__" and _is_installed(module.get("__file__") or STANDARD_LIBRARY)
+    if not is_installed and not _is_product(name):
+        yield from [*vars(kind).items()]
+    else:
+        yield from _generators_among(vars(kind))
+        yield from _generators_among(module)
+    yield "bases", kind.__bases__
+
+
+def _module_of(kind: type) -> str:
+    return str(getattr(kind, "__module__", ""))
+
+
+def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:
+    """For installed code, which isn't followed further: one function of torch leads to thousands of others."""
+    return [(name, value) for name, value in [*namespace.items()] if issubclass(type(value), KINDS)]
+
+
+def _named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+    """The global variables that some code names, also in the modules that it names, as in `utils.rng`."""
+    names = _names_in(code)
+    waiting, seen = deque([("", namespace)]), {id(namespace)}
+    while waiting:
+        prefix, variables = waiting.popleft()
+        for name in filter(variables.__contains__, names):
+            value = variables[name]
+            if not issubclass(type(value), ModuleType):
+                yield prefix + name, value
+            elif id(inner := object.__getattribute__(value, "__dict__")) not in seen:
+                seen.add(id(inner))
+                waiting.append((f"{prefix}{name}.", inner))
+
+
+def _names_in(code: CodeType) -> list[str]:
+    inner = (name for constant in code.co_consts if type(constant) is CodeType for name in _names_in(constant))
+    return sorted({*code.co_names, *inner})
+
+
+@cache
+def _is_installed(file: str) -> bool:
+    return "-packages/" in file or file.startswith((STANDARD_LIBRARY, "<frozen"))
+
+
+def _is_product(module: Any) -> bool:
+    return type(module) is str and module.partition(".")[0] == PRODUCT

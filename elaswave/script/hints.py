@@ -1,0 +1,103 @@
+"""Lines for the user where a loop runs on, but probably not as its author means it. Each is told once."""
+
+import math
+import sys
+from collections.abc import Iterable, Sequence
+from traceback import walk_stack
+from typing import TYPE_CHECKING
+
+from elaswave.launch import seal
+from elaswave.script.kept import is_cut
+from elaswave.script.variables.changes import listed
+
+if TYPE_CHECKING:
+    from elaswave.engines.loop.loop import Loop
+    from elaswave.engines.loop.step import Step
+
+CALLS = "calls "  # begins the place of a worker that is in a call of the script, such as job.save
+LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
+
+
+def remedy_for(places: Iterable[str]) -> str:
+    """What to do where workers are at different places of their script, as `Crew.gather` names them."""
+    for place in places:
+        if place.startswith(CALLS):
+            call = place.split()[1]
+            return f"call {call} on all of them, not under `if job.is_main:` or a condition that differs between them"
+    return (
+        'decide by a value that is the same on all, such as step["loss"]. For a clock, or a file that may appear, let '
+        "one worker decide: `if job.on_main(lambda: time.time() > deadline): break`"
+    )
+
+
+class Hints:
+    """The main worker tells them, and only to scripts that call `job.steps` themselves: the remedies are for these."""
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._told: set[str] = set()
+        self._is_for_script = True
+
+    def begin_loop(self) -> None:
+        modules = (frame.f_globals.get("__name__", "") for frame, _ in walk_stack(sys._getframe()))
+        caller = next(module for module in modules if not module.startswith((*LOOP_PACKAGES, "elaswave.job")))
+        self._is_for_script = not caller.startswith("elaswave.")
+
+    def is_due(self, topic: str) -> bool:
+        return self._is_for_script and topic not in self._told and bool(self._loop.is_main)
+
+    def tell(self, topic: str, text: str) -> None:
+        if self.is_due(topic):
+            self._told.add(topic)
+            seal.tell(text)
+
+    def counted_in_batches(self, paths: Sequence[str]) -> None:
+        """These values of the script change with every batch that it computes, as a sum of losses does."""
+        if paths:
+            text = (
+                f"the loop over a step's batches changes {listed(paths)}, and each worker sees only its own batches "
+                "there. For sums and means over all, use step.log(name=value) in that loop, and step.total(name) or "
+                "step[name] after it"
+            )
+            self.tell("counted", text)
+
+    def after(self, step: "Step") -> None:
+        """Look at a step that is being committed."""
+        self._idle_workers()
+        self._buffers_of_first_batch(step)
+        self._weights_not_finite(step)
+
+    def _idle_workers(self) -> None:
+        loop = self._loop
+        workers, batches = len(loop.crew.worker_ids), loop.epochs.per_step
+        if batches < workers and loop.computes_alone:
+            text = (
+                f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "
+                f"loader's batches: give job.steps(..., batches_per_step={workers}) or more"
+            )
+            self.tell("idle", text)
+
+    def _buffers_of_first_batch(self, step: "Step") -> None:
+        places = self._loop.buffers.moving
+        if places and len(step.batches) > 1 and self.is_due("buffers"):
+            names = [self._loop.kept.name_of_buffer(place) for place in places]
+            text = (
+                f"forward() changes the buffers {listed(names)} in every batch, and a step keeps only what the first "
+                f"of its {len(step.batches)} batches has left there. Say how to combine the batches: "
+                f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
+            )
+            self.tell("buffers", text)
+
+    def _weights_not_finite(self, step: "Step") -> None:
+        """A GradScaler or the script may have left the step out, so only the weights tell."""
+        if (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))) or not self.is_due("nan"):
+            return
+        for name, parameter in self._loop.kept.named().items():
+            if not is_cut(parameter) and not parameter.isfinite().all():
+                text = (
+                    f"{name.partition('.')[2]} is nan or infinite after step {step.number}, whose loss or gradients "
+                    "were not finite. The loop goes on, as in plain torch: to leave such steps out, call "
+                    "optimizer.step() only if clip_grad_norm_(...).isfinite()"
+                )
+                self.tell("nan", text)
+                return

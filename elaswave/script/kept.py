@@ -1,0 +1,443 @@
+"""The objects that a script keeps: models, optimizers, and others with a state. Every worker has all of them.
+
+`Gradients` has the sums of their gradients.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from types import FunctionType
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from elaswave.base.device import Owed, Read, fetch_all
+from elaswave.config import Numerics
+from elaswave.core.identity import option_texts, shapes_identity, text_of
+from elaswave.errors import ConfigError
+from elaswave.script.variables.changes import listed
+from elaswave.script.variables.objects import attributes_of, set_attribute
+from elaswave.state import states
+from elaswave.state.numerics.digests import Digests, digest_of_all, flat, weighed
+from elaswave.state.numerics.sums import Sums, make_sums
+
+LOOSE, TRAINED, GROUPS, BUFFERS = "loose", "trained", "groups", "buffers"
+"""What a training changes of kept objects, and their own states leave out.
+
+These are parameters that only an optimizer knows, frozen parameters, the groups of optimizers, and buffers that aren't
+saved. A script sets most of this up before it trains, perhaps in another way when it resumes. So only what has changed
+in the steps of some loop belongs to the state.
+"""
+ORDER = GROUPS, TRAINED, BUFFERS
+Key = tuple[str, str]  # one of the words above, and a name or number
+
+
+class Values:
+    def __init__(self, values: dict[Any, Any]) -> None:
+        self.values = values
+
+    def state_dict(self) -> dict[Any, Any]:
+        return dict(self.values)
+
+    def load_state_dict(self, state: Mapping[Any, Any]) -> None:
+        self.values.clear()
+        self.values.update(state)
+
+
+class Attributes:
+    """Gives an object without a state one: its attributes, as far as they can be sent."""
+
+    def __init__(self, thing: Any) -> None:
+        self.thing = thing
+
+    def state_dict(self) -> dict[str, Any]:
+        return {name: value for name, value in attributes_of(self.thing).items() if states.is_storable(value)}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        for name, value in state.items():
+            set_attribute(self.thing, name, value)
+
+
+@contextmanager
+def _same_groups(thing: Any) -> Iterator[None]:
+    """An optimizer that loads a state makes new parameter groups, but the script may hold the old ones."""
+    groups = thing.param_groups if isinstance(thing, Optimizer) else None
+    yield
+    if groups is not None and len(groups) == len(thing.param_groups):
+        for group, loaded in zip(groups, [*map(dict, thing.param_groups)], strict=True):
+            for option in group.keys() - loaded.keys():
+                del group[option]
+            group.update(loaded)
+        thing.param_groups = groups
+
+
+def is_cut(tensor: torch.Tensor) -> bool:
+    """Whether each worker has only some rows of a tensor."""
+    return type(tensor).__name__ == "DTensor"
+
+
+class Kept:
+    """The objects that a script keeps, in the order in which it names them."""
+
+    takes_cut = False
+
+    def __init__(self) -> None:
+        self.things: list[Any] = []
+        self.modules: list[nn.Module] = []
+        self.optimizers: list[Optimizer] = []
+        self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
+        self._known: list[Any] = []
+        self._checked: set[int] = set()
+        self._stored: dict[Any, Any] = {}
+        self._apart: dict[str, nn.Parameter] = {}
+        self._in_loop: list[nn.Parameter] = []
+        self._begun: dict[Key, Any] = {}
+        self._changed: set[Key] = set()
+
+    def add(self, thing: Any) -> bool:
+        """Keep an object; returns false if it is kept already."""
+        if any(one is thing for one in self._known):
+            return False
+        stateful = Values(thing) if isinstance(thing, dict) else thing
+        if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
+            stateful = Attributes(thing)
+            if isinstance(thing, type | FunctionType) or not stateful.state_dict():
+                why = "has no state: keep models, optimizers, schedulers, dicts, or objects with attributes"
+                raise ConfigError("job.keep", type(thing).__name__, why)
+        if isinstance(thing, nn.Module):
+            _check(thing, takes_cut=self.takes_cut)
+            self.modules.append(thing)
+        if isinstance(thing, Optimizer):
+            self.optimizers.append(thing)
+        self._known.append(thing)
+        self.things.append(stateful)
+        return True
+
+    def check_optimizer(self, optimizer: Optimizer) -> None:
+        """Refuse an optimizer that trains a kept model and isn't kept itself: new workers would lack its state."""
+        if id(optimizer) in self._checked:
+            return
+        # a wrapper's state includes its optimizer's; a scheduler's does not
+        wrappers = [thing for thing in self._known if not isinstance(thing, LRScheduler) and hasattr(thing, "__dict__")]
+        held = [*self._known, *(value for thing in wrappers for value in vars(thing).values())]
+        names = self.names()
+        trains = next((names[id(p)] for group in optimizer.param_groups for p in group["params"] if id(p) in names), "")
+        if trains and not any(one is optimizer for one in held):
+            why = f"trains {trains} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
+            raise ConfigError("optimizer", type(optimizer).__name__, why)
+        self._checked.add(id(optimizer))
+
+    def states(self, start: int = 0) -> list[Any]:
+        return [thing.state_dict() for thing in self.things[start:]]
+
+    def load(self, states: Sequence[Any], start: int = 0) -> None:
+        things = self.things[start:]
+        if len(states) != len(things):
+            why = f"the state is of {len(states)} objects; keep the same, in the same order"
+            raise ConfigError("job.keep", len(things), why)
+        for thing, state in zip(things, states, strict=True):
+            with _same_groups(thing):
+                self._load_one(thing, state)
+
+    def _load_one(self, thing: Any, state: Any) -> None:
+        thing.load_state_dict(state)
+
+    def check(self) -> None:
+        """Check that all states can be sent to new workers; of dicts, only values that are new."""
+        for thing in self.things:
+            if isinstance(thing, Values):
+                for key, value in thing.values.items():
+                    if self._stored.get((id(thing), key), self) is not value:
+                        states.storable({key: value}, "values")
+                        self._stored[id(thing), key] = value
+            elif id(thing) not in self._stored:
+                states.storable(thing.state_dict(), f"{type(thing).__name__}.state_dict()")
+                self._stored[id(thing)] = thing
+
+    def parameters(self) -> list[nn.Parameter]:
+        """All parameters that may be trained, in the same order on every worker; some may be frozen in a step."""
+        of_optimizers = [one for own in self.optimizers for group in own.param_groups for one in group["params"]]
+        return list(dict.fromkeys(of_optimizers or [one for module in self.modules for one in module.parameters()]))
+
+    def names(self) -> dict[int, str]:
+        return {id(one): name for module in self.modules for name, one in module.named_parameters()}
+
+    def _of_modules(self) -> dict[str, nn.Parameter]:
+        modules = enumerate(self.modules)
+        return {f"{number}.{name}": one for number, module in modules for name, one in module.named_parameters()}
+
+    def named(self) -> dict[str, nn.Parameter]:
+        """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
+        found = dict[nn.Parameter, str]()
+        for name, one in self._of_modules().items():
+            found.setdefault(one, name)
+        loose = [one for one in self.parameters() if one not in found]
+        return {name: one for one, name in found.items()} | {f"{LOOSE}.{i}": one for i, one in enumerate(loose)}
+
+    def _loose(self) -> list[nn.Parameter]:
+        return [one for name, one in self.named().items() if name.startswith(LOOSE)]
+
+    def _buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
+        """All buffers, also missing ones: name, module, and name there."""
+        for number, module in enumerate(self.modules):
+            for path, owner in module.named_modules(prefix=str(number)):
+                yield from ((f"{path}.{name}", owner, name) for name in owner._buffers)
+
+    def name_of_buffer(self, place: tuple[nn.Module, str] | None) -> str:
+        found = (name for name, *one in self._buffers() if tuple(one) == place)
+        return next(found, "").partition(".")[2]
+
+    def shapes(self) -> dict[str, tuple[int, ...]]:
+        return {name: tuple(one.shape) for name, one in self._of_modules().items()}
+
+    def training_identity(self) -> dict[str, str]:
+        found = dict[str, str]()
+        for number, optimizer in enumerate(self.optimizers):
+            texts = option_texts(optimizer)
+            for index, group in enumerate(optimizer.param_groups):
+                if "initial_lr" in group:  # a script that has loaded its own checkpoint has a later rate now
+                    texts[f"optimizer.groups.{index}.lr"] = text_of(group["initial_lr"])
+            for name, value in texts.items():
+                found[name if len(self.optimizers) == 1 else f"{name} ({number})"] = value
+        return found | shapes_identity(self.shapes())
+
+    def digest(self, read: Read = fetch_all) -> int:
+        """Digest of all weights of modules, rounded to float32; `read` waits for a device."""
+        return self.weigh(read).total
+
+    def weigh(self, read: Read = fetch_all) -> Digests:
+        """As `digest`, without waiting: it is the `total` of the result."""
+        weights = {name: flat(parameter) for name, parameter in self._of_modules().items()}
+        others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
+        digests = weighed(weights, read)
+        for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
+            digests.add("", None, {name: weight.float()})
+        return digests
+
+    def tell(self, digests: Digests) -> None:
+        """Add a digest of what `digest` leaves out: parameters of optimizers alone, and further bits of float64."""
+        for name, one in self._apart.items():
+            digests.add(LOOSE, ((0, flat(one).numel()),), {name: flat(one)})
+
+    def tell_each(self) -> dict[str, int]:
+        """Digests of all parameters by name, and whether they are trained, to find out which one differs."""
+        named, found = self.named(), Digests()
+        for name, one in named.items():
+            found.add(name, ((0, flat(one).numel()),), {"": flat(one)})
+        results = found.results()
+        return {name: 2 * results.get(name, 0) + one.requires_grad for name, one in named.items()}
+
+    def begin(self) -> None:
+        """A loop begins: new workers will not run the code of its steps."""
+        facts, wide = self._facts(), (torch.float64, torch.complex128)
+        self._changed |= self._differing(facts)
+        self._begun = facts
+        named = self.named().items()
+        self._in_loop = [one for _, one in named]
+        self._apart = {
+            name: one for name, one in named if (name.startswith(LOOSE) or one.dtype in wide) and not is_cut(one)
+        }
+
+    def discard_gradients(self) -> None:
+        """A step begins without gradients, also of frozen parameters: an optimizer would go on applying theirs."""
+        for parameter in (*self._in_loop, *self.parameters()):
+            parameter.grad = None
+
+    def note_buffers(self) -> None:
+        """The buffers have become those of another worker."""
+        self._changed |= {key for key in self._facts() if key[0] == BUFFERS}
+
+    def _differing(self, facts: Mapping[Key, Any]) -> set[Key]:
+        return {key for key, fact in facts.items() if self._begun.get(key, fact) != fact}
+
+    def _facts(self) -> dict[Key, Any]:
+        names = {one: name for name, one in self.named().items()}
+        found: dict[Key, Any] = {(TRAINED, name): one.requires_grad for one, name in names.items()}
+        for number, optimizer in enumerate(self.optimizers):
+            found[GROUPS, str(number)] = [[names[one] for one in group["params"]] for group in optimizer.param_groups]
+        for name, owner, short in self._buffers():
+            found[BUFFERS, name] = _print(owner._buffers[short], saved=short not in owner._non_persistent_buffers_set)
+        return found
+
+    def beside(self) -> dict[str, Any] | None:
+        """What has changed of all this; None if there is nothing."""
+        facts = self._facts()
+        keys = sorted(key for key in self._changed | self._differing(facts) if key in facts)
+        found: dict[str, Any] = {kind: {name: facts[kind, name] for one, name in keys if one == kind} for kind in ORDER}
+        buffers = {name: owner._buffers[short] for name, owner, short in self._buffers()}
+        found[BUFFERS] = {name: buffers[name] for name in found[BUFFERS]}
+        found[LOOSE] = [one.detach() for one in self._loose()]
+        return found if any(found.values()) else None
+
+    @torch.no_grad()
+    def load_beside(self, state: Mapping[str, Any] | None) -> None:
+        """Continue with what `beside` returned; called before `load`, as states may refer to it."""
+        if state is None:
+            return
+        named = self.named()
+        for number, groups in state[GROUPS].items():
+            _regroup(self.optimizers[int(number)], [[_of(named, name) for name in group] for group in groups])
+        for name, is_trained in state[TRAINED].items():
+            _of(named, name).requires_grad_(is_trained)
+        loose = self._loose()
+        if len(loose) != len(state[LOOSE]):
+            why = (
+                f"the training has {len(state[LOOSE])} parameters that belong to no kept model, and this script "
+                f"{len(loose)}: create them before the loop, or make them part of a model"
+            )
+            raise ConfigError("job.keep", "parameters of optimizers", why)
+        for one, value in zip(loose, state[LOOSE], strict=True):
+            one.copy_(value)
+        for name, owner, short in self._buffers():
+            if name in state[BUFFERS]:
+                put_beside(owner, short, state[BUFFERS][name])
+        self._changed |= {(kind, name) for kind in ORDER for name in state[kind]}
+
+
+def put_beside(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
+    """Set a buffer; it stays the same tensor if it can."""
+    old = owner._buffers[name]
+    if old is None or value is None or old.shape != value.shape or old.dtype != value.dtype:
+        place = next((one.device for one in owner.parameters()), None) if old is None else old.device
+        owner._buffers[name] = value if value is None else value.detach().clone().to(place)
+    else:
+        old.copy_(value, non_blocking=True)
+
+
+def _print(buffer: torch.Tensor | None, *, saved: bool) -> Any:
+    """Tells whether a buffer has changed in a way that the state of its module doesn't have, if it is `saved`."""
+    if buffer is None:
+        return None
+    tell = () if saved or buffer.layout is not torch.strided else (digest_of_all({"": flat(buffer)}),)
+    return (*buffer.shape, str(buffer.dtype), *tell)
+
+
+def _of(named: Mapping[str, nn.Parameter], name: str) -> nn.Parameter:
+    if name not in named:
+        why = "is a parameter of the training that this script lacks; create it before the loop, or keep its model"
+        raise ConfigError("job.keep", name, why)
+    return named[name]
+
+
+def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None:
+    """Distribute parameters over groups; their settings follow with the optimizer's own state."""
+    del optimizer.param_groups[len(groups) :]
+    for group, wanted in zip(optimizer.param_groups, groups, strict=False):
+        group["params"][:] = wanted
+    for wanted in groups[len(optimizer.param_groups) :]:
+        optimizer.add_param_group({"params": wanted})
+
+
+def _check(module: nn.Module, *, takes_cut: bool) -> None:
+    """Refuse modules that can't be trained batch by batch, by name."""
+    for name, one in module.named_modules():
+        if isinstance(one, nn.SyncBatchNorm):
+            why = "is a SyncBatchNorm, which needs all workers at once; use BatchNorm"
+            raise ConfigError("model", name, why)
+        if isinstance(one, nn.parallel.DistributedDataParallel) or type(one).__name__ == "FullyShardedDataParallel":
+            raise ConfigError("model", type(one).__name__, "keep the plain module; elaswave takes the wrapper's place")
+    for name, parameter in module.named_parameters():
+        if isinstance(parameter, nn.parameter.UninitializedParameter):
+            raise ConfigError("model", name, "has no shape yet; run the model once on a batch before job.keep")
+        if is_cut(parameter) and not takes_cut:
+            why = (
+                "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"
+            )
+            raise ConfigError("model", name, why)
+
+
+class Gradients:
+    """Gradient sums over the steps of a job, for the parameters of kept objects.
+
+    Attributes:
+        proven: a batch that was computed twice has given the same gradients.
+        carried: paths of the script's values that this batch has changed again the second time.
+    """
+
+    def __init__(self, kept: Kept, numerics: Numerics) -> None:
+        self._kept, self._numerics = kept, numerics
+        self.proven = False
+        self.carried: Sequence[str] = ()
+        self._sums: Sums | None = None
+        self._scales: dict[int, int] = {}
+        self._first: Digests | None = None
+        self._second: Digests | None = None
+
+    @property
+    def exponents(self) -> list[int]:
+        """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
+        self._note()
+        return [self._scales.get(id(one), 0) for one in self._kept.parameters()]
+
+    def resume(self, exponents: Sequence[int]) -> None:
+        self._sums = None
+        self._scales = dict(zip(map(id, self._kept.parameters()), exponents, strict=True))
+
+    def _note(self) -> None:
+        if self._sums is not None:
+            self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
+
+    def open(self) -> Sums:
+        """Sums for the parameters that are trained now, with their known scales."""
+        wanted = [one for one in self._kept.parameters() if one.requires_grad]
+        if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
+            self._note()
+            exponents = [self._scales.get(id(one), 0) for one in wanted]
+            self._sums = self._make(wanted, exponents)
+        return self._sums
+
+    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+        return make_sums(self._numerics, parameters, exponents)
+
+    def remember(self) -> None:
+        """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
+        assert self._sums is not None
+        self._first, self._second = _digests(self._sums.parameters), None
+        for parameter in self._sums.parameters:
+            parameter.grad = None
+
+    def prove(self) -> None:
+        """Compare with the gradients of the first computation, if there was one; later if they are on a device."""
+        if self._first is None or self._second is not None:
+            return
+        assert self._sums is not None
+        self._second, self.proven = _digests(self._sums.parameters), True
+        if not self.owed():
+            self.check()
+
+    def owed(self) -> list[Owed]:
+        return [*self._first.owed(), *self._second.owed()] if self._first and self._second else []
+
+    def check(self) -> None:
+        """Raise ConfigError if both computations have given different gradients; it names the parameter."""
+        if self._first is None or self._second is None:
+            return
+        assert self._sums is not None
+        first, second = self._first.results(), self._second.results()
+        self._first = self._second = None
+        for index, parameter in enumerate(self._sums.parameters):
+            if first.get(index) != second.get(index):
+                raise self._refuse(parameter)
+
+    def _refuse(self, parameter: nn.Parameter) -> ConfigError:
+        changes = f"The batch changes {listed(self.carried)}, which the next one may read. " if self.carried else ""
+        text = (
+            "has different gradients when the same batch is computed twice, so results would depend on which worker "
+            f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
+            "after the loop from step.collected, make generators before job.steps, use step.batch_number, join two "
+            "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
+            "FLASH_ATTENTION_DETERMINISTIC=1"
+        )
+        return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
+
+
+def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
+    """Digest of each parameter's gradient, by index; none if it has no gradient."""
+    found = Digests()
+    for index, parameter in enumerate(parameters):
+        if parameter.grad is not None and not is_cut(parameter):  # see the sums
+            own = flat(parameter.grad)
+            found.add(index, ((0, own.numel()),), {"": own})
+    return found

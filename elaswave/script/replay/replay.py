@@ -1,0 +1,287 @@
+"""The events of a job: workers tell them to the journal, and a process that was not there takes them from it."""
+
+import gzip
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from enum import StrEnum
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+
+from elaswave.config import ScriptState
+from elaswave.errors import Differs
+from elaswave.launch import arrival, seal
+from elaswave.launch.last_words import HERE
+from elaswave.script.replay import numbers
+from elaswave.script.replay.journal import Journal, Line
+from elaswave.script.replay.newcomer import Newcomer
+from elaswave.script.replay.numbers import Noted, Numbers
+from elaswave.script.replay.shortcuts import Shortcuts
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.engines.loop.crew import Crew
+
+VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
+SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
+JOURNAL_MAX = 1 << 30
+STORED_MAX = 256 << 20  # a checkpoint has no journal that is larger, compressed
+REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others go on"
+
+
+class Kind(StrEnum):
+    TRAINING = "training"  # a later training of the script begins
+    RESUMED = "resumed"  # so many lines follow that an earlier run has written
+    LOOP = "loop"
+    STEP = "step"
+    PASS = "pass"  # over the batches of a step
+    COMMIT = "commit"
+    END = "end"  # of a loop that was not left by `break`
+    EVALUATION = "evaluation"
+    RESULT = "result"  # of `job.on_main`
+
+
+DOING = {
+    Kind.TRAINING: "ends the training",
+    Kind.LOOP: "begins a training loop",
+    Kind.STEP: "goes on to the next step",
+    Kind.PASS: "goes through the batches of the step",
+    Kind.COMMIT: "ends the step",
+    Kind.END: "ends the loop",
+    Kind.EVALUATION: "evaluates",
+    Kind.RESULT: "calls job.on_main",
+}
+
+
+class Event(NamedTuple):
+    """`noted`: the numbers that tensors have given the script since the event before."""
+
+    kind: str
+    noted: Noted
+    values: Any
+
+
+class Replay:
+    """One process's side of the journal; it outlasts the trainings of its script.
+
+    Attributes:
+        is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
+        has_run: this process has run code of the script without the state.
+        was_resumed: this training goes on from a checkpoint.
+    """
+
+    _crew: "Crew | None" = None
+    _newcomer: Newcomer
+
+    def __init__(self, wanted: ScriptState) -> None:
+        self.journal, self.numbers, self.shortcuts = Journal(), Numbers(), Shortcuts()
+        self._is_off = wanted is ScriptState.OFF
+        self.is_skipping = self.has_run = self.was_resumed = False
+        self._told: list[Event] = []  # of the line that is being made
+        self._events: deque[Event] = deque()  # of the line that is being lived through
+        self._inherited: list[Line] = []  # from a checkpoint, and not yet in the file
+        self._is_in_step = self._is_ending = self._is_unrecorded = False
+        self._lenient_until = 0  # lines up to this one were made by a script that may have been another
+        self._first_line = self._stored_until = self._packed_until = 0
+        self._packed: bytearray | None = bytearray()
+
+    def begin_training(self, crew: "Crew", newcomer: Newcomer, *, is_later: bool) -> None:
+        self._crew, self._newcomer = crew, newcomer
+        self._is_ending = self.is_skipping = self.was_resumed = False
+        numbers.activate(None if self._is_off else self.numbers)
+        if is_later and crew.has_state:
+            self._end_line()
+            self.tell(Kind.TRAINING)
+        elif is_later:
+            self.take(Kind.TRAINING)
+        self._first_line = self._stored_until = self._packed_until = self.journal.count
+        self._packed = bytearray()
+
+    def end_training(self, *, is_last: bool) -> None:
+        """`is_last`: no other training can follow in this job."""
+        self._crew = None
+        self.__dict__.pop("_newcomer", None)  # both would keep the training in memory
+        if is_last:
+            self.pause()
+            numbers.activate(None)
+            self.journal.close()
+
+    @property
+    def is_on(self) -> bool:
+        """Whether this process lives through steps, or waits for them."""
+        if self._crew is None:
+            return HERE.replays
+        return not self._crew.has_state or bool(self._events) or self.journal.has_unread
+
+    @property
+    def follows(self) -> bool:
+        """Whether `take` has what the others were told here."""
+        return self.is_on and not self.is_skipping and not self._is_off
+
+    # -- between the job's code and the script's -----------------------------------------------------------------
+
+    def pause(self) -> None:
+        """Code of the job follows, or the loop over batches."""
+        self.numbers.listens = False
+        self.shortcuts.end()
+
+    def resume(self) -> None:
+        """Code of the script follows. In a replay, it does so only when the others have come to its end."""
+        event = self.peek() if self.is_on else None
+        self.numbers.give(None if event is None else event.noted)
+        if event is not None:
+            self.repeat_code()
+            self.shortcuts.begin()
+        self.numbers.listens = not self._is_unrecorded
+
+    def repeat_code(self) -> None:
+        """The script runs code whose effects it has had elsewhere, or in an earlier run."""
+        assert self._crew is not None
+        self.has_run = True
+        HERE.replays = not self._crew.has_state
+        seal.tighten(arrival.job_paths())
+
+    def end(self) -> None:
+        """This process has the state, and is where the others are."""
+        self.is_skipping = self.has_run = HERE.replays = False
+        self.numbers.give(None)
+        seal.end()
+
+    @contextmanager
+    def unrecorded(self) -> Iterator[None]:
+        """For work of the members that a new worker doesn't repeat, or does in another way."""
+        before = self._is_unrecorded, self.numbers.listens
+        self._is_unrecorded, self.numbers.listens = True, False
+        try:
+            yield
+        finally:
+            self._is_unrecorded, self.numbers.listens = before
+
+    # -- telling -------------------------------------------------------------------------------------------------
+
+    def tell(self, kind: Kind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
+        """Note an event; all members do, once they agree on it. `is_stored`: a resumed run can go on behind it."""
+        if self._is_unrecorded or (self._is_off and kind not in (Kind.TRAINING, Kind.LOOP)):
+            return
+        if kind is Kind.STEP:
+            self._told = []  # of a step that was given up
+        self._told.append(Event(kind, self.numbers.take_noted(), values()))
+        self._is_in_step = kind is Kind.STEP or (self._is_in_step and kind is not Kind.COMMIT)
+        if not self._is_in_step and not self._is_ending:
+            self._end_line()
+        if is_stored:
+            self._stored_until = self.journal.count
+
+    def hold_back(self) -> None:
+        """The training ends. No other process is to run the rest of the script, unless a further training follows."""
+        self._is_ending = True
+
+    def _end_line(self) -> None:
+        if self._told:
+            self.journal.add(self._told)
+            self._told = []
+            self.write()
+
+    def write(self) -> None:
+        if self._is_writer:
+            self.journal.write()
+
+    @property
+    def _is_writer(self) -> bool:
+        return self._crew is not None and (self._crew.is_first_of_node or not self.journal.is_shared)
+
+    def _write_inherited(self) -> None:
+        """Only once all have begun: until then, a new worker must offer its model as the script has made it."""
+        lines, self._inherited = self._inherited, []
+        if lines and self._is_writer:
+            self.journal.append(lines)
+
+    def encode(self, value: Any, bytes_max: int = VALUE_MAX) -> Any:
+        """A value for an event, with tensors and arrays; see `decode`."""
+        if value is None or (type(value) is list and not value):
+            return value
+        return states.as_text_or_shapes(value, bytes_max if self.journal.size < JOURNAL_MAX else SMALL_VALUE_MAX)
+
+    def decode(self, encoded: Any) -> Any:
+        return states.from_text(encoded, self._newcomer.device) if isinstance(encoded, str) else encoded
+
+    # -- taking --------------------------------------------------------------------------------------------------
+
+    def peek(self, *, can_join: bool = False) -> Event | None:
+        """The next event; waits for it. None if there is none to live through, and this process has the state.
+
+        `can_join`: the script is between two steps, where the others admit new workers.
+        """
+        crew = self._crew
+        assert crew is not None
+        while True:
+            if self._events and self._events[0].kind == Kind.RESUMED:
+                self._lenient_until = max(self._lenient_until, self.journal.count + self._events.popleft().values)
+            elif self._events:
+                return self._events[0]
+            elif self.journal.has_unread:
+                self._write_inherited()
+                self._newcomer.keep_up()
+                self._events.extend(map(Event._make, self.journal.next_line()))
+            elif crew.has_state:
+                return None
+            else:
+                self._newcomer.wait(can_join=can_join)
+
+    def expect(self, kind: Kind) -> bool:
+        """Whether the next event is of this kind; false if the others were told nothing here.
+
+        Raises Differs if their script has done something else, unless it was that of an earlier run.
+        """
+        self.pause()
+        if self._is_off and kind not in (Kind.TRAINING, Kind.LOOP):
+            return False
+        while (event := self.peek()) is not None and event.kind != kind:
+            if self.journal.count > self._lenient_until:
+                raise Differs(
+                    f"{self._doing(kind)}, where the script of the others {DOING[Kind(event.kind)]}. {REMEDY}"
+                )
+            if kind in (Kind.PASS, Kind.EVALUATION, Kind.RESULT):
+                return False
+            self._events.popleft()
+        return event is not None
+
+    def take(self, kind: Kind) -> Any:
+        """The values of the next event, or None; see `expect`."""
+        return self._events.popleft().values if self.expect(kind) else None
+
+    def _doing(self, kind: Kind) -> str:
+        return f"{DOING[kind]} after {self._newcomer.steps} steps"
+
+    def pass_over(self) -> None:
+        """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies behind it."""
+        self._events.clear()
+        self._lenient_until = max(self._lenient_until, self.journal.count + 1)
+
+    # -- checkpoints ---------------------------------------------------------------------------------------------
+
+    def stored(self) -> torch.Tensor | None:
+        """The lines of this training, compressed; None if they are too many, or some are missing."""
+        if self._packed is not None and self._packed_until < self._stored_until:
+            wanted = self._stored_until - self._packed_until
+            lines = self.journal.lines_from(self._packed_until)[:wanted]
+            self._packed += gzip.compress(b"".join(events + b"\n" for _, events in lines), compresslevel=1, mtime=0)
+            self._packed_until = self._stored_until
+            if len(lines) < wanted or len(self._packed) > STORED_MAX:
+                self._packed = None
+        if self._is_off or not self._packed:
+            return None
+        return torch.frombuffer(bytearray(self._packed), dtype=torch.uint8)
+
+    def inherit(self, stored: torch.Tensor | None) -> None:
+        """This training goes on from a checkpoint: first live through the steps before it, if it has their lines."""
+        self.was_resumed = True
+        if stored is None or self._is_off:
+            return
+        earlier = gzip.decompress(stored.numpy().tobytes()).splitlines()
+        header = f'[["{Kind.RESUMED}",{{}},{len(earlier)}]]'.encode()
+        lines: list[Line] = [*enumerate([header, *earlier], self._first_line)]
+        self.journal.accept(lines)
+        self._inherited = lines
+        self._stored_until = self._first_line + len(lines)

@@ -1,0 +1,58 @@
+"""Whether a replay must run the script's loop over batches in a step; that takes most of its time.
+
+It need not if the loop only replaces tensors and floats by others: their values would be worthless anyway. It must if
+the loop counts, fills a list, or sets a variable that was None, as the code behind it may rely on that.
+"""
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from types import CodeType, FrameType
+from typing import Any
+
+from elaswave.script.variables.objects import CONTAINERS, Reached, attributes_of
+
+COUNTED = frozenset({int, bool, str})
+PARTS_MAX = 1_000  # of one object
+
+
+def form_of(value: Any) -> Any:
+    kind = type(value)
+    return value if kind in COUNTED else (kind, len(value)) if kind in CONTAINERS else kind
+
+
+def forms_in(frame: FrameType) -> list[Any]:
+    """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
+    is_module = frame.f_code.co_name == "<module>"
+    return [*map(form_of, (frame.f_globals if is_module else attributes_of(frame)).values())]
+
+
+class Probes:
+    """Finds out what workers have no time for: whether a loop counts in any object that the script fills.
+
+    Args:
+        reach: gives these objects.
+    """
+
+    def __init__(self, reach: Callable[[], Iterator[Reached]]) -> None:
+        self._reach = reach
+        self._counts: dict[tuple[CodeType, int], bool | None] = {}  # by loop; None after its first run
+
+    def may_count(self, loop: FrameType) -> bool:
+        return self._counts.get((loop.f_code, loop.f_lasti)) is not False
+
+    def hand_out(self, batches: Iterator[Any], loop: FrameType) -> Iterator[Any]:
+        """Let the loop run. Its second run is looked at, as the first one makes its variables."""
+        place = loop.f_code, loop.f_lasti
+        before = self._forms() if self._counts.get(place, True) is None else None
+        yield from batches
+        if before is None:
+            self._counts.setdefault(place, None)
+        else:
+            self._counts[place] = any(before.get(path, form) != form for path, form in self._forms().items())
+
+    def _forms(self) -> dict[str, Any]:
+        forms = dict[str, Any]()
+        for reached in self._reach():
+            forms |= {f"len({reached.path})": len(reached.entries or ())}
+            forms |= {path: form_of(value) for path, _, value in islice(reached.parts(), PARTS_MAX)}
+        return forms

@@ -1,0 +1,191 @@
+"""The steps of a loop that others have done, as the script gets them in a replay."""
+
+import copy
+import math
+import os
+from collections.abc import Generator, Iterator, Mapping
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.utils._pytree import tree_map
+
+from elaswave.errors import ConfigError
+from elaswave.launch import arrival
+from elaswave.script.data import generators
+from elaswave.script.data.epochs import BEFORE, BEHIND
+from elaswave.script.replay import shortcuts
+from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.stand_ins import Probes
+from elaswave.script.variables.objects import is_of_product
+
+if TYPE_CHECKING:
+    from elaswave.engines.loop.loop import Loop
+    from elaswave.engines.loop.step import Step
+
+NO_BATCH = object()
+
+
+class ReplayedSteps:
+    """Attributes:
+    needs_batches: a framework's loop over batches runs code of the script, which may need to have run in every step.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.needs_batches = True
+        self._batch: Any = NO_BATCH
+        self._probes = Probes(loop.script.reached)
+        self._stepped: set[int] = set()  # ids of the optimizers that have their state
+        self._gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self.has_entered = False  # the journal has the beginning of the present loop
+
+    def of_loop(self, done: int | None) -> Generator["Step", None, bool]:
+        """Offer the steps that the journal has of a loop; returns whether the loop goes on, now with the state.
+
+        `done`: the last step of a checkpoint that the script has loaded itself, counted within the loop if negative.
+        """
+        loop, replay = self._loop, self._loop.replay
+        self._batch, self.has_entered = NO_BATCH, False
+        if not self._enter():
+            return not replay.is_skipping
+        if done is not None and done < 0:
+            done = loop.before - done
+        while (event := replay.peek(can_join=True)) is not None:
+            if event.kind != Kind.STEP:
+                if event.kind == Kind.END:
+                    replay.take(Kind.END)
+                return False
+            elif done is not None and event.values[0] <= done:
+                loop.member.step = event.values[0]
+                replay.pass_over()
+            else:
+                yield from self._offer(*replay.take(Kind.STEP))
+        self._batch = NO_BATCH
+        for parameter in loop.kept.parameters() if replay.has_run else ():
+            parameter.grad = None
+        return True
+
+    def _enter(self) -> bool:
+        """Find the beginning of the script's loop in the journal; false if that has nothing of it."""
+        loop, replay = self._loop, self._loop.replay
+        replay.is_skipping = False
+        while (event := replay.peek()) is not None and self._lies_before(event.kind, event.values):
+            replay.pass_over()
+        if event is None:
+            return False
+        if event.kind == Kind.LOOP and event.values["index"] > loop.index and not self._is_at(event.values):
+            replay.is_skipping = True
+            return False
+        if (beginning := replay.take(Kind.LOOP)) is None:
+            return False
+        self.has_entered = True
+        loop.index, loop.before, loop.member.step = beginning["index"], beginning["before"], beginning["step"]
+        loop.seed, loop.script_seed = beginning["seeds"]
+        loop.batches.reseed(loop.data_seed)
+        loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
+        replay.shortcuts.learn(loop.kept.named().values())
+        return True
+
+    def _lies_before(self, kind: str, values: Any) -> bool:
+        """Whether an event is of a loop that the script leaves out, as it has loaded a checkpoint of its own."""
+        loop = self._loop
+        if loop.replay.has_run:
+            return False
+        if kind != Kind.LOOP:
+            return True
+        return values["index"] < loop.index or (values["epoch"] or 0) < loop.wanted.first
+
+    def _is_at(self, beginning: Mapping[str, Any]) -> bool:
+        """Whether the script's first loop is a later one of the others, by its epoch."""
+        loop = self._loop
+        return not loop.replay.has_run and loop.wanted.first > 0 and beginning["epoch"] == loop.wanted.first
+
+    def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
+        loop = self._loop
+        loop.member.step, loop.member.replayed_size = number - 1, size
+        step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
+        loop.draw_for(number, BEFORE)
+        yield from loop.offer(step)
+        loop.commit()
+
+    def commit(self, step: "Step") -> None:
+        loop = self._loop
+        loop.replay.take(Kind.COMMIT)
+        if step.passes:
+            loop.member.step, loop.member.loss = step.number, step.means.get("loss", math.nan)
+            loop.place = step.epoch, step.batches.stop
+
+    # -- within a step -------------------------------------------------------------------------------------------
+
+    def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
+        """A pass over the batches of a step: the script may compute a stand-in, and gets the results of the others."""
+        loop, replay = self._loop, self._loop.replay
+        step.passes, step.whole = step.passes + 1, False
+        replay.numbers.listens = False
+        for parameter in loop.kept.parameters():
+            parameter.grad = None
+        is_of_framework = is_of_product(caller.f_globals.get("__name__"))
+        is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
+        if computes := is_needed or self._batch is NO_BATCH:
+            stand_ins = self._stand_ins(step)
+            yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
+        if not computes or arrival.is_on_host():
+            for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
+                parameter.grad = shortcuts.worthless_like(parameter)
+        step._learn(replay.take(Kind.PASS))
+        step.whole = True
+        loop.draw_for(step.number, step.passes, BEHIND)
+        loop.leave_batches()
+        replay.resume()
+
+    def _script_needs_batch(self, caller: FrameType) -> bool:
+        event = self._loop.replay.peek()
+        has_counted = event is None or event.kind != Kind.PASS or event.values[3:] != [False]
+        return has_counted or self._probes.may_count(caller) or arrival.EVERY_OPERATION in os.environ
+
+    def _stand_ins(self, step: "Step") -> Iterator[Any]:
+        """The loop's first batch, as often as a script sees one: its variables exist then, and no list is empty."""
+        loop = self._loop
+        if self._batch is NO_BATCH:
+            loop.replay.shortcuts.end()
+            self._batch = loop.batches.get_alone((step.epoch, 0))
+            loop.replay.shortcuts.begin()
+        loop.computing = True
+        try:
+            for number in range(0, len(step.batches), loop.script.one_of or len(step.batches)):
+                loop.shares.current = number
+                with generators.restoring(loop.generators.keys):
+                    yield tree_map(_shallow_copy, self._batch)
+        finally:
+            loop.computing = False
+
+    def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""
+        if id(optimizer) not in self._stepped:
+            self._stepped.add(id(optimizer))
+            return
+        for group in optimizer.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    self._gradients.append((parameter, parameter.grad))
+                    parameter.grad = None
+
+    def after_optimizer(self) -> None:
+        while self._gradients:
+            parameter, parameter.grad = self._gradients.pop()
+
+    def check_reached(self) -> None:
+        """The script of a resumed run has ended its training, or begun a loop, beyond the place of its checkpoint."""
+        loop = self._loop
+        why = (
+            f"was saved in training loop {loop.crew.loop + 1}, which the script does not come to in the same way: "
+            "it may have been edited, or decide by results that the checkpoint lacks. Let it go on to that loop, "
+            "whatever the evaluations before say"
+        )
+        raise ConfigError("checkpoint.resume", str(loop.member.checkpoints.origin), why)
+
+
+def _shallow_copy(part: Any) -> Any:
+    """Scripts take entries out of a batch, such as its labels."""
+    return copy.copy(part) if isinstance(part, Mapping) else part

@@ -1,0 +1,55 @@
+"""Sparse gradients, as of `nn.Embedding(sparse=True)`: summed as dense ones, and sparse again behind the sum.
+
+The result has the rows that any batch had, also those that are zero: `SparseAdam` moves exactly these.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import torch
+from torch import nn
+
+from elaswave.links.group import Group
+
+
+class SparseGradients:
+    """Of one pass over a step's batches; `parameters` are the same on all workers."""
+
+    def __init__(self, parameters: Sequence[nn.Parameter]) -> None:
+        self._parameters = parameters
+        self._rows: dict[int, torch.Tensor] = {}  # by parameter: 1 where a batch of this worker had an entry
+
+    def make_dense(self) -> None:
+        """A batch has been computed."""
+        for index, parameter in enumerate(self._parameters):
+            if parameter.grad is not None and parameter.grad.is_sparse:
+                gradient = parameter.grad.coalesce()
+                self._rows_of(index, gradient.sparse_dim())[tuple(gradient.indices().cpu())] = 1
+                parameter.grad = gradient.to_dense()
+
+    def _rows_of(self, index: int, dimensions: int) -> torch.Tensor:
+        if index not in self._rows:
+            self._rows[index] = torch.zeros(self._parameters[index].shape[:dimensions], dtype=torch.int64)
+        return self._rows[index]
+
+    def report(self) -> dict[str, int]:
+        """The number of sparse dimensions, by parameter."""
+        return {str(index): rows.dim() for index, rows in self._rows.items()}
+
+    def exchange(self, group: Group, reports: Sequence[Mapping[str, int]]) -> dict[int, torch.Tensor]:
+        """Where the batches of all workers had entries, by parameter."""
+        dimensions = {int(index): number for report in reports for index, number in report.items()}
+        rows = {index: self._rows_of(index, number).clone() for index, number in sorted(dimensions.items())}
+        for counts in rows.values():
+            group.all_reduce(counts.view(-1))
+        return rows
+
+    def make_sparse(self, rows: Mapping[int, torch.Tensor]) -> None:
+        """The parameters have got the dense gradients of the whole step."""
+        for index, counts in rows.items():
+            parameter = self._parameters[index]
+            if (gradient := parameter.grad) is not None:
+                has_values = gradient.reshape(*counts.shape, -1).any(-1)  # as from a batch with a dense gradient
+                indices = (has_values | counts.bool().to(gradient.device)).nonzero().T
+                parameter.grad = torch.sparse_coo_tensor(
+                    indices, gradient[tuple(indices)], gradient.shape, is_coalesced=True, check_invariants=False
+                )

@@ -1,0 +1,206 @@
+"""The judge of a replay: a worker that joins compares what its script holds with what the others hold.
+
+It has run the same code, but without their batches and weights. So what follows from computed tensors differs, such as
+an average of the weights. What has changed since the first loop began, is the same on all others, and differs here, is
+sent. All else is each worker's own, such as a time or the sum of its own losses.
+"""
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
+
+from elaswave.config import ScriptState
+from elaswave.core.carrier import gather_json, gather_rows
+from elaswave.launch import seal
+from elaswave.links.group import Group
+from elaswave.script.data import generators
+from elaswave.script.variables import objects, values
+from elaswave.script.variables.objects import ARRAYS, Key, Roots
+from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, number_of
+from elaswave.state import states
+
+STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
+NAMES_MAX = 12  # paths that one line of output names
+COMPUTED = (float, np.floating, *ARRAYS, *generators.KINDS, Optimizer)
+
+
+class Change(NamedTuple):
+    """A value that others have; `holder`: the path of what holds it. Without `is_sent`, `value` is None."""
+
+    path: str
+    digest: int
+    holder: str
+    name: Any
+    is_entry: bool
+    is_sent: bool
+    value: Any
+
+
+def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
+    assert value.holder is not None
+    sent = values.to_send(value.thing, kept)
+    is_entry = isinstance(value.name, Key)
+    name = value.name.key if isinstance(value.name, Key) else value.name
+    if not objects.is_immutable(name):
+        name = None  # such as a parameter: the receiver finds the entry by its position
+    is_sent = sent is not UNSENDABLE
+    return Change(path, value.digest, value.holder.path, name, is_entry, is_sent, sent if is_sent else None)
+
+
+def differing(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
+    """Columns of digests in which all survivors agree, and a new worker doesn't."""
+    return [
+        column
+        for column, digest in enumerate(survivors[0])
+        if digest != UNKNOWN
+        and all(row[column] == digest for row in survivors)
+        and any(row[column] != digest for row in newcomers)
+    ]
+
+
+def listed(paths: Iterable[str]) -> str:
+    names = [*dict.fromkeys(map(objects.readable, paths))]
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
+
+
+class Changes:
+    """What the script of one worker has changed since its first loop began; it outlasts the script's trainings."""
+
+    def __init__(self, wanted: ScriptState) -> None:
+        self._wanted = wanted
+        self._baseline: Baseline | None = None
+
+    def begin(self, roots: Roots, kept: Collection[int]) -> None:
+        """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
+        if self._baseline is None and self._wanted is not ScriptState.OFF:
+            self._baseline = Values(roots, kept).as_baseline()
+
+    def compare(
+        self,
+        group: Group,
+        survivors: Sequence[int],
+        newcomers: Sequence[int],
+        roots: Roots,
+        kept: Collection[int],
+        device: torch.device,
+    ) -> None:
+        """Give new workers what differs. Every member of a group calls this; the lists have numbers in it."""
+        if self._baseline is None:
+            return
+        is_asked = group.rank in (*survivors, *newcomers)
+        present = Values(roots if is_asked else {}, kept, self._baseline)
+        changed = gather_json(group, [number_of(path) for path in present.changed()])
+        numbers = sorted({number for row in changed for number in row})
+        paths = {number_of(path): path for path in present.by_path}
+        digests = [present.by_path[paths[number]].digest if number in paths else UNKNOWN for number in numbers]
+        table = gather_rows(group, [*digests, UNKNOWN])
+        changes = None
+        if group.rank == survivors[0]:
+            columns = differing([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
+            changes = _changes_of(present, {paths[numbers[column]] for column in columns})
+        changes = states.broadcast(group, changes, survivors[0], device)
+        if group.rank in newcomers:
+            self._take(present, [Change(*change) for change in changes], "a new worker", witnesses=len(survivors))
+
+    def stored(self, roots: Roots, kept: Collection[int]) -> list[Any] | None:
+        """For a checkpoint: all that has changed, as nobody knows what a replay will come to."""
+        if self._baseline is None:
+            return None
+        present, room = Values(roots, kept, self._baseline), STORED_MAX
+        changes = list[Any]()
+        for change in map(Change._make, _changes_of(present, present.changed(), is_part_of_whole=False)):
+            size = sum(leaf.nbytes for leaf in tree_leaves(change.value) if isinstance(leaf, ARRAYS))
+            if size > room:
+                change, size = change._replace(is_sent=False, value=None), 0
+            room -= size
+            changes.append(tuple(change._replace(value=states.copied(change.value, _compact))))
+        return changes
+
+    def restore(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], *, tells: bool) -> None:
+        """Go on with what `stored` has returned, after the replay of a resumed run."""
+        if stored and self._baseline is not None:
+            present = Values(roots, kept, self._baseline)
+            self._take(present, [Change(*change) for change in stored], "the resumed run" * tells, witnesses=1)
+
+    def _take(self, present: Values, changes: Sequence[Change], who: str, witnesses: int) -> None:
+        """Set the values that differ here; `who`: this process, for the line that tells which; empty for none."""
+        assert self._baseline is not None
+        taken, lacking = list[str](), list[str]()
+        replaced = set[str]()  # paths whose objects are others now, with all their parts
+        for change in changes:
+            value = _counterpart(present, change)
+            if change.holder in replaced:
+                replaced.add(change.path)
+            elif value is None or value.digest == change.digest or self._may_be_own(change, value, witnesses):
+                continue
+            elif change.is_sent and self._wanted is ScriptState.SHARE and _is_taken(value, change, self._baseline):
+                taken.append(change.path)
+                replaced.add(change.path)
+            else:
+                lacking.append(change.path)
+        if taken and who:
+            seal.tell(f"{who} gets what the script has computed: {listed(taken)}")
+        if lacking and who:
+            remedy = "if the training needs any of it, give that to job.keep"
+            seal.tell(f"{who} keeps its own {listed(lacking)}, which differ and aren't sent; {remedy}")
+
+    def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
+        """A single other worker can't show what is the same on all.
+
+        In a library's object that was made since the first loop began, a whole number or a text that differs after
+        the same code is rather a process id or the name of a temporary folder. Computing leads to tensors and floats.
+        """
+        assert self._baseline is not None
+        assert value.holder is not None
+        holder = type(value.holder.thing)
+        is_of_library = holder.__module__ != "builtins" and not objects.is_of_script(holder.__module__)
+        if witnesses > 1 or change.path in self._baseline.digests or not is_of_library:
+            return False
+        return not issubclass(type(value.thing), COMPUTED) and not isinstance(change.value, COMPUTED)
+
+
+def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bool = True) -> list[Any]:
+    """Holders come before their parts. Those of a container that is sent are left out if `is_part_of_whole`."""
+    changes, covered = list[Any](), set[str]()
+    for path, value in present.by_path.items():
+        if value.holder is None:
+            continue
+        if value.holder.path in covered:
+            covered.add(path)
+        elif path in paths:
+            changes.append(tuple(change := change_of(path, value, present.left_out)))
+            if change.is_sent and is_part_of_whole:
+                covered.add(path)
+    return changes
+
+
+def _compact(tensor: torch.Tensor) -> torch.Tensor:
+    """A copy on the host: with a view, such as a batch, torch would store the whole data set."""
+    return tensor.to("cpu", copy=True)
+
+
+def _counterpart(present: Values, change: Change) -> Value | None:
+    """What this process has at the path of a change, or the empty place; None if it isn't compared here."""
+    value = present.by_path.get(change.path)
+    if value is not None:
+        return value if value.digest != UNKNOWN else None
+    holder = present.by_path.get(change.holder)
+    if holder is None or change.is_entry or (holder.digest == UNKNOWN and holder.holder is not None):
+        return None  # the holder differs itself
+    if change.name in objects.attributes_of(holder.thing):
+        return None
+    return Value(None, objects.Reached(change.holder, holder.thing, None, {}), change.name)
+
+
+def _is_taken(value: Value, change: Change, baseline: Baseline) -> bool:
+    try:
+        with torch.no_grad():
+            values.take(value, change.value, baseline)
+    except Exception:  # such as an entry of a tuple; the script's classes may raise anything
+        return False
+    return True

@@ -1,0 +1,302 @@
+"""Every object that the script can reach, and how to read and set what it holds without running its code."""
+
+import socket
+import sys
+import sysconfig
+import threading
+import types
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
+from ctypes import c_int, py_object, pythonapi
+from datetime import date, datetime, timedelta
+from enum import Enum
+from functools import cache, lru_cache, partial
+from inspect import CO_OPTIMIZED
+from io import IOBase
+from multiprocessing.process import BaseProcess
+from pathlib import PosixPath
+from traceback import walk_stack
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from elaswave.script.data import generators
+
+PRODUCT = __name__.partition(".")[0]
+STANDARD_LIBRARY = sysconfig.get_path("stdlib")
+LONG = 64  # a longer container probably holds samples, so its entries are looked at last
+SIMPLE = frozenset({type(None), bool, int, float, str, bytes, complex})
+IMMUTABLE = SIMPLE | {range, slice, date, datetime, timedelta, PosixPath, torch.Size, torch.device, torch.dtype}
+CONTAINERS = (dict, list, tuple, deque, set, frozenset)
+ARRAYS = (torch.Tensor, np.ndarray)
+OF_THE_SYSTEM = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
+OF_THE_SYSTEM += (type(threading.Lock()), type(threading.RLock()))
+"""An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
+
+Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them
+
+
+def is_immutable(value: Any) -> bool:
+    """Whether a value can't change, holds nothing that can, and can be sent as it is."""
+    kind = type(value)
+    if kind in IMMUTABLE or issubclass(kind, np.generic | Enum):
+        return True
+    return kind is tuple and all(map(is_immutable, value))
+
+
+@cache
+def is_of_script(module: str) -> bool:
+    """Whether a module is neither installed nor built in."""
+    path = getattr(sys.modules.get(module), "__file__", None) or STANDARD_LIBRARY
+    is_installed = "-packages/" in path or path.startswith(STANDARD_LIBRARY) or is_of_product(module)
+    return module == "__main__" or (path.startswith("/") and not is_installed)  # `torch.ops` makes up a file
+
+
+def is_of_product(module: Any) -> bool:
+    return str(module).partition(".")[0] == PRODUCT
+
+
+def running_frames() -> Iterator[tuple[str, types.FrameType]]:
+    """The functions that are running, wherever they are defined, with names that are the same on all workers."""
+    names = list[str]()
+    main = vars(sys.modules["__main__"])
+    for frame, _ in walk_stack(sys._getframe()):
+        if not frame.f_code.co_flags & CO_OPTIMIZED:
+            if frame.f_globals is main:
+                return  # what lies above has started the script
+        elif not is_of_product(frame.f_globals.get("__name__")):
+            name = f"{frame.f_code.co_qualname}()"
+            names.append(name)
+            yield name + f"#{names.count(name)}" * (names.count(name) > 1), frame
+
+
+def script_modules() -> dict[str, Any]:
+    return {f"{name}:": sys.modules[name] for name in _names_of_modules(len(sys.modules)) if name in sys.modules}
+
+
+@lru_cache(maxsize=1)
+def _names_of_modules(_imported: int) -> list[str]:
+    return [name for name in sorted(sys.modules) if name != "__main__" and is_of_script(name)]
+
+
+def roots_of_script() -> dict[str, Any]:
+    return {"": sys.modules["__main__"], **dict(reversed([*running_frames()])), **script_modules()}
+
+
+# -- what an object holds --------------------------------------------------------------------------------------------
+
+
+def entries_of(thing: Any) -> dict[Any, Any] | list[Any] | None:
+    """A copy of the entries of a container; None for other objects."""
+    kind = type(thing)
+    if issubclass(kind, dict):
+        return dict((OrderedDict if issubclass(kind, OrderedDict) else dict).items(thing))
+    for base in CONTAINERS:
+        if issubclass(kind, base):
+            return list(base.__iter__(thing))
+    return None
+
+
+def set_entries(container: Any, entries: Any) -> None:
+    base: Any = next(base for base in (OrderedDict, *CONTAINERS) if issubclass(type(container), base))
+    base.clear(container)
+    if issubclass(base, dict):
+        for key, value in entries.items():
+            base.__setitem__(container, key, value)
+    else:
+        (set.update if base is set else base.extend)(container, entries)
+
+
+def attributes_of(thing: Any) -> dict[str, Any]:
+    """A copy of what an object holds by name: attributes, or the variables of a module, function or closure."""
+    kind = type(thing)
+    if kind in CONTAINERS:
+        return {}
+    if kind is types.FrameType:
+        variables = thing.f_locals
+        attributes = dict(variables)
+        if sys.version_info < (3, 13):
+            variables.clear()  # a copy that the frame keeps, and with it old values
+        return attributes
+    if kind is types.MethodType:
+        return {"__self__": thing.__self__}
+    try:
+        attributes = dict(object.__getattribute__(thing, "__dict__"))
+    except (AttributeError, TypeError):
+        attributes = {}
+    if issubclass(kind, types.ModuleType):
+        return {name: value for name, value in attributes.items() if not name.startswith("__")}
+    if issubclass(kind, type):
+        return {name: value for name, value in vars(thing).items() if name[:2] != "__" and not _is_method(value)}
+    if kind is types.FunctionType:
+        cells = zip(thing.__code__.co_freevars, thing.__closure__ or (), strict=True)
+        return {name: cell.cell_contents for name, cell in cells if _is_filled(cell)} | attributes
+    for name, slot in _slots(kind):
+        with suppress(AttributeError):
+            attributes[name] = slot.__get__(thing)
+    return attributes
+
+
+def set_attribute(thing: Any, name: str, value: Any) -> None:
+    """The inverse of `attributes_of`; no property and no check of the object's class runs."""
+    kind = type(thing)
+    if kind is types.FrameType:
+        variables = thing.f_locals
+        variables[name] = value
+        if sys.version_info < (3, 13):
+            pythonapi.PyFrame_LocalsToFast(py_object(thing), c_int(0))
+            variables.clear()
+    elif kind is types.FunctionType and name in thing.__code__.co_freevars:
+        thing.__closure__[thing.__code__.co_freevars.index(name)].cell_contents = value
+    elif issubclass(kind, type):
+        type.__setattr__(thing, name, value)
+    elif slot := dict(_slots(kind)).get(name):
+        slot.__set__(thing, value)
+    else:
+        object.__getattribute__(thing, "__dict__")[name] = value
+
+
+def _is_method(value: Any) -> bool:
+    return hasattr(type(value), "__get__")
+
+
+def _is_filled(cell: types.CellType) -> bool:
+    try:
+        _ = cell.cell_contents
+    except ValueError:
+        return False
+    return True
+
+
+@cache
+def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
+    bases = [base for base in kind.__mro__ if base is partial or "__slots__" in vars(base)]
+    members = [member for base in bases for member in vars(base).items()]
+    return tuple(
+        (name, slot) for name, slot in members if type(slot) is types.MemberDescriptorType and name[:2] != "__"
+    )
+
+
+@cache
+def _is_own_kind(kind: type) -> bool:
+    """Whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
+    packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__}
+    return PRODUCT in packages and packages - sys.stdlib_module_names == {PRODUCT}
+
+
+# -- the walk --------------------------------------------------------------------------------------------------------
+
+
+class Reached(NamedTuple):
+    """An object, and the path by which it was reached first; `entries` and `attributes` are copies."""
+
+    path: str
+    thing: Any
+    entries: dict[Any, Any] | list[Any] | None
+    attributes: dict[str, Any]
+
+    def parts(self) -> Iterator[tuple[str, Any, Any]]:
+        """Path, name or key, and value of all that the object holds."""
+        separator = "" if self.path[-1:] in ("", ":") else "."
+        for name, value in self.attributes.items():
+            yield f"{self.path}{separator}{name}", name, value
+        if isinstance(self.entries, dict):
+            for number, (key, value) in enumerate(self.entries.items()):
+                yield f"{self.path}[{key!r}]" if is_immutable(key) else f"{self.path}[#{number}]", Key(key), value
+        elif self.entries and not isinstance(self.thing, set | frozenset):  # whose order differs between processes
+            for number, value in enumerate(self.entries):
+                yield f"{self.path}[{number}]", Key(number), value
+
+
+class Key(NamedTuple):
+    """Of an entry of a container, where other parts have a name."""
+
+    key: Any
+
+
+def set_part(holder: Any, name: str | Key, value: Any) -> None:
+    if isinstance(name, Key):
+        holder[name.key] = value
+    else:
+        set_attribute(holder, name, value)
+
+
+def walk(
+    roots: Roots,
+    most: int,
+    left_out: Collection[int] = (),
+    is_entered: Callable[[Reached], bool] = lambda _: True,
+    is_early: Callable[[str], bool] = lambda _: True,
+) -> Iterator[Reached]:
+    """The objects that can be reached from some roots, each once, the nearest first.
+
+    Args:
+        most: parts that are looked at in all.
+        left_out: ids of objects.
+        is_entered: whether to go on through the parts of an object.
+        is_early: whether to follow a root's variable of this path before the others. Those of the loop over batches
+            lead to other objects in each worker, so an object should not be known by them.
+    """
+    seen = dict.fromkeys(left_out)  # holds the objects, so that no id is used again
+    early, late, samples = deque(roots.items()), deque[tuple[str, Any]](), deque[Reached]()
+    while most > 0 and (early or late or samples):
+        if not early and not late:
+            early.extend(_objects_in(samples.popleft(), most))
+            continue
+        path, thing = (early or late).popleft()
+        is_root = roots.get(path) is thing
+        if id(thing) in seen or not (is_root or _can_be_reached(type(thing))):
+            continue
+        seen[id(thing)] = thing
+        if type(thing) in (dict, OrderedDict) and not thing:  # every module has a dozen of them
+            most -= 1
+            yield Reached(path, thing, {}, {})
+            continue
+        if issubclass(type(thing), (*ARRAYS, *generators.KINDS)):
+            most -= 1
+            yield Reached(path, thing, None, {})
+            continue
+        reached = Reached(path, thing, entries_of(thing), attributes_of(thing))
+        if not is_root and _belongs_to_process(reached):
+            continue
+        most -= 1 + len(reached.attributes) + min(LONG, len(reached.entries or ()))
+        yield reached
+        if not is_entered(reached):
+            continue
+        if len(reached.entries or ()) > LONG:
+            samples.append(reached)
+        else:
+            for part in _objects_in(reached, most):
+                (late if is_root and not is_early(part[0]) else early).append(part)
+
+
+def _objects_in(reached: Reached, most: int) -> Iterator[tuple[str, Any]]:
+    for number, (path, _, value) in enumerate(reached.parts()):
+        if number >= most:
+            return
+        if type(value) not in IMMUTABLE:
+            yield path, value
+
+
+@cache
+def _can_be_reached(kind: type) -> bool:
+    is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *OF_THE_SYSTEM))
+    # Groups, meshes and shards differ by rank, and the engine makes them anew.
+    is_of_rank = str(kind.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
+    return not (is_closed or is_of_rank or _is_own_kind(kind))
+
+
+def _belongs_to_process(reached: Reached) -> bool:
+    if is_of_script(str(type(reached.thing).__module__)):  # such as a trainer of the script's, with a log
+        return False
+    return any(issubclass(kind, OF_THE_SYSTEM) for kind in set(map(type, reached.attributes.values())))
+
+
+def readable(path: str) -> str:
+    """A path as a script would write it: torch keeps the attributes of modules in dicts."""
+    for holder in ("_modules", "_parameters", "_buffers"):
+        first, *rest = path.split(f".{holder}['")
+        path = ".".join([first, *(part.replace("']", "", 1) for part in rest)])
+    return path

@@ -1,0 +1,136 @@
+"""What one training knows of the script's own variables and objects."""
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import torch
+
+from elaswave.config import ScriptState
+from elaswave.launch import seal
+from elaswave.links.group import Group
+from elaswave.script.kept import Kept, Values
+from elaswave.script.variables import older_checkpoints
+from elaswave.script.variables.changes import Changes, listed
+from elaswave.script.variables.main_values import MainValues
+from elaswave.script.variables.objects import CONTAINERS, Reached, is_of_script, roots_of_script
+from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
+from elaswave.state import states
+
+
+class Script:
+    """Attributes:
+    loader: of the present loop.
+    one_of: a script that gets a step's batches one by one sees only one of so many in a row, those that all workers
+        had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
+    shown: numbers of such rows of which it has seen a batch in this step.
+    """
+
+    def __init__(self, wanted: ScriptState, changes: Changes, kept: Kept) -> None:
+        self._is_off = wanted is ScriptState.OFF
+        self._changes, self._kept = changes, kept
+        self.loader: Any = None
+        self.of_main = MainValues()
+        self.one_of = 0
+        self.shown = set[int]()
+        self._repeated = set[int]()  # batches of this pass that the script has seen, and that are computed again
+        self._before_batch: Undo | None = None
+        self._before_step: Undo | None = None
+
+    def begin(self, loader: Any) -> None:
+        """A loop begins."""
+        self.loader = loader
+        self._changes.begin(self._roots(), self._kept_ids())
+
+    def _roots(self) -> dict[str, Any]:
+        return roots_of_script() | {"job.steps(loader)": self.loader}
+
+    def _kept_ids(self) -> set[int]:
+        """Of the objects whose contents new workers get with the state."""
+        kept = self._kept
+        tensors = [tensor for module in kept.modules for tensor in (*module.parameters(), *module.buffers())]
+        whole = [thing.values if isinstance(thing, Values) else thing for thing in kept.things if not _has_more(thing)]
+        return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
+
+    def reached(self) -> Iterator[Reached]:
+        return objects_of_script(self._roots(), self._kept_ids())
+
+    def answered(self, is_main: bool) -> bool:
+        """The script has asked whether this is the main worker, and gets this answer."""
+        if not self._is_off:
+            self.of_main.asked(is_main=is_main)
+        return is_main
+
+    # -- code that runs twice ------------------------------------------------------------------------------------
+
+    def _noted(self) -> Undo | None:
+        return None if self._is_off else Undo(self._roots(), self._kept_ids())
+
+    def hides(self, number: int) -> bool:
+        """Whether the script is not to see that it computes this batch of the step."""
+        row = number // (self.one_of or 1)
+        was_shown = row in self.shown
+        self.shown.add(row)
+        return was_shown if self.one_of else number in self._repeated
+
+    def begin_pass(self) -> None:
+        self.shown.clear()
+        self._repeated.clear()
+
+    def repeat_pass(self) -> None:
+        """The batches that the script has seen in this pass are computed again, such as with other scales."""
+        self._repeated |= self.shown
+
+    def note(self) -> None:
+        """The batch that follows is to leave no trace."""
+        self._before_batch = self._noted()
+
+    @property
+    def will_put_back(self) -> bool:
+        """Whether the script computes a batch that it is not to see."""
+        return self._before_batch is not None
+
+    def carried(self) -> list[str]:
+        """A batch has been computed twice: paths of the values that the second time has left otherwise."""
+        return [] if self._before_batch is None else self._before_batch.other_values()
+
+    def put_back(self) -> list[str]:
+        """The script has computed a batch; returns the paths of what it had changed, if that is put back."""
+        undo, self._before_batch = self._before_batch, None
+        return [] if undo is None else undo.put_back()
+
+    def note_step(self) -> None:
+        """A step follows that is offered again if a member is lost in it."""
+        self._before_step = self._noted()
+
+    def end_step(self, *, again: bool) -> None:
+        """Its code has run; if it is offered `again`, what that code has changed is put back."""
+        undo, self._before_step = self._before_step, None
+        if again and undo is not None:
+            undo.put_back()
+            if paths := undo.too_large():
+                seal.tell(f"the repeated step changes {listed(paths)} a second time: give such large ones to job.keep")
+
+    # -- new workers and resumed runs ----------------------------------------------------------------------------
+
+    def compare(self, group: Group, survivors: Sequence[int], newcomers: Sequence[int], device: torch.device) -> None:
+        self._changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device)
+        of_main = states.broadcast(group, self.of_main.state() if group.rank == survivors[0] else None, survivors[0])
+        if group.rank in newcomers:
+            self.of_main.load(of_main)
+
+    def stored(self) -> Any:
+        return self._changes.stored(self._roots(), self._kept_ids())
+
+    def restore(self, stored: Any, *, tells: bool) -> None:
+        self._changes.restore(stored, self._roots(), self._kept_ids(), tells=tells)
+
+    def restore_older(self, stored: Any, *, tells: bool) -> None:
+        """Go on with the values of a checkpoint that has no journal."""
+        if stored is not None and not self._is_off:
+            older_checkpoints.restore(stored, self._roots(), tells=tells)
+
+
+def _has_more(kept: Any) -> bool:
+    """Whether a kept object may hold more than its state, as scripts put their own values there."""
+    is_filled = isinstance(kept, FILLED_BY_SCRIPTS) and not isinstance(kept, CONTAINERS)
+    return is_filled or is_of_script(type(kept).__module__)

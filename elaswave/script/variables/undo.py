@@ -1,0 +1,154 @@
+"""Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
+
+import types
+from argparse import Namespace
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
+from operator import is_not
+from typing import Any
+
+import numpy as np
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, Dataset, Sampler
+
+from elaswave.script.data import generators
+from elaswave.script.variables import objects
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG, Reached, Roots, is_of_script
+
+PARTS_MAX = 20_000
+COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
+FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
+"""Other objects of libraries are left alone: their code is in the middle of its work, and relies on what it has set."""
+
+
+def _is_undone(thing: Any) -> bool:
+    kind = type(thing)
+    if kind is types.FrameType:
+        return is_of_script(thing.f_globals.get("__name__", ""))
+    if kind is types.FunctionType or issubclass(kind, type):
+        return is_of_script(str(thing.__module__))
+    return issubclass(kind, (types.ModuleType, *FILLED_BY_SCRIPTS)) or is_of_script(str(kind.__module__))
+
+
+class Undo:
+    """What the script holds now; `left_out`: ids of objects. Of a long container, only which objects are in it."""
+
+    def __init__(self, roots: Roots, left_out: Collection[int] = ()) -> None:
+        self._objects: list[Reached] = []
+        self._copies: list[tuple[Reached, Any]] = []
+        self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
+        self._room = COPIED_MAX
+        for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
+            if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
+                self._objects.append(reached)
+            elif isinstance(reached.thing, generators.KINDS):
+                self._copies.append((reached, generators.state_of(reached.thing)))
+            elif issubclass(type(reached.thing), ARRAYS):
+                self._copy(reached)
+            elif _is_undone(reached.thing):
+                self._objects.append(reached)
+
+    def _copy(self, reached: Reached) -> None:
+        array = reached.thing
+        if not is_plain(array):
+            return
+        if array.nbytes <= self._room:
+            self._room -= array.nbytes
+            self._copies.append((reached, array.detach().clone() if isinstance(array, torch.Tensor) else array.copy()))
+        elif isinstance(array, torch.Tensor) and not array.is_inference():
+            self._versions.append((reached, array._version))
+
+    def put_back(self) -> list[str]:
+        """Set everything to what it held; returns the paths of what held something else."""
+        changed = [path for reached in self._objects for path in _put_back_parts(reached)]
+        for (path, thing, *_), before in self._copies:
+            if isinstance(thing, generators.KINDS):
+                now = generators.state_text(thing)
+                generators.set_state(thing, before)
+                changed += [path] * (generators.state_text(thing) != now)
+            elif thing.shape == before.shape and not _are_equal(thing, before):
+                (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before
+                changed.append(path)
+        return [*map(objects.readable, changed)]
+
+    def other_values(self) -> list[str]:
+        """Paths of numbers, tensors and containers that hold something else now; an equal new tensor doesn't count."""
+        paths = [path for reached in self._objects for path in _parts_with_other_values(reached)]
+        paths += [reached.path for reached, before in self._copies if _is_other_value(before, reached.thing)]
+        return [*dict.fromkeys(map(objects.readable, paths))]
+
+    def too_large(self) -> list[str]:
+        """Paths of tensors that have changed, and that `put_back` leaves as they are."""
+        return [
+            objects.readable(reached.path) for reached, version in self._versions if reached.thing._version != version
+        ]
+
+
+def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
+    """Those that `Undo` puts back, without tensors and generators."""
+    reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
+    return (found for found in reached if _is_undone(found.thing))
+
+
+def is_plain(array: Any) -> bool:
+    """Whether a tensor or array has all its numbers here, one after another, and isn't part of a batch's graph."""
+    if isinstance(array, np.ndarray):
+        return not array.dtype.hasobject
+    is_dense = type(array) in (torch.Tensor, nn.Parameter) and array.layout is torch.strided
+    if not is_dense or array.is_meta or array.is_nested or array.is_quantized or array.grad_fn is not None:
+        return False
+    return array.untyped_storage().nbytes() > 0 or array.numel() == 0  # libraries free the memory of gathered weights
+
+
+def _is_entered(reached: Reached) -> bool:
+    return len(reached.entries or ()) <= LONG and _is_undone(reached.thing)
+
+
+def _are_equal(now: Any, before: Any) -> bool:
+    return torch.equal(now, before) if isinstance(now, torch.Tensor) else now.tobytes() == before.tobytes()
+
+
+def _is_other_value(before: Any, now: Any) -> bool:
+    if type(before) in (int, float):
+        return type(now) is not type(before) or (now != before and now == now)
+    if issubclass(type(before), np.number):
+        return _is_other_value(before.item(), now.item() if issubclass(type(now), np.number) else now)
+    if type(before) is not type(now) or type(now) not in ARRAYS or before is now:
+        return False
+    if isinstance(now, torch.Tensor):
+        before, now = before.detach(), now.detach()
+    return is_plain(before) and is_plain(now) and not _are_equal(now, before)
+
+
+def _parts_with_other_values(reached: Reached) -> list[str]:
+    now = Reached(reached.path, reached.thing, objects.entries_of(reached.thing), objects.attributes_of(reached.thing))
+    is_list = isinstance(reached.entries, list) and not isinstance(reached.thing, tuple | frozenset)
+    if len(reached.entries or ()) != len(now.entries or ()) or (is_list and _differ(reached.entries, now.entries)):
+        return [reached.path]
+    values = {path: value for path, _, value in now.parts()}
+    return [path for path, _, value in reached.parts() if _is_other_value(value, values.get(path, value))]
+
+
+def _put_back_parts(reached: Reached) -> list[str]:
+    changed = list[str]()
+    thing, before = reached.thing, reached.entries
+    if before is not None and not isinstance(thing, tuple | frozenset) and _differ(before, objects.entries_of(thing)):
+        objects.set_entries(thing, before)
+        changed.append(reached.path)
+    now = objects.attributes_of(thing) if reached.attributes else {}
+    if _differ(reached.attributes, now):
+        for path, name, value in reached._replace(entries=None).parts():
+            if name not in now or now[name] is not value:
+                objects.set_attribute(thing, name, value)
+                is_same = (
+                    type(value) in objects.SIMPLE and type(now.get(name)) is type(value) and now.get(name) == value
+                )
+                changed += [path] * (not is_same)
+    return changed
+
+
+def _differ(before: Any, now: Any) -> bool:
+    if len(before) != len(now) or any(map(is_not, before, now)):
+        return True
+    return isinstance(before, dict) and any(map(is_not, before.values(), now.values()))

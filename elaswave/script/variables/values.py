@@ -1,0 +1,227 @@
+"""All values that the script can reach, by path, with digests that are the same in processes that hold the same."""
+
+import hashlib
+import marshal
+import weakref
+from collections import deque
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch.optim import Optimizer
+
+from elaswave.errors import ConfigError
+from elaswave.script.data import generators
+from elaswave.script.variables import objects
+from elaswave.script.variables.objects import ARRAYS, LONG, Key, Reached, Roots, is_immutable
+from elaswave.script.variables.undo import is_plain
+from elaswave.state import states
+from elaswave.state.numerics.digests import digest
+
+PARTS_MAX = 30_000
+READ_MAX = 256 << 20  # of a larger tensor or array, a sample is read
+SAMPLE = 1 << 14  # elements
+ENTRIES_MAX = 1 << 20  # of a longer container, too
+UNKNOWN = 0  # in place of a digest: the value isn't compared by this path
+UNSENDABLE = object()
+
+
+@dataclass(slots=True)
+class Value:
+    """What a path leads to, and how its holder has it; a root has no holder."""
+
+    thing: Any
+    holder: Reached | None
+    name: str | Key
+    digest: int = UNKNOWN
+
+
+class Baseline(NamedTuple):
+    """What the script held when its first loop began; it keeps nothing of that alive."""
+
+    digests: Mapping[str, int]
+    arrays: Mapping[int, weakref.ref[Any]]
+
+    def has_array(self, array: Any) -> bool:
+        return id(array) in self.arrays and self.arrays[id(array)]() is array
+
+
+NO_BASELINE = Baseline({}, {})
+
+
+class Values:
+    """The values of one process at one moment.
+
+    An object counts by the first path that leads to it. Its own digest tells its class, and the keys of a container;
+    its parts have theirs. A long container of simple values is one value.
+
+    Args:
+        left_out: ids of objects.
+        read_max: of a larger tensor or array, only a sample is read.
+    """
+
+    def __init__(
+        self, roots: Roots, left_out: Collection[int] = (), baseline: Baseline = NO_BASELINE, read_max: int = READ_MAX
+    ) -> None:
+        self.by_path: dict[str, Value] = {}
+        self.left_out = left_out
+        self._baseline, self._read_max = baseline, read_max
+        self._whole: set[int] = set()  # ids of the objects that are one value
+        is_early = baseline.digests.__contains__ if baseline.digests else lambda _: True
+        for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
+            self._add(reached)
+
+    def changed(self) -> dict[str, Value]:
+        """What is new since the first loop began, or holds something else."""
+        before = self._baseline.digests
+        return {path: value for path, value in self.by_path.items() if value.digest not in (UNKNOWN, before.get(path))}
+
+    def as_baseline(self) -> Baseline:
+        things = [value.thing for value in self.by_path.values()]
+        arrays = {id(thing): weakref.ref(thing) for thing in things if issubclass(type(thing), ARRAYS)}
+        return Baseline({path: value.digest for path, value in self.by_path.items()}, arrays)
+
+    def _is_entered(self, reached: Reached) -> bool:
+        return id(reached.thing) not in self._whole
+
+    def _add(self, reached: Reached) -> None:
+        value = self.by_path.setdefault(reached.path, Value(reached.thing, None, ""))
+        whole = self._digest_of_whole(reached)
+        if whole is not None:
+            self._whole.add(id(reached.thing))
+            value.digest = whole
+            return
+        value.digest = number_of(_shape_of(reached)) if value.holder else UNKNOWN
+        for count, (path, name, part) in enumerate(reached.parts()):
+            if count >= PARTS_MAX:
+                break
+            self.by_path[path] = Value(part, reached, name, number_of(repr(part)) if is_immutable(part) else UNKNOWN)
+
+    def _digest_of_whole(self, reached: Reached) -> int | None:
+        """Of an object that is one value; None for others."""
+        thing = reached.thing
+        if issubclass(type(thing), ARRAYS):
+            return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
+        if issubclass(type(thing), generators.KINDS):
+            return number_of(generators.state_text(thing)) if _has_state(thing) else UNKNOWN
+        if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
+            return _digest_of_optimizer(thing, self._read_max)
+        if is_immutable(thing):
+            return number_of(repr(thing))
+        if isinstance(reached.entries, list) and issubclass(type(thing), set | frozenset):
+            return number_of(repr(sorted(map(repr, filter(is_immutable, reached.entries)))))
+        return _digest_of_entries(reached.entries) if len(reached.entries or ()) > LONG else None
+
+
+def number_of(text: str | bytes) -> int:
+    """A digest that fits into an int64, and is never `UNKNOWN`."""
+    data = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
+    return int.from_bytes(hashlib.blake2b(data, digest_size=7).digest()) | 1
+
+
+def _has_state(generator: Any) -> bool:
+    try:
+        generators.state_of(generator)
+    except NotImplementedError:  # it draws from the operating system
+        return False
+    return True
+
+
+def _shape_of(reached: Reached) -> str:
+    """The keys of functions don't count: those of hooks are numbers that each process counts for itself."""
+    entries = reached.entries.items() if isinstance(reached.entries, dict) else ()
+    keys = [key if is_immutable(key) and not callable(value) else None for key, value in entries]
+    return f"{type(reached.thing).__qualname__} {len(reached.entries or ())} {keys}"
+
+
+def _digest_of_entries(entries: Any) -> int | None:
+    """None if a long container holds objects."""
+    listed = [*entries.items()] if isinstance(entries, dict) else entries
+    try:
+        return number_of(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
+    except (ValueError, BufferError):
+        return None
+
+
+def _digest_of_array(array: Any, read_max: int) -> int:
+    form = f"{tuple(array.shape)} {array.dtype}"
+    count = array.numel() if isinstance(array, torch.Tensor) else array.size
+    if array.nbytes > read_max and count > SAMPLE:
+        places = np.unravel_index(np.arange(0, count, count // SAMPLE), tuple(array.shape))
+        array = array[tuple(map(torch.from_numpy, places))] if isinstance(array, torch.Tensor) else array[places]
+    if isinstance(array, np.ndarray):
+        data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
+        array = torch.from_numpy(data if data.flags.writeable else data.copy())
+    flat = array.detach().cpu().resolve_conj().contiguous().view(-1).view(torch.uint8)
+    return number_of(f"{form} {digest(((0, flat.numel()),), {'': flat})}")
+
+
+def _digest_of_optimizer(optimizer: Optimizer, read_max: int) -> int:
+    tensors = list[torch.Tensor]()
+    try:
+        skeleton = states.pack(optimizer.state_dict(), tensors)
+    except (ConfigError, AttributeError):
+        return UNKNOWN
+    if not all(map(is_plain, tensors)):
+        return UNKNOWN
+    return number_of(repr([skeleton, [_digest_of_array(tensor, read_max) for tensor in tensors]]))
+
+
+def digest_of(roots: Roots) -> str:
+    """Tells quickly whether some objects have changed in this process; what generators have drawn doesn't count."""
+    values = Values(roots, read_max=0).by_path
+    digests = [(path, value.digest) for path, value in values.items() if not isinstance(value.thing, generators.KINDS)]
+    tensors = [value.thing for value in values.values() if type(value.thing) is torch.Tensor]
+    return f"{number_of(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"
+
+
+# -- from one process to another -------------------------------------------------------------------------------------
+
+
+def to_send(thing: Any, kept: Collection[int]) -> Any:
+    """What another process needs to hold the same; `UNSENDABLE` if that takes pickle, or copies of `kept` objects."""
+    if issubclass(type(thing), generators.KINDS):
+        return generators.state_of(thing)
+    if issubclass(type(thing), Optimizer):
+        thing = thing.state_dict()
+    return thing if _is_data(thing, kept) and states.is_storable(thing) else UNSENDABLE
+
+
+def _is_data(thing: Any, kept: Collection[int], depth: int = 16) -> bool:
+    """Whether a value holds nothing but numbers, texts and plain tensors, and not itself."""
+    if id(thing) in kept:
+        return False
+    if issubclass(type(thing), ARRAYS):
+        return is_plain(thing.detach() if isinstance(thing, torch.Tensor) else thing)
+    entries = objects.entries_of(thing)
+    if entries is None or depth == 0:
+        return is_immutable(thing)
+    if isinstance(entries, dict) and not all(map(is_immutable, entries)):
+        return False
+    parts = entries.values() if isinstance(entries, dict) else entries
+    return set(map(type, parts)) <= objects.SIMPLE or all(_is_data(part, kept, depth - 1) for part in parts)
+
+
+def take(value: Value, sent: Any, baseline: Baseline) -> None:
+    """Let a path of this process lead to what another one has sent; objects stay the same ones where they can."""
+    thing, kind = value.thing, type(value.thing)
+    if issubclass(kind, generators.KINDS):
+        generators.set_state(thing, sent)
+    elif issubclass(kind, Optimizer):
+        thing.load_state_dict(sent)
+    elif issubclass(kind, ARRAYS) and _fits(thing, sent) and baseline.has_array(thing):
+        (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = sent
+    elif issubclass(kind, torch.Tensor) and isinstance(sent, torch.Tensor) and thing.dtype == sent.dtype:
+        thing.data = sent.to(thing.device)  # a newer tensor may be a view, as a batch is of its data set
+    elif any(issubclass(kind, base) and isinstance(sent, base) for base in (dict, list, deque, set)):
+        objects.set_entries(thing, sent)
+    else:
+        assert value.holder is not None
+        objects.set_part(value.holder.thing, value.name, sent)
+
+
+def _fits(array: Any, sent: Any) -> bool:
+    is_same_kind = isinstance(sent, torch.Tensor if isinstance(array, torch.Tensor) else np.ndarray)
+    return is_same_kind and array.shape == sent.shape and array.dtype == sent.dtype

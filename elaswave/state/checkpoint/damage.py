@@ -1,0 +1,85 @@
+"""Finds damage in a checkpoint before it is loaded: files that are missing, cut short, or changed since."""
+
+import io
+import json
+import sys
+import zipfile
+from collections import defaultdict
+from collections.abc import Iterable
+from pathlib import Path
+from typing import IO
+
+from elaswave.state.checkpoint import folders
+
+CHUNK_BYTES = 1 << 24
+
+
+def report_damage(folder: Path) -> str:
+    """What is wrong with a checkpoint, of which the user is told; empty if nothing is. Reads all of it."""
+    damage = _damage_of(folder) if (folder / folders.FILE).exists() else _damage_of_deepspeed(folder)
+    if damage:
+        sys.stderr.write(f"elaswave: passing over {folder}, which is damaged: {damage}\n")
+    return damage
+
+
+def _damage_of(folder: Path) -> str:
+    file = folders.FILE
+    try:
+        manifest = json.loads((folder / file).read_text())
+        if manifest["format"] != folders.FORMAT:
+            return ""  # a newer release has written it, which loading says
+        is_sharded = manifest["num_parts"] > 0
+        file = folders.KEPT_FILE
+        if not is_sharded or (folder / file).exists():
+            _check_file(folder / file)
+        file = folders.METADATA
+        for file, spans in _pieces_by_file(folder).items() if is_sharded else ():
+            _check_pieces(folder / file, spans)
+    except FileNotFoundError:
+        return f"{file} is missing"
+    except OSError:
+        return ""  # the storage fails, not the checkpoint: loading says so, and no step is given up for it
+    except Exception as error:  # a damaged file can make its reader raise anything
+        return f"{file} cannot be read ({error})"
+    return ""
+
+
+def _damage_of_deepspeed(folder: Path) -> str:
+    for file in sorted(folder.rglob("*.pt")):
+        try:
+            _check_file(file)
+        except (zipfile.BadZipFile, EOFError, ValueError) as error:
+            return f"{file.relative_to(folder)} cannot be read ({error})"
+    return ""
+
+
+def _pieces_by_file(folder: Path) -> dict[str, list[tuple[int, int]]]:
+    """Start and length of the stored pieces of tensors."""
+    from elaswave.state.checkpoint.tensors import reader_of  # takes a second
+
+    spans = defaultdict[str, list[tuple[int, int]]](list)
+    for piece in reader_of(folder).read_metadata().storage_data.values():
+        spans[piece.relative_path].append((piece.offset, piece.length))
+    return spans
+
+
+def _check_file(path: Path) -> None:
+    with path.open("rb") as file:
+        _check_archive(file)
+
+
+def _check_pieces(path: Path, spans: Iterable[tuple[int, int]]) -> None:
+    with path.open("rb") as file:
+        for start, length in spans:
+            file.seek(start)
+            _check_archive(io.BytesIO(file.read(length)))
+
+
+def _check_archive(file: IO[bytes]) -> None:
+    """Whatever `torch.save` writes is a zip archive with a checksum for every tensor, which `torch.load` ignores."""
+    with zipfile.ZipFile(file) as archive:
+        for entry in archive.infolist():
+            if entry.CRC:  # a script may have told torch to compute none
+                with archive.open(entry) as content:
+                    while content.read(CHUNK_BYTES):
+                        pass

@@ -1,0 +1,215 @@
+"""Export a checkpoint for other programs: parameters as one safetensors file, or everything in DeepSpeed's format."""
+
+import math
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch.distributed.checkpoint.metadata import TensorStorageMetadata
+
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.folders import KEY, is_whole_archive, sync, write_file
+from elaswave.state.checkpoint.tensors import MASTER, Piece, pieces, read_into, reader_of
+
+# DeepSpeed's universal checkpoints have a folder per parameter, `zero/<name>/`, with a file for each kind of state, and
+# two files for the rest. Format: https://www.deepspeed.ai/tutorials/universal-checkpointing/
+
+LATEST = "latest_universal"  # file beside the checkpoints with the name of the newest
+MODEL = "mp_rank_00_model_states.pt"
+OPTIMIZER = "zero/optimizer_state.pt"
+WEIGHTS = "fp32"
+VERSION = "0.19.8"  # version of DeepSpeed whose format this is
+TIED = "tied_modules."  # prefix of parameters that several layers of a pipeline share
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Rest:
+    """State that is not per parameter. Without `groups` or `scheduler`, readers keep their own."""
+
+    step: int
+    samples: int
+    shapes: Mapping[str, tuple[int, ...]]
+    module: Mapping[str, torch.Tensor]
+    groups: Sequence[Mapping[str, Any]] = ()
+    scheduler: Mapping[str, Any] | None = None
+    clip_norm: float = 0.0
+
+
+def partial(parent: Path, step: int) -> Path:
+    return parent / f".step-{step:08d}.universal"
+
+
+def write_parameter(
+    folder: Path, name: str, shape: tuple[int, ...], tensors: Mapping[str, torch.Tensor], step: float
+) -> None:
+    """Write all state of one parameter, as flat tensors by kind; any worker may do this."""
+    place = folder / "zero" / name
+    place.mkdir(parents=True, exist_ok=True)
+    for kind, tensor in tensors.items():
+        values = {"cat_dim": 0, "param": tensor.view(shape).clone()}
+        torch.save(values, place / f"{WEIGHTS if kind == MASTER else kind}.pt")
+    torch.save(torch.tensor(float(step), dtype=torch.float32), place / "step.pt")
+
+
+def finish(aside: Path, rest: Rest) -> Path:
+    """Write the rest once every parameter is written, and give the checkpoint its name; one worker does this."""
+    info: dict[str, Any] = {"universal_checkpoint_version": 0.2}
+    if any(name.startswith(TIED) for name in rest.shapes):
+        info["pipeline_replicated_parameter_patterns"] = [r"tied_modules\..*"]
+    groups = [{**group, "params": [number]} for number, group in enumerate(rest.groups or [{}])]
+    optimizer = {"dynamic_loss_scale": False, "overflow": False, "clip_grad": rest.clip_norm, "param_groups": groups}
+    torch.save({**optimizer, "ds_version": VERSION, "universal_checkpoint_info": info}, aside / OPTIMIZER)
+    follows = {"last_batch_iteration": rest.step - 1, "last_epoch": rest.step}
+    model = {
+        "module": dict(rest.module),
+        "buffer_names": [name for name in rest.module if name not in rest.shapes],
+        "optimizer": None,
+        "param_shapes": [{name: torch.Size(shape) for name, shape in rest.shapes.items()}],
+        "frozen_param_shapes": None,
+        "frozen_param_fragments": None,
+        "shared_params": {},
+        "lr_scheduler": dict(rest.scheduler or follows),
+        "data_sampler": None,
+        "random_ltd": None,
+        "sparse_tensor_module_names": [],
+        "skipped_steps": 0,
+        "global_steps": rest.step,
+        "global_samples": rest.samples,
+        "dp_world_size": 1,
+        "mp_world_size": 1,
+        "ds_config": {},
+        "ds_version": VERSION,
+        "universal_checkpoint_info": info,
+    }
+    torch.save(model, aside / MODEL)
+    final = aside.with_name(aside.name.removeprefix(".").removesuffix(".universal"))
+    if final.exists():
+        shutil.rmtree(final)
+    os.rename(aside, final)
+    write_file(final.parent / LATEST, final.name)
+    sync(final.parent)
+    return final
+
+
+def newest(path: str | Path, damage: folders.Damage = folders.unchecked) -> Path | None:
+    return folders.newest(path, LATEST, _whole, damage)
+
+
+def prune(parent: Path, keep: int) -> None:
+    """Delete all but the newest checkpoints from `finish`, and unfinished ones; an earlier run may have later steps."""
+    whole = [path for path in parent.glob("step-*") if (path / MODEL).is_file()]
+    last = (parent / LATEST).read_text()
+    whole.sort(key=lambda path: (path.name == last, path.stat().st_mtime_ns, path.name))
+    for old in [*whole[:-keep], *parent.glob(".step-*.universal")]:
+        folders.remove(old)
+
+
+def read_universal_into(folder: Path, pieces: Sequence[Piece]) -> None:
+    """Fill a shard, as `tensors.read_into` does; raises ConfigError as well."""
+    for piece in pieces:
+        kind, name = _place(piece.key)
+        file = folder / "zero" / name / f"{kind}.pt"
+        try:
+            found = torch.load(file, map_location="cpu", mmap=True, weights_only=True)["param"].detach().reshape(-1)
+        except Exception as error:  # a damaged file can make torch's reader raise anything
+            raise ConfigError(KEY, str(folder), f"{file.relative_to(folder)} cannot be read: {error}") from error
+        if found.numel() != piece.size:
+            why = f"{name} has {found.numel()} elements in the checkpoint and {piece.size} in this model"
+            raise ConfigError(KEY, str(folder), why)
+        piece.tensor.copy_(found[piece.offset : piece.offset + piece.tensor.numel()])
+
+
+def kinds_of(folder: Path, name: str) -> list[str]:
+    return sorted(file.stem for file in (folder / "zero" / name).glob("*.pt") if file.stem not in (WEIGHTS, "step"))
+
+
+def model_states(folder: Path) -> dict[str, Any]:
+    """State of the model and the run; it is unpickled, as DeepSpeed does: load only checkpoints that you trust."""
+    return torch.load(folder / MODEL, map_location="cpu", weights_only=False, mmap=True)
+
+
+def settings_of(folder: Path) -> list[dict[str, Any]]:
+    """Settings of the optimizer's parameter groups, such as the learning rate; unpickled like `model_states`."""
+    groups = torch.load(folder / OPTIMIZER, map_location="cpu", weights_only=False)["param_groups"]
+    return [{name: value for name, value in group.items() if name != "params"} for group in groups]
+
+
+def _place(key: str) -> tuple[str, str]:
+    sort, _, rest = key.partition(".")
+    if sort == "model":
+        return WEIGHTS, rest
+    name, _, kind = rest.rpartition(".")
+    return kind, name
+
+
+def _whole(folder: Path) -> bool:
+    """Whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
+    if not (folder / MODEL).is_file() or not (folder / OPTIMIZER).is_file():
+        return False
+    parameters = list(_parameters(folder))
+    kinds = {frozenset(file.name for file in files) for files in parameters if len(files) > 1}
+    files = [folder / MODEL, folder / OPTIMIZER, *(file for files in parameters for file in files)]
+    return len(kinds) == 1 and all(map(is_whole_archive, files))
+
+
+def _parameters(folder: Path) -> Iterator[list[Path]]:
+    for place, _, names in os.walk(folder / "zero"):
+        if f"{WEIGHTS}.pt" in names:
+            yield [Path(place) / name for name in names]
+
+
+def export_universal(folder: Path, target: Path) -> folders.Manifest:
+    """Convert a complete checkpoint, with optimizer state, to a universal one of DeepSpeed: `target`/step-<number>."""
+    found = folders.read_manifest(folder)
+    stored = reader_of(folder).read_metadata().state_dict_metadata
+    aside = partial(target, found.step)
+    shutil.rmtree(aside, ignore_errors=True)
+    module = {}
+    for name, shape in found.shapes.items():
+        size, prefix = math.prod(shape), f"optim.{name}."
+        kinds = {
+            key.removeprefix(prefix): one.properties.dtype
+            for key, one in stored.items()
+            if key.startswith(prefix) and isinstance(one, TensorStorageMetadata)
+        }
+        tensors = {kind: torch.empty(size, dtype=dtype) for kind, dtype in {MASTER: torch.float32, **kinds}.items()}
+        read_into(folder, list(pieces([(name, 0, size)], [(0, size)], tensors)))
+        write_parameter(aside, name, shape, tensors, float(found.scalars.get("0.step") or found.step))
+        module[name] = tensors[MASTER].view(shape)
+    samples = found.step * int(found.config["training"]["train_batch_size"])
+    clip_norm = float(found.config["training"]["clip_norm"])
+    rest = Rest(step=found.step, samples=samples, shapes=found.shapes, module=module, clip_norm=clip_norm)
+    finish(aside, rest)
+    return found
+
+
+def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Manifest:
+    """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
+    found, wanted, named = folders.read_manifest(folder), list[Piece](), dict[str, torch.Tensor]()
+    for name, shape in found.shapes.items():
+        size = math.prod(shape)
+        tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}
+        wanted += pieces([(name, 0, size)], [(0, size)], tensors)
+        named |= {name if kind == MASTER else f"{name}.{kind}": one.view(shape) for kind, one in tensors.items()}
+    read_into(folder, wanted)
+    write(target, named, found)
+    return found
+
+
+def write(target: Path, tensors: Mapping[str, torch.Tensor], found: folders.Manifest) -> None:
+    """Write tensors, which must not share memory, as a safetensors file; it appears complete or not at all."""
+    aside = target.with_name(f".{target.name}.{os.getpid()}")
+    try:
+        save_file(dict(tensors), aside, {"step": str(found.step), "digest": found.digest, "format": "pt"})
+        os.replace(aside, target)
+    except SafetensorError as error:
+        raise OSError(str(error)) from error
+    finally:
+        aside.unlink(missing_ok=True)

@@ -1,0 +1,486 @@
+"""Folders of checkpoints: written under a temporary name, renamed when complete; only the newest few are kept.
+
+A name that begins with a dot is never a checkpoint: `.step-00000040.7` is being written by the members of view 7, and
+`.gone-...` is being deleted. So whenever a process is killed, each `step-...` is complete.
+
+Several trainings may use one folder, one after another. So every checkpoint has the name of the run that wrote it, and
+the newest is the one with the largest step of the run that began last.
+"""
+
+import contextlib
+import inspect
+import json
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import asdict, dataclass, field
+from itertools import chain
+from pathlib import Path
+from typing import IO, Any
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
+
+from pydantic import TypeAdapter
+
+from elaswave.config import LOOP, Config, Denormals, settings_in
+from elaswave.errors import ConfigError
+
+FILE = "elaswave.json"
+KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
+METADATA = ".metadata"  # torch's list of the pieces of sharded tensors
+FORMAT = 1
+BYTES_MAX = 64 << 20
+
+KEY = "checkpoint.resume"
+CONFIG_RATES = "config"
+FIRST_LACKS = "device"  # a setting of `[training]` that the first release didn't have
+NEEDED = (("model", None), ("training", "numerics"), ("optimizer", "name"))
+"""Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
+REPORTED = ("data", "training", "optimizer")
+"""Sections whose other settings may be changed; the user is told that the bits will differ."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Manifest:
+    """Description of a whole state: a JSON file beside the tensors. A folder with this file is complete.
+
+    Attributes:
+        digest: of the whole state, 16 hexadecimal digits, as announced at the commit.
+        num_parts: number of files with tensors, one per worker at that time.
+        scalars: state of the optimizer that is not per element.
+        corpus: identity of the data.
+        versions: of software that changes bits, such as torch.
+        run: name of the run that wrote it; empty in older checkpoints, which lack this and what follows.
+        made: settings of the optimizer as the script made it, by dotted key; the state may have later ones.
+        rates: `CONFIG_RATES` if the config has set the learning rates of the script's optimizer.
+    """
+
+    step: int
+    digest: str
+    num_parts: int
+    scalars: Mapping[str, float | int | bool | None]
+    shapes: Mapping[str, tuple[int, ...]]
+    config: Mapping[str, Any]
+    corpus: str
+    versions: Mapping[str, str]
+    run: str = ""
+    made: Mapping[str, str] = field(default_factory=dict)
+    rates: str = ""
+
+    def setting(self, section: str, key: str) -> Any:
+        return settings_in(self.config)[section][key]
+
+    @property
+    def rates_by_config(self) -> bool:
+        """Whether `[optimizer]` of the config has set the learning rates of an optimizer that the script made.
+
+        The first release did so, and runs that go on from its checkpoints still do.
+        """
+        return self.rates == CONFIG_RATES or FIRST_LACKS not in self.config.get("training", {FIRST_LACKS: ""})
+
+    def text(self) -> str:
+        return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Outcome:
+    """What became of a checkpoint, or of this worker's part of one; it has a path if this worker has finished it."""
+
+    step: int
+    path: Path | None = None
+    num_bytes: int = 0
+    problem: str | None = None
+
+
+KEPT = {("training", "denormals", Denormals.AUTO.value)}  # values with which a run does as the one before it
+_CHECKED = TypeAdapter(Manifest)
+
+
+def read_manifest(folder: Path) -> Manifest:
+    """The manifest of a complete checkpoint. Raises ConfigError: it is missing, not readable, or of another format."""
+    path = folder / FILE
+    try:
+        if path.stat().st_size > BYTES_MAX:
+            raise ValueError(f"larger than {BYTES_MAX >> 20} MiB")
+        values = json.loads(path.read_text())
+        if not isinstance(values, dict):
+            raise ValueError("it is not a JSON object")
+        if (number := values.pop("format", None)) != FORMAT:
+            newer = isinstance(number, int) and number > FORMAT
+            raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
+        manifest = _CHECKED.validate_python(values)
+        int(manifest.digest, 16)
+    except FileNotFoundError:
+        raise ConfigError(KEY, str(folder), f"holds no complete checkpoint: there is no {FILE}") from None
+    except (OSError, ValueError, RecursionError) as error:
+        raise ConfigError(KEY, str(folder), f"{FILE} cannot be used ({error}); choose another checkpoint") from error
+    return manifest
+
+
+def run_of(folder: Path) -> str | None:
+    """Name of the run that wrote a checkpoint; empty if it doesn't say, None if it can't be read."""
+    try:
+        return str(json.loads((folder / FILE).read_text()).get("run", ""))
+    except (OSError, ValueError, AttributeError, RecursionError):
+        return None
+
+
+def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[str, ...]:
+    """Check that a checkpoint fits a run; returns changed settings that decide the bits, one text each."""
+    now: Mapping[str, Any] = config.model_dump(mode="json")
+    then = settings_in(manifest.config)
+    for section, key in NEEDED:
+        for name in [key] if key else sorted(now[section]):
+            before, after = then[section][name], now[section][name]
+            if before != after:
+                raise ConfigError(
+                    KEY, str(folder), f"was written with {section}.{name} = {before!r}, this run has {after!r}"
+                )
+    unknown = [
+        (f"{section}.{name}", value)
+        for section in ("model", *REPORTED)
+        for name, value in then[section].items()
+        if name not in now[section] and value  # written by a newer release; a value that is off changes nothing
+    ]
+    for name, value in unknown:
+        if name.startswith("model."):
+            why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
+            raise ConfigError(KEY, str(folder), why)
+    if manifest.step > config.training.steps and config.model.name != LOOP:  # which may have later loops
+        raise ConfigError(
+            KEY, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
+        )
+    changed = [
+        f"{section}.{name} = {after!r}, was {then[section][name]!r}"
+        for section in REPORTED
+        for name, after in now[section].items()
+        if then[section][name] != after and (section, name, after) not in KEPT
+    ]
+    return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
+
+
+# Remote places have no rename: a file there appears complete or not at all; a folder is valid with its last file.
+
+
+def at(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> Path:
+    """A file or folder by name; for a URL the result has the methods of a Path. `key`: of the setting, for errors."""
+    text = os.fspath(name) if isinstance(name, str | os.PathLike) else str(name)
+    if "://" not in text:
+        return Path(text)
+    if text.startswith("file://"):
+        return Path(url2pathname(urlsplit(text).path))
+    try:
+        from upath import UPath
+
+        place: Any = UPath(text)
+        place.fs  # noqa: B018  imports the package for this kind of URL
+    except ImportError as error:
+        why = f"needs a package ({error}); pip install 'elaswave[remote]', and that of the store, such as s3fs or gcsfs"
+        raise ConfigError(key, text, why) from error
+    except ValueError as error:
+        raise ConfigError(key, text, f"cannot be used: {error}") from error
+    return place
+
+
+def is_remote(place: Path) -> bool:
+    return hasattr(place, "fs")
+
+
+def put(file: Path, target: Path) -> None:
+    """Copy a local file to a remote place, where it appears complete or not at all, and replaces an older one."""
+    remote: Any = target
+    remote.fs.makedirs(remote.parent.path, exist_ok=True)
+    asks = "overwrite" in inspect.signature(remote.fs.put_file).parameters  # Azure's refuses otherwise
+    remote.fs.put_file(str(file), remote.path, **({"overwrite": True} if asks else {}))
+
+
+@contextmanager
+def spool() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
+        yield Path(folder)
+
+
+SUBFOLDER = "checkpoints"  # subfolder of a run folder
+
+AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
+
+_RUN = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # how names of runs begin: with their start in UTC
+_COMPLETE = re.compile(r"step-(\d{8,})")
+_PARTIAL = re.compile(r"\.step-(\d{8,})\.(\d+)")
+
+
+def place(config: Config, run_folder: Path | None) -> Path | None:
+    if config.checkpoint.folder:
+        return at(config.checkpoint.folder).absolute()
+    return None if run_folder is None else run_folder / SUBFOLDER
+
+
+def complete(parent: Path, step: int) -> Path:
+    return parent / f"step-{step:08d}"
+
+
+def partial(parent: Path, step: int, epoch: int) -> Path:
+    return parent / f".step-{step:08d}.{epoch}"
+
+
+def found(parent: Path, run: str | None = None) -> list[Path]:
+    """Complete checkpoints, oldest first; if a run is named, only those that it has written."""
+    if not parent.is_dir():
+        return []
+    steps = [(int(match[1]), path) for path in parent.iterdir() if (match := _COMPLETE.fullmatch(path.name))]
+    whole = [(run_of(path), step, path) for step, path in steps if (path / FILE).is_file()]
+    whole.sort(key=lambda one: (_age(one[0]), one[1]))
+    return [path for by, _, path in whole if run is None or by == run]
+
+
+def of_training(parent: Path, number: int) -> Path:
+    """Where a script with several trainings keeps the checkpoints of one, from 0: in a subfolder, but for the first."""
+    return parent / f"training-{number + 1}" if number else parent
+
+
+def _found_of_training(parent: Path, number: int) -> list[Path]:
+    """The checkpoints of a training, oldest first; none if the training before it was repeated since."""
+    own, before = (found(of_training(parent, max(0, one))) for one in (number, number - 1))
+    if not own or _age(run_of(before[-1]) if before else "") > _age(run_of(own[-1])):
+        return []
+    return own
+
+
+Damage = Callable[[Path], str]
+"""Says what is wrong with a checkpoint; empty if nothing is."""
+
+
+def unchecked(_folder: Path) -> str:
+    return ""
+
+
+def _newest_whole(
+    newest_first: Iterable[Path], damage: Damage, is_complete: Callable[[Path], bool] = lambda _: True
+) -> Path | None:
+    """None if there are no checkpoints. Raises ConfigError if all are damaged: a job never starts over in silence."""
+    damaged: list[tuple[Path, str]] = []
+    for folder in newest_first:
+        if why := damage(folder):
+            damaged.append((folder, why))
+        elif is_complete(folder):
+            return folder
+    if damaged:
+        folder, why = damaged[0]
+        remedy = "restore it from a backup, or delete it to begin with step 1"
+        raise ConfigError(KEY, str(folder), f"is damaged, and there is no older whole checkpoint: {why}; {remedy}")
+    return None
+
+
+def _age(run: str | None) -> tuple[str, int, str]:
+    """Sorts names of runs by their start; other names come first. A damaged checkpoint comes last, to be noticed."""
+    if run is None:
+        return "~", 0, ""
+    match = _RUN.fullmatch(run)
+    return (match["began"], len(match["name"]), match["name"]) if match else ("", 0, "")
+
+
+def resolve(path: str, run_folder: Path | None = None, damage: Damage = unchecked) -> Path:
+    """The newest whole checkpoint that a setting refers to, by its real path, as links such as `latest` change.
+
+    `path` is that of a checkpoint, of a folder of checkpoints, or of a run. If it leads to the present run, as `latest`
+    does by then, the run before it is meant.
+    """
+    folder = at(path, KEY).resolve()
+    if run_folder is not None and folder == run_folder.resolve() and (earlier := runs_before(run_folder)):
+        folder = earlier[0]
+    if (folder / FILE).is_file():
+        return folder
+    steps = found(folder) or found(folder / SUBFOLDER) or _elsewhere(folder)
+    if (chosen := _newest_whole(reversed(steps), damage)) is not None:
+        return chosen
+    if not folder.exists():
+        beside = Path("runs") / path
+        raise ConfigError(KEY, path, f"no such folder; did you mean {beside}?" if beside.exists() else "no such folder")
+    if folder.is_file():
+        raise ConfigError(KEY, path, "is a file; name the folder of a checkpoint or of a run")
+    raise ConfigError(KEY, path, "holds no complete checkpoint; runs write some with --checkpoint.every_steps=N")
+
+
+def _elsewhere(run_folder: Path) -> list[Path]:
+    try:
+        config = json.loads((run_folder / "config.json").read_text())
+        place = config["checkpoint"]["folder"]
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        return []
+    return found(at(place), run_folder.name) if place else []
+
+
+def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
+    """Folders of earlier runs in the same parent folder, the newest first; perhaps only those with the same name."""
+    own = _RUN.fullmatch(run_folder.name)
+    if own is None or not run_folder.parent.is_dir():
+        return []
+    found = []
+    for path in run_folder.resolve().parent.iterdir():
+        other = _RUN.fullmatch(path.name)
+        if other is None or path.is_symlink() or not path.is_dir():
+            continue
+        if _age(path.name) < _age(run_folder.name) and (not same_name or other["name"] == own["name"]):
+            found.append((_age(path.name), path))
+    return [path for _, path in sorted(found, reverse=True)]
+
+
+def find_resumable(
+    config: Config,
+    run_folder: Path | None,
+    differs: Callable[[Manifest], str],
+    number: int = 0,
+    damage: Damage = unchecked,
+) -> Path | None:
+    """The checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
+
+    It is the newest whole one in `checkpoint.folder`. Without that setting, it is the newest whole one of the earlier
+    runs in the same parent folder with the same name and the same training. `differs` says what shows that a checkpoint
+    is of another training; empty if nothing does.
+    """
+    if config.checkpoint.folder:
+        newest = _newest_whole(reversed(_found_of_training(at(config.checkpoint.folder), number)), damage)
+        if newest is None:
+            return None
+        whole = read_manifest(newest)
+        check_manifest(whole, config, newest)
+        if why := differs(whole):
+            remedy = f"name another folder for this one, or go on from that one with --checkpoint.resume={newest}"
+            raise ConfigError("checkpoint.folder", config.checkpoint.folder, f"has another training: {why}; {remedy}")
+        return newest
+    if run_folder is None:
+        raise ConfigError(KEY, AUTO, "this job has no run folder; name the place in checkpoint.folder")
+    return _newest_whole(_of_earlier_runs(config, run_folder, differs), damage)
+
+
+def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
+    """The checkpoints of the runs with this name and training, newest first; also those that don't tell theirs."""
+    for run in runs_before(run_folder, same_name=True):
+        for folder in reversed(found(run / SUBFOLDER)):
+            if run_of(folder) is not None and not _is_same_training(folder, config, differs):
+                break
+            yield folder
+
+
+def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest], str]) -> bool:
+    try:
+        whole = read_manifest(folder)
+        check_manifest(whole, config, folder)
+    except ConfigError:
+        return False
+    return not differs(whole)
+
+
+def newest(path: str | Path, latest: str, whole: Callable[[Path], bool], damage: Damage = unchecked) -> Path | None:
+    """The newest `whole` checkpoint of a format that has a file, `latest`, with the name of the newest.
+
+    The named one is tried first, but may be incomplete: its writer may have been killed. `damage` is asked about that
+    one and about those that look whole.
+    """
+    folder = at(path, KEY)
+    if is_remote(folder):
+        return None
+    if whole(folder):
+        return folder
+    for parent in (folder, folder / SUBFOLDER):
+        if not parent.is_dir():
+            continue
+        others = [child for child in parent.iterdir() if child.is_dir() and not child.name.startswith(".")]
+        others.sort(key=lambda child: child.stat().st_mtime, reverse=True)
+        named = [parent / (parent / latest).read_text().strip()] if (parent / latest).is_file() else []
+        candidates = chain(named, (child for child in others if child not in named and whole(child)))
+        if (found := _newest_whole(candidates, damage, whole)) is not None:
+            return found
+    return None
+
+
+def is_whole_archive(file: Path) -> bool:
+    """Whether a file that `torch.save` has written is complete: it ends with the directory of a zip archive."""
+    if not file.is_file():
+        return False
+    with file.open("rb") as opened:
+        opened.seek(max(0, file.stat().st_size - 64))
+        return b"PK\x05\x06" in opened.read()
+
+
+def publish(aside: Path, final: Path) -> bool:
+    """Rename a complete checkpoint to its final name, in place of an older one; false if another worker was faster."""
+    for _ in range(2):
+        try:
+            os.rename(aside, final)
+        except FileNotFoundError:
+            return False
+        except OSError:
+            if not final.is_dir():
+                raise
+            remove(final)
+            continue
+        sync(final.parent)
+        return True
+    return False
+
+
+def prune(written: Path, keep: int) -> None:
+    """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones."""
+    parent, run = written.parent, run_of(written)
+    steps = sorted(found(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
+    for old in steps[:-keep]:
+        remove(old)
+    newest = int(written.name.partition("-")[2])
+    if is_remote(parent):
+        for path in list(parent.iterdir()):
+            match = _COMPLETE.fullmatch(path.name)
+            if match and int(match[1]) < newest and path not in steps:
+                remove(path)
+        return
+    for path in parent.iterdir():
+        match = _PARTIAL.fullmatch(path.name)
+        if path.name.startswith(".gone-") or (match and int(match[1]) < newest):
+            shutil.rmtree(path, ignore_errors=True)
+
+
+def remove(folder: Path) -> None:
+    """Delete a checkpoint; it stops being one at once, even if deleting takes long."""
+    if is_remote(folder):
+        remote: Any = folder
+        with contextlib.suppress(OSError):
+            (folder / FILE).unlink(missing_ok=True)
+            remote.fs.rm(remote.path, recursive=True)
+        return
+    aside = folder.with_name(f".gone-{folder.name}-{os.getpid()}")
+    with contextlib.suppress(OSError):
+        os.rename(folder, aside)
+        shutil.rmtree(aside, ignore_errors=True)
+
+
+def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None:
+    """Write text, or what a function writes, to a file that appears complete or not at all; it is on disk then."""
+    if is_remote(path):
+        with spool() as local:
+            write_file(local / path.name, content)
+            put(local / path.name, path)
+        return
+    aside = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        with open(aside, "wb") as file:
+            if isinstance(content, str):
+                file.write(content.encode())
+            else:
+                content(file)
+            file.flush()
+            os.fsync(file.fileno())
+        os.replace(aside, path)
+    finally:
+        with contextlib.suppress(OSError):
+            aside.unlink(missing_ok=True)
+
+
+def sync(folder: Path) -> None:
+    handle = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)

@@ -1,0 +1,311 @@
+"""Read and write flat state in the format of torch.distributed.checkpoint, without a process group.
+
+Every parameter and its optimizer state are stored flat, as `model.<name>` and `optim.<name>.<kind>`, in as many pieces
+as there are shards; any other layout can read them. Buffers of listed modules are stored whole, as `buffer.<name>`;
+older checkpoints lack them. Workers exchange the results of writing as JSON files beside the tensors, not by
+collectives, so that the last writer can finish the checkpoint.
+Format: https://docs.pytorch.org/docs/stable/distributed.checkpoint.html
+"""
+
+import hashlib
+import io
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO
+
+import torch
+from torch.distributed.checkpoint.default_planner import DefaultLoadPlanner, DefaultSavePlanner
+from torch.distributed.checkpoint.filesystem import FileSystemReader, FileSystemWriter, _StorageInfo
+from torch.distributed.checkpoint.metadata import (
+    ChunkStorageMetadata,
+    Metadata,
+    MetadataIndex,
+    TensorProperties,
+    TensorStorageMetadata,
+)
+from torch.distributed.checkpoint.planner import LoadPlan, ReadItem, SavePlan, TensorWriteData, WriteItem, WriteItemType
+from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
+from torch.distributed.checkpoint.storage import WriteResult
+
+from elaswave.base.device import Block
+from elaswave.base.encoding import Range
+from elaswave.errors import ConfigError
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.folders import KEY, METADATA, Manifest, write_file
+
+PATH = 5  # index in a row of a part's JSON file: name of the file with the tensor
+MASTER = "master"
+
+Span = tuple[str, int, int]  # name of a parameter, and its (start, stop) in global flat order
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Piece:
+    """A part of one stored tensor from `offset` on, and its data in a shard; `size` is that of the whole tensor."""
+
+    key: str
+    size: int
+    offset: int
+    tensor: torch.Tensor
+
+    @property
+    def index(self) -> MetadataIndex:
+        return MetadataIndex(self.key, [self.offset])
+
+
+def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str, torch.Tensor]) -> Iterator[Piece]:
+    """The parts of stored tensors that a shard has; `ranges` are global and ascending, `tensors` flat, by kind."""
+    local = 0
+    for first, last in ranges:
+        for name, start, stop in spans:
+            low, high = max(first, start), min(last, stop)
+            if low >= high:
+                continue
+            at = local + low - first
+            for kind, tensor in tensors.items():
+                key = f"model.{name}" if kind == MASTER else f"optim.{name}.{kind}"
+                yield Piece(key=key, size=stop - start, offset=low - start, tensor=tensor[at : at + high - low])
+        local += last - first
+
+
+def whole_pieces(buffers: Mapping[str, torch.Tensor]) -> list[Piece]:
+    """Buffers by name, each as one piece; a buffer that is not contiguous is copied."""
+    return [
+        Piece(key=f"buffer.{name}", size=one.numel(), offset=0, tensor=one.detach().reshape(-1))
+        for name, one in buffers.items()
+    ]
+
+
+def read_buffers(folder: Path, buffers: Mapping[str, torch.Tensor]) -> bool:
+    """Overwrite buffers with stored ones; false if the checkpoint has none of them, as older ones."""
+    found = {name: torch.empty_like(one, memory_format=torch.contiguous_format) for name, one in buffers.items()}
+    wanted = whole_pieces(found)
+    try:
+        stored = reader_of(folder).read_metadata().state_dict_metadata
+    except Exception as error:  # see `read_into`
+        raise ConfigError(KEY, str(folder), f"cannot be read ({error}); choose another checkpoint") from error
+    if not any(piece.key in stored for piece in wanted):
+        return False
+    read_into(folder, wanted)
+    for name, values in found.items():
+        buffers[name].detach().copy_(values)
+    return True
+
+
+def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
+    """Returns the number of bytes; OSError can also mean that others finished the checkpoint without this part."""
+    items = [
+        WriteItem(
+            index=piece.index,
+            type=WriteItemType.SHARD,
+            tensor_data=TensorWriteData(
+                chunk=ChunkStorageMetadata(torch.Size([piece.offset]), torch.Size([piece.tensor.numel()])),
+                properties=TensorProperties.create_from_tensor(piece.tensor),
+                size=torch.Size([piece.size]),
+            ),
+        )
+        for piece in shard
+    ]
+    writer = FileSystemWriter(folder)
+    plan = writer.prepare_global_plan([*[SavePlan([])] * part, SavePlan(items)])[
+        -1
+    ]  # its position in the list determines the file name
+    results = writer.write_data(plan, _Source(shard)).wait()
+    by_index = {piece.index: piece for piece in shard}
+    rows = [_row(by_index[result.index], result) for result in results]
+    write_file(folder / part_file(part), json.dumps(rows))
+    return sum(result.size_in_bytes for result in results)
+
+
+def _row(piece: Piece, result: WriteResult) -> list[object]:
+    where = result.storage_data
+    dtype = str(piece.tensor.dtype).removeprefix("torch.")
+    return [
+        *(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel()),
+        *(where.relative_path, where.offset, where.length),
+    ]
+
+
+def part_file(part: int) -> str:
+    return f"part-{part}.json"
+
+
+def finish(folder: Path, num_parts: int, writer_name: str) -> None:
+    """Write the metadata of all parts, which must be complete; workers that do so at the same time need own names."""
+    tensors: dict[str, TensorStorageMetadata] = {}
+    results: list[WriteResult] = []
+    for part in range(num_parts):
+        for key, dtype, size, offset, length, path, start, num_bytes in json.loads(
+            (folder / part_file(part)).read_text()
+        ):
+            properties = TensorProperties(dtype=getattr(torch, dtype))
+            entry = tensors.setdefault(key, TensorStorageMetadata(properties, torch.Size([size]), []))
+            entry.chunks.append(ChunkStorageMetadata(torch.Size([offset]), torch.Size([length])))
+            results.append(WriteResult(MetadataIndex(key, [offset]), num_bytes, _StorageInfo(path, start, num_bytes)))
+    aside = folder / f".{writer_name}"
+    aside.mkdir(exist_ok=True)
+    FileSystemWriter(aside).finish(Metadata(dict(tensors)), [results])
+    os.replace(aside / METADATA, folder / METADATA)
+    aside.rmdir()
+
+
+def reader_of(folder: Path) -> FileSystemReader:
+    if not folders.is_remote(folder):
+        return FileSystemReader(folder)
+    from torch.distributed.checkpoint._fsspec_filesystem import FsspecReader
+
+    return FsspecReader(str(folder))
+
+
+def read_into(folder: Path, shard: Sequence[Piece]) -> None:
+    """Fill a shard from a checkpoint of any layout; raises ConfigError if something is missing or damaged.
+
+    Its `.metadata` is unpickled, as torch does: load only checkpoints that you trust.
+    """
+    try:
+        _read_into(folder, shard)
+    except Exception as error:  # a damaged file can make torch's reader raise anything
+        raise ConfigError(KEY, str(folder), f"cannot be read ({error}); choose another checkpoint") from error
+
+
+def _read_into(folder: Path, shard: Sequence[Piece]) -> None:
+    reader = reader_of(folder)
+    metadata = reader.read_metadata()
+    reader.set_up_storage_reader(metadata, is_coordinator=True)
+    items, targets = [], {}
+    for piece in shard:
+        for item, target in _reads(metadata, piece):
+            targets[item.dest_index, item.storage_index] = target
+            items.append(item)
+    reader.read_data(LoadPlan(items), _Targets(targets)).wait()
+
+
+def _reads(metadata: Metadata, piece: Piece) -> Iterator[tuple[ReadItem, torch.Tensor]]:
+    stored = metadata.state_dict_metadata.get(piece.key)
+    if not isinstance(stored, TensorStorageMetadata) or stored.size != torch.Size([piece.size]):
+        raise ValueError(f"{piece.key} is missing or has another size")
+    if stored.properties.dtype != piece.tensor.dtype:
+        raise ValueError(f"{piece.key} is {stored.properties.dtype}, not {piece.tensor.dtype}")
+    here = ChunkStorageMetadata(torch.Size([piece.offset]), torch.Size([piece.tensor.numel()]))
+    items = create_read_items_for_chunk_list(piece.key, stored, [here])
+    if sum(item.lengths[0] for item in items) != piece.tensor.numel():
+        last = piece.offset + piece.tensor.numel()
+        raise ValueError(f"{piece.key} is incomplete: some of elements {piece.offset} to {last} are missing")
+    for item in items:
+        yield item, piece.tensor.narrow(0, item.dest_offsets[0], item.lengths[0])
+
+
+class _Source(DefaultSavePlanner):
+    def __init__(self, shard: Sequence[Piece]) -> None:
+        super().__init__()
+        self._tensors = {piece.index: piece.tensor for piece in shard}
+
+    def resolve_data(self, write_item: WriteItem) -> torch.Tensor | io.BytesIO:
+        return self._tensors[write_item.index].clone()  # torch.save would write the whole storage behind a view
+
+
+class _Targets(DefaultLoadPlanner):
+    def __init__(self, targets: Mapping[tuple[MetadataIndex, MetadataIndex], torch.Tensor]) -> None:
+        super().__init__()
+        self._targets = targets
+
+    def resolve_tensor(self, read_item: ReadItem) -> torch.Tensor:
+        return self._targets[read_item.dest_index, read_item.storage_index]
+
+    def commit_tensor(self, read_item: ReadItem, tensor: torch.Tensor) -> None:
+        """Does nothing: the tensor is in its place already."""
+
+
+# Every worker writes its part, and none waits for another: who finds all parts written finishes the checkpoint.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Part:
+    """One worker's part of a checkpoint, in the view `epoch`.
+
+    Attributes:
+        buffers: constant ones, and `files` by name, are written with the first part.
+        final: the folder, if it isn't the one for the step in `parent`.
+    """
+
+    parent: Path
+    index: int
+    epoch: int
+    spans: Sequence[Span]
+    ranges: Sequence[Range]
+    manifest: Manifest
+    keep: int
+    buffers: Mapping[str, torch.Tensor] = field(default_factory=dict)
+    files: Mapping[str, Callable[[IO[bytes]], object]] = field(default_factory=dict)
+    final: Path | None = None
+
+
+def write(part: Part, own: Block) -> folders.Outcome:
+    final = part.final or folders.complete(part.parent, part.manifest.step)
+    whole = whole_pieces(part.buffers) if part.index == 0 else []
+    shard = [*pieces(part.spans, part.ranges, own.tensors), *whole]
+    num_bytes, published = (_write_remote if folders.is_remote(final) else _write_local)(part, final, shard)
+    if published and part.keep:
+        folders.prune(final, part.keep)
+    return folders.Outcome(step=part.manifest.step, num_bytes=num_bytes, path=final if published else None)
+
+
+def _write_files(part: Part, folder: Path) -> None:
+    for name, content in part.files.items() if part.index == 0 else ():
+        write_file(folder / name, content)
+
+
+def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
+    aside, num_parts = folders.partial(part.parent, part.manifest.step, part.epoch), part.manifest.num_parts
+    aside.mkdir(parents=True, exist_ok=True)
+    _write_files(part, aside)
+    num_bytes = write_part(aside, part.index, shard)
+    try:
+        if not all((aside / part_file(index)).exists() for index in range(num_parts)):
+            return num_bytes, False
+        finish(aside, num_parts, f"finish-{part.index}-{os.getpid()}")
+        write_file(aside / folders.FILE, part.manifest.text())
+        folders.sync(aside)
+    except FileNotFoundError:  # another worker has finished the checkpoint already
+        if not final.exists():
+            raise
+        return num_bytes, False
+    return num_bytes, folders.publish(aside, final)
+
+
+def _write_remote(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
+    """The same for places without a rename, such as object stores.
+
+    `.metadata` refers to files in `data-<which state, by which members>/`. The manifest is written last; it makes the
+    checkpoint complete. Writing the same state again with the same members gives the same files, so a complete
+    checkpoint never changes.
+    """
+    text = part.manifest.text()
+    inside = f"data-{hashlib.sha256(f'{part.epoch} {text}'.encode()).hexdigest()[:12]}"
+    _write_files(part, final)
+    with folders.spool() as local:
+        num_bytes = write_part(local, part.index, shard)
+        listing = local / part_file(part.index)
+        rows = json.loads(listing.read_text())
+        for row in rows:
+            row[PATH] = f"{inside}/{row[PATH]}"
+        listing.write_text(json.dumps(rows))
+        for file in (*(one for one in sorted(local.iterdir()) if one != listing), listing):
+            folders.put(file, final / inside / file.name)
+        parts = [part_file(one) for one in range(part.manifest.num_parts)]
+        if not all((final / inside / name).exists() for name in parts):
+            return num_bytes, False
+        if (final / folders.FILE).exists():
+            if (final / folders.FILE).read_text() == text:
+                return num_bytes, False  # another worker has finished the checkpoint already
+            (final / folders.FILE).unlink()  # it is of an earlier run, and its files are about to be replaced
+        for name in parts:
+            (local / name).write_text((final / inside / name).read_text())
+        finish(local, len(parts), "finish")
+        (local / folders.FILE).write_text(text)
+        for name in (METADATA, folders.FILE):
+            folders.put(local / name, final / name)
+    return num_bytes, True

@@ -1,0 +1,202 @@
+"""Digests that prove that two holders have the same state, however it is divided.
+
+Elements are placed in 64-bit words by their global position, two float32 in each. The digest of a set of elements is
+the sum of word * weight(position, tensor name) modulo 2**64, where missing elements count as zero: a multilinear hash
+(Carter and Wegman, https://doi.org/10.1016/0022-0000(79)90044-8; Lemire and Kaser, https://arxiv.org/abs/1202.4961). So
+the digests of any parts add up to the digest of the whole, even if a word is divided. Weights are odd and therefore
+invertible, so a change of a single element always changes the digest.
+"""
+
+import hashlib
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from functools import cache, lru_cache
+
+import numpy as np
+import torch
+
+from elaswave.base.device import Owed, Read, begin_to_fetch, fetch_all, mark, settle
+from elaswave.base.kernels import in_torch
+from elaswave.base.kernels.loops import weigh, weigh_all
+
+BLOCK = 1 << 16
+"""Positions that share a multiplier; their table of weights (at most 512 KiB) stays in the second-level cache."""
+
+_MASK = (1 << 64) - 1
+
+
+def flat(tensor: torch.Tensor) -> torch.Tensor:
+    """The elements of a tensor in order of index, without gaps; of complex ones, the real and the imaginary parts."""
+    tensor = tensor.detach()
+    return (torch.view_as_real(tensor.resolve_conj()) if tensor.is_complex() else tensor).contiguous().view(-1)
+
+
+def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor]) -> int:
+    """Digest of the elements in `ranges`, in [0, 2**64); element i of each flat tensor is their i-th element."""
+    key, total = tuple(ranges), 0
+    for name, tensor in tensors.items():
+        pieces, size = _pieces(key, tensor.dtype.itemsize)
+        if tensor.numel() != size:
+            raise ValueError(f"{name} has {tensor.numel()} elements, its ranges have {size}")
+        total += _kind_weight(name) * weigh(tensor, pieces, _table())
+    return total & _MASK
+
+
+def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
+    """Digest of flat tensors that all begin at position 0, on any device; `read` waits for the device once."""
+    return weighed(tensors, read).total
+
+
+def weighed(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
+    """As `digest_of_all`, without waiting: it is the `total` of the result."""
+    found, here = Digests(read), {name: one for name, one in tensors.items() if one.is_cpu}
+    found.add("", None, {name: one for name, one in tensors.items() if not one.is_cpu})
+    if here:  # in one call
+        pieces, owners = _pieces_of_all(tuple((name, one.numel(), one.itemsize) for name, one in here.items()))
+        found.note("", weigh_all(list(here.values()), pieces, owners, _table()))
+    return found
+
+
+class Digests:
+    """Several digests of tensors on any device, which the host reads all at once."""
+
+    def __init__(self, read: Read = fetch_all) -> None:
+        self._read = read
+        self._here: dict[Hashable, int] = {}
+        self._found: list[tuple[Hashable, Sequence[str], torch.Tensor]] = []
+        self._copied: tuple[torch.Tensor, torch.Event] | None = None
+
+    def note(self, key: Hashable, value: int) -> None:
+        self._here[key] = (self._here.get(key, 0) + value) & _MASK
+
+    def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Add up digests of flat tensors, see `digest`; without `ranges`, they are whole."""
+        pieces = list[tuple[str, torch.Tensor, int, torch.Tensor]]()
+        for name, tensor in tensors.items():
+            own, local = [(0, tensor.numel())] if ranges is None else ranges, 0
+            if tensor.is_cpu:
+                self.note(key, digest(own, {name: tensor}))
+                continue
+            for start, stop in own:
+                if start < stop:
+                    blocks = _blocks_on(tensor.device, start // BLOCK, -(-stop // BLOCK))
+                    pieces.append((name, tensor[local : local + stop - start], start, blocks))
+                local += stop - start
+        if pieces:
+            names, parts, starts, blocks = zip(*pieces, strict=True)
+            found = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
+            self._found.append((key, names, found))
+
+    def owed(self) -> list[Owed]:
+        """What `results` would wait for; the host can read it together with other values."""
+        return [(torch.cat([one for *_, one in self._found]), self._take)] if self._found else []
+
+    def _take(self, values: torch.Tensor) -> None:
+        found, self._found = self._found, []
+        places = [(key, name) for key, names, _ in found for name in names]
+        for (key, name), value in zip(places, values.tolist(), strict=True):
+            self.note(key, _kind_weight(name) * value)
+
+    def begin(self) -> None:
+        """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""
+        for found, _ in self.owed():
+            self._copied = begin_to_fetch(found), mark(found.device)
+
+    @property
+    def are_known(self) -> bool:
+        return not self._found or (self._copied is not None and self._copied[1].query())
+
+    def results(self) -> dict[Hashable, int]:
+        """Waits for the device, if they have not been read."""
+        if self._copied is not None:
+            (values, arrived), self._copied = self._copied, None
+            arrived.synchronize()
+            self._take(values)
+        settle(self.owed(), self._read)
+        return dict(self._here)
+
+    @property
+    def total(self) -> int:
+        return combine(self.results().values())
+
+
+@lru_cache(maxsize=16)
+def _table_on(device: torch.device) -> torch.Tensor:
+    return _table().to(device)
+
+
+@lru_cache(maxsize=1 << 12)
+def _blocks_on(device: torch.device, first: int, last: int) -> torch.Tensor:
+    weights = np.array([_block_weight(block) for block in range(first, last)], np.uint64)
+    return torch.from_numpy(weights.view(np.int64)).to(device)
+
+
+def combine(digests: Iterable[int]) -> int:
+    return sum(digests) & _MASK
+
+
+@lru_cache(maxsize=256)
+def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
+    """Ranges cut at blocks, as `loops.weigh` needs them for elements of this size; and the number of elements."""
+    pieces, local = [], 0
+    for start, stop in ranges:
+        while start < stop:
+            block, low = divmod(start, BLOCK)
+            size = min(stop - start, BLOCK - low)
+            pieces.append([_block_weight(block), *(itemsize * at for at in (low, local, local + size))])
+            start, local = start + size, local + size
+    return torch.from_numpy(np.array(pieces, np.uint64).reshape(-1, 4).view(np.int64)), local
+
+
+@lru_cache(maxsize=16)
+def _pieces_of_all(shapes: tuple[tuple[str, int, int], ...]) -> tuple[np.ndarray, np.ndarray]:
+    """Whole tensors, given by name, size and bytes per element, as `loops.weigh_all` needs them."""
+    found = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
+    for (name, _, _), pieces in zip(shapes, found, strict=True):
+        pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
+    return np.concatenate(found), np.repeat(np.arange(len(shapes)), [len(pieces) for pieces in found])
+
+
+def _mix(value: np.ndarray) -> np.ndarray:
+    """splitmix64 (https://doi.org/10.1145/2714064.2660195) of every uint64."""
+    value = value + np.uint64(0x9E3779B97F4A7C15)
+    value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return value ^ (value >> np.uint64(31))
+
+
+@cache
+def _table() -> torch.Tensor:
+    """Odd weights of the words in a block, (BLOCK,) int64; only some are used if a word holds several elements."""
+    return torch.from_numpy((_mix(np.arange(BLOCK, dtype=np.uint64)) | np.uint64(1)).view(np.int64))
+
+
+@lru_cache(maxsize=1 << 16)
+def _block_weight(block: int) -> int:
+    return int(_mix(np.array([block ^ 0x5851F42D4C957F2D], np.uint64))[0]) | 1
+
+
+@cache
+def _kind_weight(name: str) -> int:
+    return int.from_bytes(hashlib.sha256(name.encode()).digest()[:8], "little") | 1
+
+
+# Values that may differ by rounding, such as those that other processors have drawn, leave similar impressions.
+
+SAMPLED = 64  # elements of a unit that are compared, to save time
+TOLERANCE = 1e-3
+
+
+def impression(values: torch.Tensor) -> tuple[int, int]:
+    """Sum and absolute sum of some elements, as bits of float64; zeros when it is empty."""
+    some = values[:: max(1, values.numel() // SAMPLED)].double()
+    total, size = torch.stack([some.sum(), some.abs().sum()]).view(torch.int64).tolist()
+    return total, size
+
+
+def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
+    table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
+    for unit, rows in enumerate(table.unbind(1)):
+        made = rows[rows[:, 1] > 0]
+        if len(made) and (made[:, 0] - made[0, 0]).abs().max() > TOLERANCE * made[:, 1].max():
+            return unit
+    return None

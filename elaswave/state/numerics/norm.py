@@ -1,0 +1,111 @@
+"""The norm of a sharded gradient, with the same bits however it is sharded; and gradient clipping."""
+
+import math
+from collections.abc import Sequence
+from functools import lru_cache
+
+import numpy as np
+import torch
+
+from elaswave.base.encoding import CHUNK
+from elaswave.base.kernels import in_torch, loops
+from elaswave.config import Optimizer, Rates
+from elaswave.errors import NumericsError
+
+LIMB_BITS = 40
+FIRST_LIMB_BITS = 16
+LIMBS = 4
+TOP = 2.0**36  # the first limb is used only for sums of squares from here on
+SQUARES_BOUND = 2.0**76
+"""Upper bound of the sum of squares, so that the added limbs of up to 1024 shards cannot overflow."""
+
+
+def square_sums(shard: torch.Tensor, ranges: Sequence[tuple[int, int]]) -> torch.Tensor:
+    """Sum of squares of every chunk, (chunks,) float64, of float32 elements or fixed-point sums of them as int64.
+
+    Each of the global `ranges` begins a whole number of chunks after the start of its layer, and has whole chunks or
+    ends with the layer.
+    """
+    starts = _chunk_starts(tuple(ranges))
+    if not len(starts):
+        return torch.empty(0, dtype=torch.float64)
+    if not shard.is_cpu:
+        return in_torch.square_sums(shard, starts)
+    return torch.from_numpy(loops.square_sums(shard, starts))
+
+
+def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
+    """`square_sums`, on the host, as four integers, whose totals over all shards don't depend on where these are cut.
+
+    Squares are summed in float64 over fixed chunks, which are never divided. Each chunk's sum is then split, without
+    rounding, into integers worth 2**24, 2**-16, 2**-56 and 2**-96. Elements count as if multiplied by 2**exponent.
+    Raises NumericsError if the gradient is infinite or NaN, or the sum reaches `SQUARES_BOUND`.
+    """
+    if not len(squares):
+        return (0,) * LIMBS
+    with np.errstate(invalid="ignore"):
+        rest = np.ldexp(squares.numpy(), FIRST_LIMB_BITS + 2 * exponent)
+    if not (total := rest.sum()) < np.ldexp(SQUARES_BOUND, FIRST_LIMB_BITS):
+        if math.isfinite(total):
+            raise _norm_error()
+        problem = "the gradient is nan or infinite in some element, though all losses are finite"
+        fix = "lower optimizer.lr. With training.numerics = 'exact' the error names the parameter and its samples"
+        raise NumericsError(f"{problem}; {fix}")
+    limbs = [0]
+    if total >= np.ldexp(TOP, FIRST_LIMB_BITS):
+        whole = np.floor(np.ldexp(rest, -LIMB_BITS))
+        limbs = [int(whole.astype(np.int64).sum())]
+        rest = rest - np.ldexp(whole, LIMB_BITS)
+    for _ in range(LIMBS - 1):
+        whole = np.floor(rest)
+        limbs.append(int(whole.astype(np.int64).sum()))
+        rest = np.ldexp(rest - whole, LIMB_BITS)
+    for place in range(LIMBS - 1, 0, -1):  # carry, so that the limbs of many shards can be added
+        carried, limbs[place] = divmod(limbs[place], 1 << LIMB_BITS)
+        limbs[place - 1] += carried
+    return tuple(limbs)
+
+
+@lru_cache(maxsize=16)
+def _chunk_starts(ranges: tuple[tuple[int, int], ...]) -> torch.Tensor:
+    starts: list[int] = []
+    local = 0
+    for start, stop in ranges:
+        starts.extend(range(local, local + stop - start, CHUNK))
+        local += stop - start
+    return torch.tensor(starts, dtype=torch.int64)
+
+
+def norm_from_limbs(limbs: Sequence[int], exponent: int = 0) -> float:
+    """Root of the sum of squares, from limbs that were added over all shards; raises as `limbs_of` does."""
+    total = 0
+    for limb in limbs:
+        total = (total << LIMB_BITS) + limb
+    squares = total / (1 << (FIRST_LIMB_BITS + (LIMBS - 2) * LIMB_BITS))
+    if squares >= SQUARES_BOUND:
+        raise _norm_error()
+    return math.ldexp(math.sqrt(squares), -exponent)
+
+
+def _norm_error() -> NumericsError:
+    return NumericsError(f"the gradient's norm is not below {math.sqrt(SQUARES_BOUND):g}; lower optimizer.lr")
+
+
+def clip_scale(norm: float, clip_norm: float) -> float:
+    """Factor that scales a gradient of this norm down to `clip_norm`; 1 if it is smaller, or clipping is off."""
+    return 1.0 if clip_norm == 0.0 or norm <= clip_norm else clip_norm / norm
+
+
+def learning_rate(step: int, config: Optimizer, steps: int) -> float:
+    end = None if config.schedule is Rates.CONSTANT else config.min_lr
+    return rate_at(step, steps, peak=config.lr, end=end, warmup_steps=config.warmup_steps)
+
+
+def rate_at(step: int, steps: int, *, peak: float, end: float | None, warmup_steps: int) -> float:
+    """Linear warm-up to `peak`, then a cosine that reaches `end` at the last step; None keeps the peak."""
+    if step <= warmup_steps:
+        return peak * step / warmup_steps
+    if end is None:
+        return peak
+    share = (step - warmup_steps) / max(1, steps - warmup_steps)
+    return end + (peak - end) * 0.5 * (1.0 + math.cos(math.pi * share))

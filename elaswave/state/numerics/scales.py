@@ -1,0 +1,149 @@
+"""The scales of exact sums: the power of two by which a parameter's gradients are multiplied before rounding.
+
+If a gradient doesn't fit its scale, all members compute the step again with another one. For the rest there are two
+rules. A loop of one's own derives every scale from the largest gradient of the last step, which its workers exchange in
+any case. For layers all scales begin with 1, and change only if a gradient doesn't fit: members know no more than that
+from the vote of the step. Either way scales are the same on any number of workers.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Self
+
+import numpy as np
+
+from elaswave.base.device import SCALES, Scalars
+from elaswave.base.kernels.in_torch import FRACTION_BITS
+
+BOUND = 128.0
+"""Scaled gradients of one micro-batch must stay below this: a float64 next to 1.5 * 2**8 has its last bit at 2**-44."""
+SMALLEST = 2.0**-22
+"""The largest scaled gradient of a parameter should reach this: from here on, float32 loses nothing that matters."""
+COMPACT_BITS = 24  # fractional bits of compact sums, which are int32
+COMPACT_RANGE = 15  # bits between the bound and the smallest acceptable value of a parameter's largest gradient there
+ROOM_BITS = 5  # distance in bits between the bound and the gradient from which a new scale is derived
+
+
+def bound_of(num_micro_batches: int) -> float:
+    """Upper bound for scaled gradients, so that their sum over all micro-batches of a step cannot overflow."""
+    return min(BOUND, 2.0 ** (63 - FRACTION_BITS) / max(1, num_micro_batches))
+
+
+def compact_limits(num_micro_batches: int) -> tuple[float, float]:
+    """The same for compact sums, and what a parameter's largest gradient should reach there.
+
+    A bit remains free, as rounding can add half a unit for each micro-batch.
+    """
+    bound = 2.0 ** (30 - COMPACT_BITS) / max(1, num_micro_batches)
+    return bound, bound * 2.0**-COMPACT_RANGE
+
+
+def top_of(magnitude: float) -> int:
+    return math.frexp(magnitude)[1] if magnitude else ABSENT
+
+
+def exponent_for(top: int, bound: float) -> int:
+    return math.frexp(bound)[1] - 1 - ROOM_BITS - top
+
+
+# -- for layers ----------------------------------------------------------------------------------------------------
+
+QUIET_BITS = -20
+"""No scale becomes larger than 1 while any gradient of the model reaches this power of two. Next to such a gradient,
+tiny gradients of other parameters are mostly rounding errors around zero, as for a bias before a norm."""
+NEAR_BITS, SMALL_BITS = -17, -12
+"""When scales change, gradients below 2**NEAR_BITS are moved just below 2**SMALL_BITS: room on both sides."""
+CHANGES, STEPS_PER_CHANGE = 32, 32
+"""For gradients that are too small, a step is computed again only while there were fewer than CHANGES changes, plus one
+per STEPS_PER_CHANGE steps: if gradients keep jumping, the precision of the smallest isn't worth the time."""
+ABSENT = -(1 << 20)  # stands for the exponent of a gradient that is zero
+UNLIMITED = 1 << 20  # larger than any scale's exponent
+SQUARE, COUNT = "square.", "changes"
+
+Exponents = Mapping[int, int]  # by index of the parameter; 0 if missing
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scales:
+    """Scales of a job for layers, part of its state; `squares`: for squared gradients, which some steps sum instead."""
+
+    gradients: Exponents
+    squares: Exponents
+    changes: int = 0
+
+    def of(self, *, squared: bool) -> Exponents:
+        return self.squares if squared else self.gradients
+
+    def to_scalars(self) -> dict[str, int]:
+        if not self.changes:
+            return {}
+        gradients = {f"{SCALES}{index}": exponent for index, exponent in self.gradients.items()}
+        squares = {f"{SCALES}{SQUARE}{index}": exponent for index, exponent in self.squares.items()}
+        return {**gradients, **squares, f"{SCALES}{COUNT}": self.changes}
+
+    @classmethod
+    def from_scalars(cls, scalars: Scalars) -> Self:
+        """States of older releases have none."""
+        stored = ((name.removeprefix(SCALES), value) for name, value in scalars.items() if name.startswith(SCALES))
+        found = {name: int(value or 0) for name, value in stored}
+        changes = found.pop(COUNT, 0)
+        squares = {int(name.removeprefix(SQUARE)): found[name] for name in found if name.startswith(SQUARE)}
+        gradients = {int(name): value for name, value in found.items() if not name.startswith(SQUARE)}
+        return cls(gradients=gradients, squares=squares, changes=changes)
+
+    def common(self, num_parameters: int, *, squared: bool) -> int:
+        exponents = self.of(squared=squared)
+        lowest = min(exponents.values(), default=0)
+        return lowest if len(exponents) == num_parameters else min(lowest, 0)
+
+    def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
+        """New scales, which the gradients of a step fit; `tops`: per parameter, `top_of` its largest gradient."""
+        exponents, highest = dict(self.of(squared=squared)), math.frexp(bound)[1] - 1
+        limit = _limit(quiet=max(tops, default=0) <= QUIET_BITS, squared=squared)
+        for index, top in enumerate(tops):
+            at = top + exponents.get(index, 0)
+            if top != ABSENT and at > highest:
+                exponents[index] = exponent_for(top, bound)
+            elif top != ABSENT and at <= NEAR_BITS and exponents.get(index, 0) < limit:
+                exponents[index] = min(SMALL_BITS - top, limit)
+        exponents, changes = {index: exponent for index, exponent in exponents.items() if exponent}, self.changes + 1
+        if squared:
+            return Scales(gradients=self.gradients, squares=exponents, changes=changes)
+        return Scales(gradients=exponents, squares=self.squares, changes=changes)
+
+
+def _limit(*, quiet: bool, squared: bool) -> int:
+    """Exponent of the largest scale for gradients; squares get no more than 1, as they don't need precision."""
+    return UNLIMITED if quiet and not squared else 0
+
+
+FIRST = Scales(gradients={}, squares={})  # the scales at the start of every job: all are 1
+
+COUNTS = 2  # integers in a vote that concern all parameters; each parameter has another one
+ENOUGH = 1 << 32
+"""Added to a parameter's integer by each member whose gradient is large enough; each that has one at all adds 1."""
+
+
+def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num_parameters: int) -> np.ndarray:
+    """How well a member's gradients fit their scales, as integers that can be added over all members.
+
+    The first one counts gradients that are too large, the second those that are not small before scaling.
+    """
+    found = np.fromiter(largest.values(), np.float64, len(largest))
+    scaled = np.ldexp(found, [exponents.get(index, 0) for index in largest]) if exponents else found
+    numbers = np.zeros(COUNTS + num_parameters, np.int64)
+    numbers[:COUNTS] = np.count_nonzero(scaled >= bound), np.count_nonzero(found >= 2.0**QUIET_BITS)
+    numbers[COUNTS + np.fromiter(largest, np.int64, len(largest))] = (scaled > 0) + ENOUGH * (scaled >= SMALLEST)
+    return numbers
+
+
+def decode(total: Sequence[int], exponents: Exponents, *, squared: bool) -> tuple[bool, bool]:
+    """Whether some gradient is too large; and whether those of a parameter are too small, and another scale helps."""
+    limit = _limit(quiet=not total[1], squared=squared)
+    small = [index for index, number in enumerate(total[COUNTS:]) if 0 < number < ENOUGH]
+    return total[0] > 0, any(exponents.get(index, 0) < limit for index in small)
+
+
+def computes_again(too_large: bool, too_small: bool, changes: int, step: int) -> bool:
+    return too_large or (too_small and changes < CHANGES + step // STEPS_PER_CHANGE)

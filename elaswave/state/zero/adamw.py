@@ -1,0 +1,104 @@
+"""AdamW (https://arxiv.org/abs/1711.05101) in one pass over memory, with the same bits wherever shards are cut.
+
+torch's fused AdamW is as fast, but computes the last elements of a tensor, which don't fill a vector register,
+differently from the rest: which elements those are depends on the shard's bounds. torch's plain AdamW takes eight
+passes.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from elaswave.base.kernels import loops
+
+MOMENTS = ("exp_avg", "exp_avg_sq")
+KEEP = {"scale": 0.0, "decay": 1.0, "first_weight": 0.0, "second_decay": 1.0, "second_weight": 0.0}
+KEEP |= {"root": 1.0, "eps": 1.0, "rate": 0.0}  # factors of an update that changes nothing
+Shard = tuple[torch.Tensor, Mapping[str, torch.Tensor], torch.Tensor | None]
+"""Values of parameters, their state per element, and their gradient; all flat, or all in the parameter's shape."""
+
+
+class AdamW(torch.optim.Optimizer):
+    """AdamW (decoupled weight decay) for float32 parameters on CPU; its state has the names and shapes of torch's.
+
+    Results differ from those of `torch.optim.AdamW` in the last place of some elements: torch fuses multiplication and
+    addition in the mean, and in some elements of the mean of squares, and the square root that it uses isn't always
+    correctly rounded. Here every operation is rounded by itself, the same on every machine.
+    """
+
+    def __init__(
+        self,
+        params: Iterable[Any],
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.999),
+        eps: float = 1e-8,
+        weight_decay: float = 1e-2,
+    ) -> None:
+        """Arguments as of `torch.optim.AdamW`."""
+        super().__init__(params, {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay})
+
+    @torch.no_grad()
+    def step(self, closure: Callable[[], float] | None = None) -> float | None:  # type: ignore[override]
+        loss = None
+        if closure is not None:
+            with torch.enable_grad():
+                loss = closure()
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                if parameter.grad is not None:
+                    one = (parameter, self._state_of(parameter), parameter.grad)
+                    own, everything = {**group, "params": [parameter]}, torch.tensor([[0, parameter.numel()]])
+                    self._update(one, one, everything, own, 1.0)
+        return loss
+
+    @torch.no_grad()
+    def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
+        """Update a shard of many parameters at once, without changing its input.
+
+        Args:
+            before: input; the gradient may be fixed-point sums.
+            after: output; a gradient tensor there, if any, receives the scaled gradient.
+            stretches: the elements of each parameter group, (s, 2) int64 begin and end, whose first parameter holds the
+                step count for all of it. One more entry, if there is one, has the elements of no group: they are copied
+                unchanged.
+        """
+        count = len(self.param_groups)
+        for group, some in zip(self.param_groups, stretches[:count], strict=True):
+            self._update(before, after, some, group, scale)
+        for some in stretches[count:]:
+            loops.adamw(_tensors(before), _tensors(after), some, **KEEP)
+
+    def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
+        state = self.state[parameter]
+        if not state:
+            state["step"] = torch.tensor(0.0, dtype=torch.float32)
+            state.update((moment, torch.zeros_like(parameter)) for moment in MOMENTS)
+        return state
+
+    def _update(
+        self, before: Shard, after: Shard, stretches: torch.Tensor, group: Mapping[str, Any], scale: float
+    ) -> None:
+        counted = self._state_of(group["params"][0])
+        counted["step"].add_(1)
+        step, (beta1, beta2), lr = counted["step"].item(), group["betas"], float(group["lr"])
+        loops.adamw(
+            _tensors(before),
+            _tensors(after),
+            stretches,
+            scale=scale,
+            decay=1 - lr * group["weight_decay"],
+            first_weight=1 - beta1,
+            second_decay=beta2,
+            second_weight=1 - beta2,
+            root=math.sqrt(1 - beta2**step),
+            eps=group["eps"],
+            rate=lr / (1 - beta1**step),
+        )
+
+
+def _tensors(of: Shard) -> tuple[torch.Tensor, ...]:
+    values, state, gradient = of
+    moments = (state[moment] for moment in MOMENTS)
+    return (values, *moments) if gradient is None else (values, *moments, gradient)

@@ -1,0 +1,277 @@
+"""How optimizer state is divided into shards.
+
+Interleaved, as in ElasWave (https://arxiv.org/abs/2510.00606): every unit is divided separately, so that moving a layer
+needs only disjoint rank-to-rank transfers, and no other state moves. Contiguous, as in ZeRO
+(https://arxiv.org/abs/1910.02054): the flat buffer of all units that the same members hold is divided. In both, members
+are in ascending order within every unit, so layouts for similar numbers of members overlap.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+import numpy as np
+
+from elaswave.base.encoding import CHUNK, Range, Ranges, count, intersect, join
+from elaswave.config import ZeroLayout
+
+Bucket = tuple[tuple[int, ...], tuple[int, ...]]  # units, and the members that share them; both ascending
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Layout:
+    """Which member owns which elements; `shards` follow from the other attributes, all of which JSON can represent.
+
+    The local order of a bucket is that of the flat buffer that its members reduce: its units, concatenated.
+
+    Attributes:
+        chunk: shards begin at multiples of it inside a unit.
+        buckets: every unit is in exactly one, and is divided among its members.
+        shards: per member, its (start, stop) ranges in global flat order, ascending, not empty, each inside one unit.
+    """
+
+    unit_sizes: tuple[int, ...]
+    num_shards: int
+    kind: ZeroLayout
+    chunk: int
+    buckets: tuple[Bucket, ...]
+    shards: tuple[Ranges, ...]
+
+    @property
+    def num_elements(self) -> int:
+        return sum(self.unit_sizes)
+
+    def ranges(self, shard: int) -> Ranges:
+        return self.shards[shard]
+
+    def size(self, shard: int) -> int:
+        return count(self.shards[shard])
+
+    def spans(self, bucket: int) -> tuple[Ranges, ...]:
+        """Per member of a bucket, its (start, stop) ranges in the bucket's local order; adjacent ranges are merged."""
+        units, members = self.buckets[bucket]
+        offsets = _offsets(self.unit_sizes)
+        begins = dict(zip(units, _offsets([self.unit_sizes[unit] for unit in units]), strict=False))
+        found = []
+        for member in members:
+            moved = []
+            for start, stop in self.shards[member]:
+                unit = bisect_right(offsets, start) - 1
+                if unit in begins:
+                    moved.append((start - offsets[unit] + begins[unit], stop - offsets[unit] + begins[unit]))
+            found.append(join(moved))
+        return tuple(found)
+
+    def pieces(self, shard: int) -> tuple[tuple[int, Ranges], ...]:
+        """By number of the bucket, where a member's spans of each of its buckets are in its shard."""
+        offsets = _offsets(self.unit_sizes)
+        found = {number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members}
+        number_of = {unit: number for number in found for unit in self.buckets[number][0]}
+        local = 0
+        for start, stop in self.shards[shard]:
+            found[number_of[bisect_right(offsets, start) - 1]].append((local, local + stop - start))
+            local += stop - start
+        return tuple((number, join(ranges)) for number, ranges in found.items())
+
+
+def _offsets(sizes: Iterable[int]) -> list[int]:
+    return list(accumulate(sizes, initial=0))
+
+
+def cut(
+    unit_sizes: Sequence[int],
+    num_shards: int,
+    kind: ZeroLayout | str = ZeroLayout.INTERLEAVED,
+    chunk: int = CHUNK,
+    buckets: Sequence[tuple[Sequence[int], Sequence[int]]] | None = None,
+) -> Layout:
+    """Assign every element to exactly one shard; by default there is one bucket with everything.
+
+    Interleaved: how a unit is divided depends only on the number of members of its bucket, not on other units there. So
+    a unit that joins or leaves a bucket moves no others. Per run of adjacent units in a bucket, a member's part differs
+    from an equal share by less than four chunks, and by less than two if all units are in one bucket.
+    Contiguous: it differs by less than two chunks over a whole bucket.
+    """
+    if num_shards < 1 or chunk < 1 or any(size < 0 for size in unit_sizes):
+        raise ValueError(f"cannot cut units {tuple(unit_sizes)} into {num_shards} shards by chunks of {chunk}")
+    sizes = np.asarray(unit_sizes, np.int64)
+    offsets = np.concatenate(([0], np.cumsum(sizes)))
+    kind = ZeroLayout(kind)
+    chosen = _checked(buckets, len(sizes), num_shards)
+    whole = {}
+    if kind is ZeroLayout.INTERLEAVED:
+        whole = {ways: _interleaved(sizes, offsets, ways, chunk) for ways in {len(members) for _, members in chosen}}
+    shards: list[list[Range]] = [[] for _ in range(num_shards)]
+    for units, members in chosen:
+        index, ways = np.array(units, np.int64), len(members)
+        bounds = whole[ways][index] if whole else _contiguous(sizes[index], offsets[index], ways, chunk)
+        for place, member in enumerate(members):
+            starts, stops = bounds[:, place], bounds[:, place + 1]
+            some = stops > starts
+            shards[member] += zip(starts[some].tolist(), stops[some].tolist(), strict=True)
+    return Layout(
+        unit_sizes=tuple(sizes.tolist()),
+        num_shards=num_shards,
+        kind=kind,
+        chunk=chunk,
+        buckets=chosen,
+        shards=tuple(tuple(sorted(ranges)) for ranges in shards),
+    )
+
+
+def _checked(
+    buckets: Sequence[tuple[Sequence[int], Sequence[int]]] | None, num_units: int, num_shards: int
+) -> tuple[Bucket, ...]:
+    if buckets is None:
+        return ((tuple(range(num_units)), tuple(range(num_shards))),)
+    found = tuple((tuple(units), tuple(members)) for units, members in buckets)
+    ascending = all(list(part) == sorted(set(part)) for bucket in found for part in bucket)
+    known = all(members and members[0] >= 0 and members[-1] < num_shards for _, members in found)
+    if not ascending or not known or sorted(unit for units, _ in found for unit in units) != list(range(num_units)):
+        raise ValueError(
+            f"cannot cut {num_units} units over {num_shards} members by {found}: every unit must be in exactly one "
+            "bucket, every bucket must have members, and both must ascend"
+        )
+    return found
+
+
+def _interleaved(sizes: np.ndarray, offsets: np.ndarray, ways: int, chunk: int) -> np.ndarray:
+    """Boundaries (units, ways + 1), global.
+
+    Rounding to chunks gives a shard too much or too little of one unit; this is corrected in the next unit, so the
+    error of a whole shard does not grow with the number of units.
+    """
+    bounds = np.empty((len(sizes), ways + 1), np.int64)
+    index = np.arange(ways + 1, dtype=np.int64)
+    before = np.zeros(ways + 1, np.int64)  # elements in front of each boundary, in the units done so far
+    for unit, size in enumerate(sizes.tolist()):
+        wanted = index * offsets[unit + 1] - ways * before  # in units of 1 / ways element
+        rounded = (2 * wanted + ways * chunk) // (2 * ways * chunk) * chunk
+        rounded = np.maximum.accumulate(np.minimum(np.maximum(rounded, 0), size))  # clip takes twice as long
+        rounded[0], rounded[-1] = 0, size
+        before += rounded
+        bounds[unit] = offsets[unit] + rounded
+    return bounds
+
+
+def _contiguous(sizes: np.ndarray, begins: np.ndarray, ways: int, chunk: int) -> np.ndarray:
+    """Boundaries (units, ways + 1), global: equal parts of the whole, each boundary rounded to the nearest chunk."""
+    if not len(sizes):
+        return np.empty((0, ways + 1), np.int64)
+    local = np.concatenate(([0], np.cumsum(sizes)))
+    wanted = np.arange(ways + 1, dtype=np.int64) * local[-1] // ways
+    unit = np.clip(np.searchsorted(local, wanted, side="right") - 1, 0, len(sizes) - 1)
+    inside = (2 * (wanted - local[unit]) + chunk) // (2 * chunk) * chunk
+    points = local[unit] + np.minimum(inside, sizes[unit])
+    points[-1] = local[-1]
+    return np.clip(points[None, :], local[:-1, None], local[1:, None]) + (begins - local[:-1])[:, None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Transfer:
+    """A range of global flat elements that one worker gives to another, or keeps; it is in a `shard` of the source."""
+
+    source: str
+    destination: str
+    shard: int
+    start: int
+    stop: int
+
+
+def route(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str]) -> tuple[Transfer, ...]:
+    """A source for every element of every new shard, ascending by element; adjacent ranges are merged.
+
+    A new owner that already has an element, as owner or in a copy, is its own source. Otherwise the least loaded of its
+    `holders` is chosen, for larger parts first.
+    """
+    if old.unit_sizes != new.unit_sizes:
+        raise ValueError("the two layouts cut different layers")
+    return _transfers(old, holders, owners, sorted(_numbered(new.shards)))
+
+
+def diff(old: Layout, new: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str]) -> tuple[Transfer, ...]:
+    return tuple(t for t in route(old, new, holders, owners) if t.source != t.destination)
+
+
+def supply(old: Layout, holders: Sequence[Sequence[str]], wanted: Mapping[str, Ranges]) -> tuple[Transfer, ...]:
+    """A source for everything that workers need, by worker and ascending, chosen as in `route`; needs may overlap."""
+    return _transfers(old, holders, tuple(wanted), _numbered(wanted.values()))
+
+
+def addends(held: Mapping[str, Ranges], wanted: Mapping[str, Ranges]) -> tuple[Transfer, ...]:
+    """Transfers of partial sums, which are each worker's part 0, to those that add them up."""
+    return tuple(
+        Transfer(source=source, destination=destination, shard=0, start=start, stop=stop)
+        for destination, needed in wanted.items()
+        for source, ranges in held.items()
+        for start, stop in join(intersect(ranges, needed))
+    )
+
+
+def _numbered(shards: Iterable[Ranges]) -> list[tuple[int, int, int]]:
+    return [(start, stop, number) for number, ranges in enumerate(shards) for start, stop in ranges if start < stop]
+
+
+def _transfers(
+    old: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str], wanted: Sequence[tuple[int, int, int]]
+) -> tuple[Transfer, ...]:
+    starts, stops, given, taken = _segments(old, wanted)
+    sources = _sources(stops - starts, given, taken, holders, owners)
+    merged: list[Transfer] = []
+    rows = zip(starts.tolist(), stops.tolist(), given.tolist(), taken.tolist(), strict=True)
+    first, last = 0, (-1, -1, -1)
+    for start, stop, shard, target in rows:
+        if last == (shard, target, start):
+            merged.pop()
+        else:
+            first = start
+        last = (shard, target, stop)
+        merged.append(
+            Transfer(source=sources[shard, target], destination=owners[target], shard=shard, start=first, stop=stop)
+        )
+    return tuple(merged)
+
+
+def _segments(
+    old: Layout, wanted: Sequence[tuple[int, int, int]]
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+    """The rows of `wanted`, split at the boundaries of old shards: starts, stops, old shards, and numbers."""
+    ranges = np.array(sorted(_numbered(old.shards)), np.int64).reshape(-1, 3)
+    rows = np.array(wanted, np.int64).reshape(-1, 3)
+    first = np.searchsorted(ranges[:, 0], rows[:, 0], side="right") - 1
+    sizes = np.searchsorted(ranges[:, 0], rows[:, 1], side="left") - first
+    row = np.repeat(np.arange(len(rows)), sizes)
+    index = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes) + first[row]
+    starts, stops = np.maximum(ranges[index, 0], rows[row, 0]), np.minimum(ranges[index, 1], rows[row, 1])
+    return starts, stops, ranges[index, 2], rows[row, 2]
+
+
+def _distinct(values: np.ndarray) -> np.ndarray:
+    """Sorted unique values; `np.unique` would import a module at its first use, during a recovery."""
+    ordered = np.sort(values)
+    return ordered[np.concatenate(([True], ordered[1:] != ordered[:-1]))] if len(ordered) else ordered
+
+
+def _sources(
+    sizes: np.ndarray, given: np.ndarray, taken: np.ndarray, holders: Sequence[Sequence[str]], owners: Sequence[str]
+) -> Mapping[tuple[int, int], str]:
+    width = int(taken.max(initial=0)) + 1
+    codes = given * width + taken
+    pairs = _distinct(codes)
+    index = np.searchsorted(pairs, codes)
+    weights = np.bincount(index, weights=sizes, minlength=len(pairs)).astype(np.int64)
+    sources: dict[tuple[int, int], str] = {}
+    load: dict[str, int] = {}
+    for i in np.lexsort((pairs, -weights)).tolist():
+        shard, target = divmod(int(pairs[i]), width)
+        able = holders[shard]
+        if not able:
+            raise ValueError(f"no worker has shard {shard}")
+        if owners[target] in able:
+            sources[shard, target] = owners[target]
+            continue
+        source = min(able, key=lambda worker: (load.get(worker, 0), able.index(worker)))
+        load[source] = load.get(source, 0) + int(weights[i])
+        sources[shard, target] = source
+    return sources

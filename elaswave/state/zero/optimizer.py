@@ -1,0 +1,407 @@
+"""Run any elementwise torch optimizer on one shard, with two buffers, so that a step can be rolled back.
+
+ZeRO stage 1 (https://arxiv.org/abs/1910.02054): master weights and optimizer state exist once over all owners. A step
+computes the next version in the other slot, and leaves the committed version unchanged; a commit switches the slots.
+"""
+
+import contextlib
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from itertools import chain, pairwise
+from typing import Any, Protocol, runtime_checkable
+
+import torch
+from torch import nn
+
+from elaswave.base.device import CPU, Scalars, Slot, Wait, allocate, pinned, touch
+from elaswave.base.encoding import Range, count, intersect, join
+from elaswave.base.kernels.loops import to_float
+from elaswave.errors import ConfigError
+from elaswave.state.zero.adamw import Shard
+from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover, fitted, marks, tiny
+
+Run = tuple[int, int]
+Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter with its part of every tensor of a slot
+
+
+@runtime_checkable
+class StepsShard(Protocol):
+    """An optimizer that can step a whole shard at once, without changing its input."""
+
+    def step_shard(self, before: Shard, after: Shard, stretches: Sequence[torch.Tensor], scale: float) -> None:
+        """See `AdamW.step_shard`; the optimizer's groups have one parameter each, which only holds the scalars."""
+        ...
+
+
+def runs(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
+    """Local (first, last) parts of a shard, given by its ascending global ranges, that are inside some global spans."""
+    found: list[Run] = []
+    inside, local = deque(intersect(ranges, spans)), 0
+    for start, stop in ranges:
+        while inside and inside[0][0] < stop:
+            first, last = inside.popleft()
+            found.append((local + first - start, local + last - start))
+        local += stop - start
+    return join(found)
+
+
+def as_float(gradient: torch.Tensor) -> torch.Tensor:
+    """A reduced gradient as float32, converted if it is fixed-point sums."""
+    if gradient.dtype is not torch.int64:
+        return gradient
+    found = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
+    to_float(gradient, found)
+    return found
+
+
+class ShardedOptimizer:
+    """One shard of the optimizer.
+
+    Args:
+        ranges: ascending global element ranges of the shard; all flat tensors here are in their order.
+        slots: two to work on, instead of new ones; `select` chooses the version to step from.
+        allocate: (elements, dtype) -> zeroed memory.
+
+    Attributes:
+        stretches: per parameter group (s, 2) int64, the (first, last) parts of the shard that belong to it; and a last
+            entry with frozen elements, if the model has any.
+    """
+
+    def __init__(
+        self,
+        rule: Rule,
+        ranges: Sequence[Range],
+        slots: Sequence[Slot] = (),
+        *,
+        allocate: Callable[..., torch.Tensor] = allocate,
+    ) -> None:
+        self.rule, self.ranges, self.num_elements = rule, tuple(ranges), count(ranges)
+        self._slots = list(slots) or [Slot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
+        self._places, self._current = self._make_places(), 0
+        found = [runs(self.ranges, spans) for spans in rule.groups.spans]
+        # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
+        self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in found]
+        for sentinel in self._sentinels:
+            sentinel.grad = torch.zeros(1, dtype=torch.float32)
+        in_place = not isinstance(rule.make_optimizer([[one] for one in self._sentinels]), StepsShard)
+        rest = [runs(self.ranges, rule.groups.rest)] if rule.groups.rest else []
+        self.stretches = [torch.tensor(some, dtype=torch.int64).view(-1, 2) for some in (*found, *rest)]
+        master = self._places[0].tensors[MASTER]
+        self._parameters = [
+            [(nn.Parameter(master[first:last]), first, last) for first, last in some if in_place] for some in found
+        ]
+        self._views = [self._views_of(place) for place in self._places]
+        self._optimizer: torch.optim.Optimizer | None = None
+
+    def _make_places(self) -> list[Slot]:
+        return self._slots
+
+    def _views_of(self, slot: Slot) -> Views:
+        return [
+            (parameter, {kind: tensor[first:last] for kind, tensor in slot.tensors.items()})
+            for parameter, first, last in chain(*self._parameters)
+        ]
+
+    @property
+    def committed(self) -> int | None:
+        return self._slots[self._current].version
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        """Complete versions: the committed one, then that of the other slot."""
+        both = (self._slots[self._current].version, self._slots[1 - self._current].version)
+        return tuple(version for version in both if version is not None)
+
+    def state(self, version: int | None = None) -> Slot:
+        """Tensors and scalars of a version, by default the committed one; raises KeyError if it is not here."""
+        version = self.committed if version is None else version
+        for slot in self._slots:
+            if version is not None and slot.version == version:
+                return slot
+        raise KeyError(f"version {version} is not here; {self.versions} are")
+
+    def initialise(self, master: torch.Tensor) -> None:
+        slot = self.staging()
+        slot.raw.zero_()
+        slot.tensors[MASTER].copy_(master)
+        self.adopt(0, {FRESH: True})
+
+    def staging(self) -> Slot:
+        """The committed slot, invalidated so that it can be filled; nothing is committed until `adopt`."""
+        for slot in self._slots:
+            slot.version = None
+        return self._slots[self._current]
+
+    def adopt(self, version: int, scalars: Scalars) -> None:
+        """Commit the state that was written into `staging()`; raises as `fitted` does."""
+        slot = self._slots[self._current]
+        slot.scalars, slot.version = dict(fitted(scalars, self.rule.groups)), version
+
+    def there(self, version: int) -> Slot:
+        return self.state(version)
+
+    def committed_slot(self) -> tuple[Slot, torch.Event | None]:
+        """The committed version on the host, and the event of its arrival; None if it has arrived."""
+        return self.state(), None
+
+    def land(self, wait: Wait) -> None:
+        """Wait until the host has all bytes of all versions."""
+
+    def make_room(self) -> None:
+        """Touch the memory that the next step will fill; no step may be running."""
+        touch(self._slots[1 - self._current].raw)
+
+    @torch.no_grad()
+    def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> Slot:
+        """Compute the next version in the other slot, and return it; the committed version is unchanged.
+
+        Args:
+            gradient: reduced, float32 or fixed-point sums; it is not changed.
+            start: weights to start from in place of the committed ones.
+        """
+        source, target = self._slots[self._current], self._slots[1 - self._current]
+        if source.version is None:
+            raise ValueError("there is no committed version to step from")
+        target.version = None
+        views = self._views[1 - self._current]
+        optimizer = self._bind(views, source.scalars)
+        for group, options in zip(optimizer.param_groups, self.rule.options(source.version + 1), strict=True):
+            group.update(options)
+        if isinstance(optimizer, StepsShard):
+            self._step_shard(optimizer, gradient, scale, start)
+        else:
+            self._step_in_place(optimizer, gradient, scale, start)
+        target.scalars, target.version = self._scalars(optimizer), source.version + 1
+        return target
+
+    def _step_shard(
+        self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
+    ) -> None:
+        source, target = (self._slots[index].tensors for index in (self._current, 1 - self._current))
+        before = source[MASTER] if start is None else start, source, gradient
+        optimizer.step_shard(before, (target[MASTER], target, None), self.stretches, scale)
+
+    def _step_in_place(
+        self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
+    ) -> None:
+        source, target = self._places[self._current], self._places[1 - self._current]
+        gradient = as_float(gradient) * scale
+        target.raw.copy_(source.raw)
+        if start is not None:
+            target.tensors[MASTER].copy_(start)
+        for parameter, first, last in chain(*self._parameters):
+            parameter.grad = gradient[first:last]
+        optimizer.step()
+        for parameter, *_ in chain(*self._parameters):
+            parameter.grad = None
+        self._settle(optimizer, self._views[1 - self._current])
+
+    def commit(self) -> None:
+        self.select((self.committed or 0) + 1)
+
+    def discard(self, version: int) -> None:
+        slot = self._slots[1 - self._current]
+        if slot.version == version:
+            slot.version = None
+
+    def select(self, version: int) -> None:
+        """Make a complete version the committed one, whether newer or older; KeyError if it is not here."""
+        self._current = self._slots.index(self.state(version))
+
+    def _bind(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
+        for parameter, tensors in views:
+            parameter.data = tensors[MASTER]
+        if scalars[FRESH] or self._optimizer is None:
+            groups = zip(self._parameters, self._sentinels, strict=True)
+            self._optimizer = self.rule.make_optimizer([[*(one for one, *_ in some), last] for some, last in groups])
+        if scalars[FRESH]:
+            return self._optimizer
+        state, schema = self._optimizer.state, self.rule.schema
+        for parameter, tensors in views:
+            state[parameter].update((kind, tensor) for kind, tensor in tensors.items() if kind != MASTER)
+        for sentinel in self._sentinels:
+            for kind, dtype in schema.kinds.items():
+                if kind != MASTER:
+                    state[sentinel].setdefault(kind, torch.zeros(1, dtype=dtype))
+        for index, group in enumerate(self._optimizer.param_groups):  # some scalars are only kept with certain options
+            names = {name: f"{index}.group.{name}" for name in schema.group_scalars}
+            group.update((name, scalars[key]) for name, key in names.items() if key in scalars)
+            values = {name: scalars[f"{index}.{name}"] for name in schema.scalars if f"{index}.{name}" in scalars}
+            for parameter in group["params"]:
+                self._set_scalars(state[parameter], values)
+        return self._optimizer
+
+    def _sentinel_of(self, group: Mapping[str, Any]) -> nn.Parameter:
+        return next(one for one in reversed(group["params"]) if any(one is sentinel for sentinel in self._sentinels))
+
+    def _set_scalars(self, state: dict[str, Any], values: Scalars) -> None:
+        for name, value in values.items():
+            dtype = self.rule.schema.scalars[name]
+            if dtype is None:
+                state[name] = value
+            elif name in state:
+                state[name].fill_(value)
+            else:
+                state[name] = torch.tensor(value, dtype=dtype)
+
+    def _settle(self, optimizer: torch.optim.Optimizer, views: Views) -> None:
+        """Copy state that the optimizer has replaced, instead of changing it in place, back into the slot."""
+        for parameter, tensors in views:
+            if parameter.data_ptr() != tensors[MASTER].data_ptr():
+                tensors[MASTER].copy_(parameter)
+            state = optimizer.state[parameter]
+            for kind, tensor in tensors.items():
+                if kind != MASTER and (made := state.get(kind)) is not None and made is not tensor:
+                    tensor.copy_(made)
+                    state[kind] = tensor
+
+    def _scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
+        found: dict[str, float | int | bool | None] = {FRESH: False, **marks(self.rule.groups)}
+        for index, group in enumerate(optimizer.param_groups):
+            state = optimizer.state[self._sentinel_of(group)]
+            for name, dtype in self.rule.schema.scalars.items():
+                if name in state:
+                    found[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
+            for name in self.rule.schema.group_scalars:
+                if name in group:
+                    found[f"{index}.group.{name}"] = group[name]
+        return found
+
+
+BLOCK = 1 << 20  # weights in one copy to the host
+Arrivals = list[tuple[int, torch.Event]]
+"""Number of weights on the host after each event; after the last one, all of the state is there."""
+
+
+class DeviceOptimizer(ShardedOptimizer):
+    """A shard that is stepped on a device; the host has a copy of every version, for neighbours, disks and recovery.
+
+    Versions are copied on a separate stream while the next step is computed, beginning with the weights, in blocks.
+    Reading a version waits for its copy.
+    """
+
+    def __init__(self, rule: Rule, ranges: Sequence[Range], device: torch.device) -> None:
+        self.device, self._side = device, torch.Stream(device)
+        self._landing: dict[int, Arrivals] = {}  # by slot
+        super().__init__(rule, ranges, allocate=partial(pinned, device=device))
+
+    def _make_places(self) -> list[Slot]:
+        def there(size: int, dtype: torch.dtype) -> torch.Tensor:
+            return torch.zeros(size, dtype=dtype, device=self.device)
+
+        return [Slot(self.rule.schema.kinds, self.num_elements, there) for _ in range(2)]
+
+    def there(self, version: int) -> Slot:
+        index = self._slots.index(super().state(version))
+        on_device, on_host = self._places[index], self._slots[index]
+        if on_device.version != version:
+            on_device.raw.copy_(on_host.raw)
+            on_device.version = version
+        return on_device
+
+    def state(self, version: int | None = None) -> Slot:
+        slot = super().state(version)
+        self._land(self._slots.index(slot))
+        return slot
+
+    def committed_slot(self) -> tuple[Slot, torch.Event | None]:
+        arrivals = self._landing.get(self._current)
+        return self._slots[self._current], arrivals[-1][1] if arrivals else None
+
+    def made(self, slot: Slot) -> Slot:
+        return self._places[self._slots.index(slot)]
+
+    def arrival(self, slot: Slot, num_weights: int | None = None) -> torch.Event | None:
+        """Event after which a slot of the host has this many weights, by default all; None if it has them."""
+        arrivals = self._landing.get(self._slots.index(slot), [])
+        wanted = self.num_elements if num_weights is None else num_weights
+        return next((event for arrived, event in arrivals if arrived >= wanted), None)
+
+    def land(self, wait: Wait) -> None:
+        for index in list(self._landing):
+            self._land(index, wait)
+
+    def _land(self, index: int, wait: Wait = torch.Event.synchronize) -> None:
+        if index in self._landing:
+            wait(self._landing[index][-1][1])
+            del self._landing[index]
+
+    def select(self, version: int) -> None:
+        """Doesn't wait for the host's copy."""
+        self._current = self._slots.index(super().state(version))
+
+    def staging(self) -> Slot:
+        for index, on_device in enumerate(self._places):
+            self._land(index)
+            on_device.version = None
+        return super().staging()
+
+    def __del__(self) -> None:
+        """Wait for copies to the host, as its memory is freed next."""
+        with contextlib.suppress(Exception):  # when a process ends, or a device has failed
+            for index in list(self._landing):
+                self._land(index)
+
+    def make_room(self) -> None:
+        """Does nothing: pinned memory is in use from the beginning."""
+
+    def _step_shard(
+        self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
+    ) -> None:
+        index, target = self._begin()
+        source = self._places[self._current].tensors
+        weights = source[MASTER] if start is None else start.to(self.device)
+        before = weights, source, gradient.to(self.device, non_blocking=True)
+        optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.stretches, scale)
+        self._copy_to_host(index)
+
+    def _step_in_place(
+        self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
+    ) -> None:
+        index, _ = self._begin()
+        super()._step_in_place(optimizer, gradient.to(self.device, non_blocking=True), scale, start)
+        self._copy_to_host(index)
+
+    def _begin(self) -> tuple[int, Slot]:
+        """Make sure that the device has the committed version; returns the index and memory of the next one."""
+        committed, index = self.committed, 1 - self._current
+        assert committed is not None
+        self._land(index)
+        self.there(committed)
+        self._places[index].version = None
+        return index, self._places[index]
+
+    def _copy_to_host(self, index: int) -> None:
+        self._places[index].version = (self.committed or 0) + 1
+        on_device, on_host, arrivals = self._places[index], self._slots[index], Arrivals()
+        self._side.wait_stream(torch.accelerator.current_stream())
+        size, width = self.num_elements, on_device.tensors[MASTER].itemsize
+        bounds = [*range(0, size, BLOCK), size]
+        with self._side:
+            for start, stop in [*pairwise(width * bound for bound in bounds), (width * size, on_device.raw.nbytes)]:
+                on_host.raw[start:stop].copy_(on_device.raw[start:stop], non_blocking=True)
+                arrived = torch.Event(self.device)
+                arrived.record(self._side)
+                arrivals.append((stop // width, arrived))
+        on_device.raw.record_stream(self._side)  # this layout may be dropped before the copy is done
+        self._landing[index] = arrivals
+
+
+def make_shard(rule: Rule, ranges: Sequence[Range], device: torch.device) -> ShardedOptimizer:
+    """This worker's shard: stepped on the device if its optimizer supports that, else on the host."""
+    if device == CPU or not _steps_on(rule, device):
+        return ShardedOptimizer(rule, ranges)
+    return DeviceOptimizer(rule, ranges, device)
+
+
+def _steps_on(rule: Rule, device: torch.device) -> bool:
+    """Whether an optimizer gives the same bits on a device for any partition of its state; most are tested once."""
+    if isinstance(tiny(rule.make, rule.groups), StepsShard):
+        return True
+    if device.type not in rule.tried:
+        try:
+            rule.tried[device.type] = discover(rule.make, rule.groups.options, device) == rule.schema
+        except ConfigError:
+            rule.tried[device.type] = False
+    return rule.tried[device.type]

@@ -1,0 +1,217 @@
+"""Copies of shards: in every step, each worker's shard is brought up to date at neighbours, in case that it is lost.
+
+ElasWave, https://arxiv.org/abs/2510.00606; in-memory copies at peers as in Gemini,
+https://doi.org/10.1145/3600006.3613145.
+
+Before a step is committed, `start_update` sends its gradient, from which a holder can compute the new version as the
+owner does. After the commit, the holder does so, or `start` sends the new state, while the next forward runs. `finish`
+must return before the vote of the next step: then the previous version and the gradient aren't needed any more. Without
+updates, as from accelerators and DeepSpeed, copies are a step behind until the new state has arrived.
+"""
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import torch
+
+from elaswave.base.device import Scalars, Slot, allocate, touch
+from elaswave.base.encoding import count
+from elaswave.links.group import Group
+from elaswave.links.inbox import Handle
+from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.state.zero.ring import Holding
+
+
+class Copy:
+    """A copy of a shard, which receives whole versions, or updates: what the next version is computed from.
+
+    An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
+    aren't those of the version before. A new version is made in memory that no complete one uses, `building`, so the
+    previous one is available until `accept`.
+
+    Args:
+        make_optimizer: of this shard, on two given slots; without it, updates can't be applied.
+    """
+
+    def __init__(
+        self,
+        ranges: Sequence[tuple[int, int]],
+        kinds: Mapping[str, torch.dtype],
+        make_optimizer: Callable[[Sequence[Slot]], ShardedOptimizer] | None = None,
+    ) -> None:
+        self.ranges, self.num_elements = tuple(ranges), count(ranges)
+        self._whole, self.building = Slot(kinds, self.num_elements), Slot(kinds, self.num_elements)
+        self._make_optimizer = make_optimizer
+        self._optimizer: ShardedOptimizer | None = None
+        self._given = torch.empty(0, 0)
+        self._update: tuple[int, Scalars, float] | None = None
+
+    @property
+    def versions(self) -> tuple[int, ...]:
+        both = (self._whole.version, self.building.version)
+        return tuple(version for version in both if version is not None)
+
+    def state(self, version: int) -> Slot:
+        for slot in (self._whole, self.building):
+            if slot.version == version:
+                return slot
+        raise KeyError(f"version {version} is not here; {self.versions} are")
+
+    def rooms(self) -> list[Callable[[], object]]:
+        """Functions that touch memory of a new copy which its first version does not fill."""
+        return [partial(touch, self._whole.raw)]
+
+    def target(self) -> torch.Tensor:
+        self.building.version = None
+        return self.building.raw
+
+    def accept(self, version: int, scalars: Scalars) -> None:
+        self.building.version, self.building.scalars = version, dict(scalars)
+        self._whole, self.building = self.building, self._whole
+
+    def update_target(self, rows: int) -> torch.Tensor:
+        """Memory for an update, in place of the last one."""
+        self._update = None
+        if len(self._given) != rows:
+            self._given = allocate(rows * self.num_elements, torch.float32).view(rows, self.num_elements)
+        return self._given
+
+    def accept_update(self, version: int, scalars: Scalars, scale: float) -> None:
+        self._update = version, scalars, scale
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an update has arrived that leads to a version which isn't here."""
+        return self._update is not None and self._update[0] not in self.versions
+
+    def catch_up(self) -> None:
+        """Apply the last update; only if `is_behind`."""
+        assert self._update is not None
+        version, scalars, scale = self._update
+        if self._optimizer is None:
+            assert self._make_optimizer is not None
+            self._optimizer = self._make_optimizer((self._whole, self.building))
+        self._optimizer.select(version - 1)
+        self._optimizer.step(self._given[0], scale, *self._given[1:])
+        self.accept(version, scalars)
+
+
+STATE_TAG, UPDATE_TAG = 0x5A02, 0x5A08
+
+
+@dataclass(slots=True, kw_only=True)
+class Ticket:
+    """A version on its way to its holders, and versions of others on their way here.
+
+    Attributes:
+        scale: of gradients, if updates are sent; None for whole states.
+        payload: data to send once the host has it; None when sending has started.
+        arrived: event after which it is there; None if it already is.
+    """
+
+    version: int
+    scalars: Scalars
+    scale: float | None = None
+    sends: list[Handle] = field(default_factory=list)
+    receives: dict[int, Handle | None] = field(default_factory=dict)
+    payload: torch.Tensor | None = None
+    arrived: torch.Event | None = None
+
+    @property
+    def tag(self) -> int:
+        return STATE_TAG if self.scale is None else UPDATE_TAG
+
+
+class Pool:
+    """The copies that this worker keeps in one layout, by index of the shard; a new layout gets a new pool.
+
+    Member i of `group` owns shard i; `make_copy` makes an empty copy of a shard.
+
+    Attributes:
+        bytes_sent: so far.
+    """
+
+    def __init__(
+        self, group: Group, *, layout_epoch: int, holders: Sequence[Sequence[int]], make_copy: Callable[[int], Copy]
+    ) -> None:
+        if len(holders) != group.size:
+            raise ValueError(f"{len(holders)} shards for {group.size} members")
+        self._group, self._index = group, group.rank
+        self.holders, self.layout_epoch = tuple(map(tuple, holders)), layout_epoch
+        kept = [shard for shard, members in enumerate(holders) if self._index in members]
+        self.copies: Mapping[int, Copy] = {shard: make_copy(shard) for shard in kept}
+        self._ticket: Ticket | None = None
+        self.bytes_sent = 0
+
+    def rooms(self) -> list[Callable[[], object]]:
+        return [room for copy in self.copies.values() for room in copy.rooms()]
+
+    def start(self, own: Slot, arrived: torch.Event | None = None) -> None:
+        """Start to send a complete version, which must not change until `finish`; every member sends the same one.
+
+        The data is on the host after the event `arrived`, or already.
+        """
+        if own.version is None:
+            raise ValueError("only a complete version can be sent")
+        self._ship(Ticket(version=own.version, scalars=own.scalars, payload=own.raw, arrived=arrived))
+
+    def start_update(self, version: int, scalars: Scalars, given: torch.Tensor, scale: float) -> None:
+        """Start to send the update that leads to a version, see `Copy`, to be multiplied by `scale`; as `start`."""
+        self._ship(Ticket(version=version, scalars=scalars, scale=scale, payload=given))
+
+    def progress(self) -> None:
+        """Start to send once the host has the data; doesn't wait."""
+        ticket = self._ticket
+        if ticket is None or ticket.payload is None or not (ticket.arrived is None or ticket.arrived.query()):
+            return
+        payload, ticket.payload, patient = ticket.payload, None, ticket.scale is None  # commits wait for updates
+        for member in self.holders[self._index] if payload.numel() else ():
+            ticket.sends.append(self._group.isend(payload, member, ticket.tag, patient=patient))
+
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        return self._group.mesh.read(tensors)
+
+    def _ship(self, ticket: Ticket) -> None:
+        if self._ticket is not None:
+            raise ValueError(f"version {self._ticket.version} is still being sent; call finish() first")
+        assert ticket.payload is not None
+        self._ticket = ticket
+        for shard, copy in self.copies.items():
+            target = copy.target() if ticket.scale is None else copy.update_target(len(ticket.payload))
+            ticket.receives[shard] = self._group.irecv(target, shard, ticket.tag) if target.numel() else None
+        self.bytes_sent += ticket.payload.nbytes * len(self.holders[self._index])
+        self.progress()
+
+    def finish(self) -> None:
+        """Wait until all messages of the last start are complete. After PeerLost, those that are complete count."""
+        ticket = self._ticket
+        if ticket is None:
+            return
+        try:
+            if ticket.payload is not None and ticket.arrived is not None:
+                self._group.mesh.await_device(ticket.arrived)
+            self.progress()
+            self._group.wait([*ticket.sends, *filter(None, ticket.receives.values())])
+        finally:
+            self.settle()
+
+    def settle(self) -> None:
+        """Stop sending without waiting, after a member was lost; complete messages count."""
+        ticket, self._ticket = self._ticket, None
+        if ticket is None:
+            return
+        for shard, handle in ticket.receives.items():
+            if handle is None or handle.done:
+                copy, what = self.copies[shard], (ticket.version, ticket.scalars)
+                copy.accept(*what) if ticket.scale is None else copy.accept_update(*what, ticket.scale)
+
+    def holdings(self, own: Iterable[int]) -> tuple[Holding, ...]:
+        """Every complete shard here: the own one at these versions, and all copies."""
+        found = {self._index: own} | {shard: copy.versions for shard, copy in self.copies.items()}
+        layout = {"layout_epoch": self.layout_epoch, "num_shards": len(self.holders)}
+        return tuple(
+            Holding(**layout, shard=shard, version=version, owner=shard == self._index)
+            for shard, versions in found.items()
+            for version in versions
+        )

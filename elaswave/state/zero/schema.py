@@ -1,0 +1,366 @@
+"""Find out what state an optimizer keeps, and whether it can be sharded, by testing it on a few elements."""
+
+import copy
+import hashlib
+import inspect
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from elaswave.base.device import CPU, SCALES, Scalars
+from elaswave.base.encoding import Range, Ranges, join
+from elaswave.errors import ConfigError
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.pipeline.table import Parameter
+
+Choose = Callable[[str, tuple[int, ...]], Mapping[str, Any] | None]
+"""Name and shape of a parameter -> options of its group; None to freeze it."""
+
+DECAYED, PLAIN = dict[str, Any](), {"weight_decay": 0.0}  # options of the default groups: matrices, and the rest
+
+
+@dataclass(frozen=True, kw_only=True)
+class Groups:
+    """Parameter groups of a model.
+
+    Attributes:
+        options: of each group; missing ones have the optimizer's default.
+        rest: ascending ranges of all elements in no group; they are frozen.
+        chosen: the user has chosen the groups; default groups are not stored in checkpoints.
+    """
+
+    options: tuple[Mapping[str, Any], ...]
+    spans: tuple[Ranges, ...]
+    rest: Ranges = ()
+    chosen: bool = False
+
+    @cached_property
+    def members(self) -> tuple[int, ...]:
+        """Per group, a number that identifies its elements; equal in all runs of a model."""
+        return tuple(map(_number, self.spans))
+
+    @cached_property
+    def trained(self) -> int:
+        return _number(join(sorted(span for spans in self.spans for span in spans)))
+
+
+def with_options(
+    parameters: Sequence[Sequence[nn.Parameter]], options: Sequence[Mapping[str, Any]]
+) -> list[dict[str, Any]]:
+    return [{"params": list(some), **given} for some, given in zip(parameters, options, strict=True)]
+
+
+def _number(spans: Ranges) -> int:
+    """A hash of 48 bits, which every JSON reader keeps exactly."""
+    return int.from_bytes(hashlib.sha256(repr(spans).encode()).digest()[:6])
+
+
+def by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
+    """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
+    numbers = [int(len(one.shape) < 2 and not every) if one.trained else None for one in parameters]
+    return grouped(parameters, numbers, (DECAYED, PLAIN), chosen=None in numbers)
+
+
+def by_choice(parameters: "Sequence[Parameter]", choose: Choose) -> Groups:
+    options: list[Mapping[str, Any]] = []
+    numbers: list[int | None] = []
+    for parameter in parameters:
+        answer = choose(parameter.name, parameter.shape) if parameter.trained else None
+        if answer is None:
+            numbers.append(None)
+            continue
+        if not isinstance(answer, Mapping) or "params" in answer:
+            why = f"give a dict of options for {parameter.name}, such as {{'lr': 1e-3}}, or None if it is not trained"
+            raise ConfigError("groups", answer, why)
+        if answer not in options:
+            options.append(dict(answer))
+        numbers.append(options.index(answer))
+    return grouped(parameters, numbers, options)
+
+
+def grouped(
+    parameters: "Sequence[Parameter]",
+    numbers: Sequence[int | None],
+    options: Sequence[Mapping[str, Any]],
+    *,
+    chosen: bool = True,
+) -> Groups:
+    if parameters and set(numbers) == {None}:
+        raise ConfigError("groups", None, "no parameter is trained; put at least one into a group")
+    spans: dict[int | None, list[Range]] = {}
+    for parameter, number in zip(parameters, numbers, strict=True):
+        spans.setdefault(number, []).append((parameter.start, parameter.stop))
+    return Groups(
+        options=tuple(options),
+        spans=tuple(join(spans.get(number, ())) for number in range(len(options))),
+        rest=join(spans.get(None, ())),
+        chosen=chosen,
+    )
+
+
+FRESH = "fresh"
+"""Scalar that is true until the first step: the optimizer has no state yet, whatever its tensors contain."""
+MARKS = "groups."  # prefix of scalars that identify the groups which a user has chosen
+
+
+def marks(groups: Groups) -> Mapping[str, int]:
+    """Scalars that identify these groups in a checkpoint; empty for the default groups."""
+    if not groups.chosen:
+        return {}
+    members = {f"{MARKS}{index}": number for index, number in enumerate(groups.members)}
+    return {**members, f"{MARKS}trained": groups.trained}
+
+
+def fitted(scalars: Scalars, groups: Groups) -> Scalars:
+    """Assign stored scalars to these groups; raises ConfigError if their groups can't be matched with these."""
+    now, before = marks(groups), {name: value for name, value in scalars.items() if name.startswith(MARKS)}
+    if now == before or scalars.get(FRESH):
+        return scalars
+    by_group: dict[str, dict[str, float | int | bool | None]] = {}
+    others = {name: value for name, value in scalars.items() if name.startswith(SCALES)}
+    for name, value in scalars.items():
+        if name != FRESH and name not in before and name not in others:
+            group, _, rest = name.partition(".")
+            by_group.setdefault(group, {})[rest] = value
+    places = {value: name.removeprefix(MARKS) for name, value in before.items()}
+    are_alike = len({tuple(sorted(values.items())) for values in by_group.values()}) == 1
+    if are_alike and (not before or before.get(f"{MARKS}trained") == groups.trained):
+        found = [next(iter(by_group.values()))] * len(groups.spans)
+    elif all(number in places for number in groups.members):
+        found = [by_group.get(places[number], {}) for number in groups.members]
+    else:
+        why = "the checkpoint was written with other parameter groups, which can't be matched with these for certain"
+        raise ConfigError("groups", len(groups.spans), f"{why}; resume with the groups of that run")
+    numbers = {f"{index}.{name}": value for index, values in enumerate(found) for name, value in values.items()}
+    return {FRESH: False, **numbers, **others, **now}
+
+
+Make = Callable[[list[dict[str, Any]]], torch.optim.Optimizer]
+"""Parameter groups -> optimizer; by default two groups: decayed parameters, and those with weight_decay 0."""
+
+MASTER = "master"  # name of the weights among the tensors of a shard
+
+_PARTS = (137, 24, 1, 349)  # not multiples of a vector register, so that the code for remainders is tested, too
+_STEPS = 3
+_DEFAULT = (DECAYED, PLAIN)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schema:
+    """The state of an elementwise optimizer.
+
+    Attributes:
+        kinds: dtype of each kind of state per element in any group, the master weights first.
+        scalars: scalar state per parameter: its dtype, or None for a plain Python value.
+        group_scalars: numbers in the parameter groups that the optimizer itself changes from step to step.
+    """
+
+    kinds: Mapping[str, torch.dtype]
+    scalars: Mapping[str, torch.dtype | None]
+    group_scalars: tuple[str, ...]
+
+
+def discover(make: Make, options: Sequence[Mapping[str, Any]] = _DEFAULT, device: torch.device = CPU) -> Schema:
+    """Find the schema of an optimizer on a device; raises ConfigError if a shard can't be stepped alone."""
+    whole, parts = (_Trial(make, options, lengths, device) for lengths in ((sum(_PARTS),), _PARTS))
+    whole.step(), parts.step()
+    first = whole.schema()
+    for _ in range(_STEPS):
+        whole.step(), parts.step()
+    schema = whole.schema()
+    if (first.kinds, first.scalars) != (schema.kinds, schema.scalars):
+        raise _refuse(whole.optimizer, "it keeps other state after several steps than after the first")
+    for kind in schema.kinds:
+        if not torch.equal(whole.bits(kind), parts.bits(kind)):
+            raise _refuse(whole.optimizer, f"{kind} of an element depends on how the others are cut")
+    again = parts.copied(schema)
+    parts.step(), again.step()
+    if not torch.equal(parts.bits(MASTER), again.bits(MASTER)):
+        why = "its steps depend on something that is neither in its state nor in its parameter groups"
+        raise _refuse(whole.optimizer, why, "keep what changes from step to step in one of them")
+    return schema
+
+
+class _Trial:
+    """An optimizer on a tensor of `sum(lengths)` elements per group, each split into parts of `lengths`."""
+
+    def __init__(
+        self, make: Make, options: Sequence[Mapping[str, Any]], lengths: tuple[int, ...], device: torch.device
+    ) -> None:
+        self._make, self._options, self._device = make, options, device
+        self.random = torch.Generator().manual_seed(0)
+        values = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(device)
+        self.parameters = [[nn.Parameter(part.clone()) for part in values.split(lengths)] for _ in options]
+        self.optimizer = self._made(self.parameters)
+        self.before = [dict(group) for group in self.optimizer.param_groups]
+
+    def _made(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
+        try:
+            return self._make(with_options(parameters, self._options))
+        except (TypeError, ValueError) as error:
+            if isinstance(error, ConfigError):
+                raise
+            kind = getattr(self._make, "func", self._make)
+            name = getattr(kind, "__name__", repr(kind))
+            why = f"cannot be made of flat parts of weights, in {len(self._options)} parameter groups: {error}"
+            raise ConfigError("optimizer.name", name, why) from error
+
+    def step(self) -> None:
+        for parameters in self.parameters:
+            lengths = [p.numel() for p in parameters]
+            gradient = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(self._device)
+            for parameter, part in zip(parameters, gradient.split(lengths), strict=True):
+                parameter.grad = part.clone()
+        try:
+            self.optimizer.step()
+        except (TypeError, RuntimeError) as error:
+            raise _refuse(self.optimizer, f"step() fails on plain gradients ({error})") from error
+
+    def copied(self, schema: Schema) -> "_Trial":
+        other = copy.copy(self)
+        other.random = torch.Generator()
+        other.random.set_state(self.random.get_state())
+        other.parameters = [[nn.Parameter(p.detach().clone()) for p in some] for some in self.parameters]
+        other.optimizer = self._made(other.parameters)
+        for mine, theirs in zip(self.optimizer.param_groups, other.optimizer.param_groups, strict=True):
+            theirs.update((name, mine[name]) for name in schema.group_scalars if name in mine)
+        for some, others in zip(self.parameters, other.parameters, strict=True):
+            for mine, theirs in zip(some, others, strict=True):
+                other.optimizer.state[theirs].update(copy.deepcopy(dict(self.optimizer.state[mine])))
+        return other
+
+    def schema(self) -> Schema:
+        kinds: dict[str, torch.dtype] = {MASTER: torch.float32}
+        scalars: dict[str, torch.dtype | None] = {}
+        for parameter in (parameters[0] for parameters in self.parameters):
+            for name, value in self.optimizer.state[parameter].items():
+                if isinstance(value, torch.Tensor) and value.shape == parameter.shape and name != MASTER:
+                    kinds[name] = value.dtype
+                elif isinstance(value, torch.Tensor) and value.dim() == 0:
+                    scalars[name] = value.dtype
+                elif value is None or isinstance(value, (bool, int, float)):
+                    scalars[name] = None
+                else:
+                    raise _refuse(self.optimizer, f"its state {name!r} is neither one number nor one per element")
+        if both := sorted(kinds.keys() & scalars.keys()):
+            raise _refuse(self.optimizer, f"its state {both[0]!r} is one number in one group and many in another")
+        return Schema(kinds=kinds, scalars=scalars, group_scalars=self._changed())
+
+    def bits(self, kind: str) -> torch.Tensor:
+        parts = [p for parameters in self.parameters for p in parameters]
+        found = [p.detach() if kind == MASTER else self.optimizer.state[p].get(kind) for p in parts]
+        return torch.cat([one for one in found if one is not None]).contiguous().view(torch.uint8)
+
+    def _changed(self) -> tuple[str, ...]:
+        changed: dict[str, None] = {}
+        for group, before in zip(self.optimizer.param_groups, self.before, strict=True):
+            for name, value in group.items():
+                if name == "params" or value is before.get(name):
+                    continue
+                if not isinstance(value, (bool, int, float)):
+                    raise _refuse(self.optimizer, f"its parameter groups keep {name!r}, which is not a plain number")
+                if value != before.get(name):
+                    changed[name] = None
+        return tuple(changed)
+
+
+def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an elementwise optimizer") -> ConfigError:
+    if any(group.get("fused") for group in optimizer.param_groups):
+        why, remedy = "fused=True rounds the last elements of a tensor in another way", "leave it out"
+    return ConfigError("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
+
+
+def maker_of(own: torch.optim.Optimizer) -> Make:
+    """A function from parameter groups, with all options, to an optimizer like `own`, which must be a new one."""
+    kind, plain = type(own), torch.optim.Optimizer([torch.zeros(1)], {})
+
+    def refusal(why: str) -> ConfigError:
+        return ConfigError("optimizer", kind.__name__, why)
+
+    if own._optimizer_step_pre_hooks or own._optimizer_step_post_hooks:
+        raise refusal(
+            "has hooks on its steps, but steps are made on parts of the weights here; use callbacks of the job"
+        )
+    defaults = copy.deepcopy(own.defaults)
+    more = {
+        name: value
+        for name, value in vars(own).items()
+        if name not in vars(plain) and name != "_opt_called" and not hasattr(value, "_wrapped_by_lr_sched")
+    }
+    known, names = {**more, **defaults}, [*inspect.signature(kind).parameters][1:]
+    arguments = {name: known[name] for name in names if name in known}
+
+    def make(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
+        try:
+            made = kind(groups, **arguments)
+        except TypeError:  # it needs an argument that it does not store under its name
+            made = kind.__new__(kind)
+            torch.optim.Optimizer.__init__(made, groups, defaults)
+        for name, value in more.items():
+            if not _has_parameters(value):
+                setattr(made, name, copy.copy(value))
+            elif not hasattr(made, name):
+                why = f"keeps parameters in its attribute {name!r}; hand over a function that makes it"
+                raise refusal(f"{why}, such as `lambda groups: Adam(groups, lr=1e-3)`")
+        return made
+
+    group = {name: value for name, value in own.param_groups[0].items() if name != "params"}
+    parameter = nn.Parameter(torch.zeros(1))
+    new = make([{"params": [parameter], **group}]).state[parameter]
+    for state in own.state.values():
+        if state.keys() - new.keys() or float(state.get("step", 0)) > 0:
+            raise refusal("has made steps already; hand over a new one, and resume with checkpoint.resume")
+    return make
+
+
+def _has_parameters(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return _has_parameters([*value.keys(), *value.values()])
+    if isinstance(value, str | bytes) or not isinstance(value, Iterable | torch.optim.Optimizer):
+        return False
+    if isinstance(value, torch.optim.Optimizer | nn.Parameter):
+        return True
+    return isinstance(value, list | tuple | set) and any(map(_has_parameters, value))
+
+
+Options = tuple[Mapping[str, Any], ...]  # options of each parameter group, by name
+
+
+@dataclass(frozen=True, kw_only=True)
+class Rule:
+    """Everything that decides a step besides weights, state and gradient; equal on all members.
+
+    Attributes:
+        options: step, from 1 -> options of each parameter group in that step; without those in `schema.group_scalars`,
+            which the optimizer itself changes.
+        tried: by kind of device, whether the optimizer works there.
+    """
+
+    make: Make
+    groups: Groups
+    schema: Schema
+    options: Callable[[int], Options]
+    tried: dict[str, bool] = field(default_factory=dict, compare=False)
+
+    def make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
+        return self.make(with_options(parameters, self.groups.options))
+
+
+def tiny(make: Make, groups: Groups) -> torch.optim.Optimizer:
+    return make(with_options([[nn.Parameter(torch.zeros(1))] for _ in groups.options], groups.options))
+
+
+def options_of(optimizer: torch.optim.Optimizer, without: Collection[str] = ()) -> Options:
+    return tuple(
+        {
+            name: value.clone() if isinstance(value, torch.Tensor) else value
+            for name, value in group.items()
+            if name != "params" and name not in without
+        }
+        for group in optimizer.param_groups
+    )
