@@ -14,7 +14,9 @@ class ConfigError(ElasWaveError, ValueError):
     def __init__(self, key: str, value: object, remedy: str) -> None:
         shown = value.value if isinstance(value, Enum) else list(value) if isinstance(value, tuple) else value
         super().__init__(f"{key} = {shown!r}: {remedy}")
-        self.key, self.value, self.remedy = key, value, remedy
+        self.key = key
+        self.value = value
+        self.remedy = remedy
 
     def __reduce__(self) -> tuple[type[Self], tuple[str, object, str]]:
         """Make the error picklable, so that another process can raise it."""

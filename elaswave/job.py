@@ -188,7 +188,8 @@ class Job(Handle, _Inner):
         return self.member.engine.answer(openings.answered(self._is_main()))
 
     def _is_main(self) -> bool:
-        member, is_main = self.member, self.member.engine.is_main
+        member = self.member
+        is_main = self.member.engine.is_main
         if is_main is not None:
             return is_main
         if member.view is None or (member.stay is not None and type(member.engine) is Engine):

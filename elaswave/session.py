@@ -78,7 +78,8 @@ def prepare() -> None:
 
 def check_resume(config: Config, training: int) -> None:
     """Refuse to resume a training of a script, with this number from 0, from a checkpoint of another one."""
-    wanted, folder = config.checkpoint.resume, config.checkpoint.folder
+    wanted = config.checkpoint.resume
+    folder = config.checkpoint.folder
     if last_words.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
         return
     found = re.search(rf"[-/]{LATER[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
@@ -113,7 +114,8 @@ def open_recorder(
 
 
 def open_probe(recorder: Recorder) -> Probe | None:
-    path, folder = os.environ.get(FAULTS), os.environ.get(VARIABLE)
+    path = os.environ.get(FAULTS)
+    folder = os.environ.get(VARIABLE)
     if not folder:
         return None
     rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731

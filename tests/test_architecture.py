@@ -147,7 +147,9 @@ def clock_reads(tree: ast.Module) -> Iterator[tuple[str, int]]:
 def test_the_time_is_read_in_one_place():
     found = []
     for path in MODULES:
-        if path != PACKAGE / "base/clock.py" and PACKAGE / "lab/bench" not in path.parents:  # to measure is what benches do
+        if (
+            path != PACKAGE / "base/clock.py" and PACKAGE / "lab/bench" not in path.parents
+        ):  # to measure is what benches do
             found += [f"{name_of(path)}:{line} reads time.{name}" for name, line in clock_reads(parse(path))]
     assert found == [], "take a Clock as an argument, or use elaswave.base.clock.SYSTEM"
 

@@ -19,7 +19,8 @@ from elaswave.base.clock import SYSTEM, Clock
 from elaswave.errors import ConfigError
 
 HUGE_PAGE_BYTES = 2 << 20
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+M_TRIM_THRESHOLD = -1
+M_MMAP_THRESHOLD = -3
 """Options of `mallopt`, https://man7.org/linux/man-pages/man3/mallopt.3.html"""
 MMAP_BYTES = 32 << 20
 """The largest threshold that glibc accepts: larger pieces are always returned to the kernel when they are freed."""
@@ -33,7 +34,8 @@ def allocate(
     Huge pages are allocated and freed much faster, so a dead worker's sockets close sooner; `spare` elements, which may
     never be used, are not on such pages.
     """
-    used_bytes, num_elements = num_elements * dtype.itemsize, num_elements + spare
+    used_bytes = num_elements * dtype.itemsize
+    num_elements = num_elements + spare
     num_bytes = num_elements * dtype.itemsize
     if num_bytes == 0:
         return torch.empty(0, dtype=dtype)
@@ -96,7 +98,8 @@ class Block:
     ) -> None:
         self.kinds = dict(kinds)
         self.num_elements = num_elements
-        starts, size = [], 0
+        starts = []
+        size = 0
         for dtype in self.kinds.values():
             starts.append(size)
             size += -(-num_elements * dtype.itemsize // ALIGNMENT) * ALIGNMENT
@@ -184,7 +187,9 @@ def wait_until_freed(
     free: Callable[[], int], clock: Clock = SYSTEM, pause: Callable[[float], None] = time.sleep
 ) -> None:
     """Wait until the free memory stops growing: the driver frees a dead process's memory only after its end."""
-    begin, most, same = clock.monotonic(), free(), 0
+    begin = clock.monotonic()
+    most = free()
+    same = 0
     while same < LOOKS and clock.monotonic() - begin < FREED_S:
         pause(LOOK_S)
         now = free()
@@ -293,7 +298,8 @@ def serial(device: torch.device) -> str:
 
 def _coarse() -> dict[str, bool | str]:
     """What rounds float32 to TF32 on a GPU; scripts choose it, and so does a variable that nodes may differ in."""
-    matmul, cudnn = torch.backends.cuda.matmul, torch.backends.cudnn
+    matmul = torch.backends.cuda.matmul
+    cudnn = torch.backends.cudnn
     if os.environ.get("NVIDIA_TF32_OVERRIDE") == "0":
         return {}
     if not hasattr(cudnn, "conv"):  # before torch 2.9
@@ -327,7 +333,8 @@ class _Registered(mmap.mmap):
     def __init__(self, *_: object, **__: object) -> None:
         with contextlib.suppress(OSError, AttributeError):  # before registration, which locks the pages
             self.madvise(mmap.MADV_HUGEPAGE)
-        address, driver = ctypes.addressof(ctypes.c_char.from_buffer(self)), _driver()
+        address = ctypes.addressof(ctypes.c_char.from_buffer(self))
+        driver = _driver()
         self._address = address if int(driver.cudaHostRegister(address, len(self), 0)) == 0 else 0
         if not self._address:  # the next kernel raises CUDA's last error, whoever has caused it
             with contextlib.suppress(RuntimeError):
@@ -435,7 +442,8 @@ class HostCopies:
     """Copies tensors to the host on a separate stream, so that the device can compute at the same time."""
 
     def __init__(self, device: torch.device) -> None:
-        self._device, self._stream = device, torch.Stream(device)
+        self._device = device
+        self._stream = torch.Stream(device)
 
     def begin(self, pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> torch.Event:
         """Begin to copy tensors to pinned memory, given as (memory, tensor); returns the event of completion."""

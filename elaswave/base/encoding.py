@@ -129,7 +129,8 @@ def energy(joules: float) -> str:
 
 def extent(values: Sequence[int]) -> str:
     """Minimum and maximum of some numbers, such as `820-910`; a single number when they are equal."""
-    low, high = min(values), max(values)
+    low = min(values)
+    high = max(values)
     return str(low) if low == high else f"{low}-{high}"
 
 
@@ -194,9 +195,12 @@ def join(ranges: Iterable[Range]) -> Ranges:
 
 def intersect(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:
     """The intersection of two ascending sequences of disjoint ranges, cut wherever either is cut."""
-    common, i, j = [], 0, 0
+    common = []
+    i = 0
+    j = 0
     while i < len(ranges) and j < len(spans):
-        start, stop = max(ranges[i][0], spans[j][0]), min(ranges[i][1], spans[j][1])
+        start = max(ranges[i][0], spans[j][0])
+        stop = min(ranges[i][1], spans[j][1])
         if start < stop:
             common.append((start, stop))
         if ranges[i][1] < spans[j][1]:

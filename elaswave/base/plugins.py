@@ -120,7 +120,8 @@ def keep_old_names() -> None:
 
 
 def new_name(name: str) -> str | None:
-    above, rest = name, ""
+    above = name
+    rest = ""
     while above:
         if above in MOVED:
             return MOVED[above] + rest

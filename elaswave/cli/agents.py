@@ -90,7 +90,9 @@ class Agents:
     def __init__(
         self, job: JobSpec, leave_s: float, say: Callable[[str], None], has_steps: Callable[[], bool] = lambda: True
     ) -> None:
-        self._leave_s, self._say, self._has_steps = leave_s, say, has_steps
+        self._leave_s = leave_s
+        self._say = say
+        self._has_steps = has_steps
         self._notice = notices.Notice()
         notices.outlast_terminal()
         self._kill_at_s = inf
@@ -183,7 +185,8 @@ class Onlooker:
         try:
             events = self._console.tick() if self._console is not None else self._follower.poll()
         except OSError:  # the output is closed: continue without printing
-            self._console, events = None, self._follower.poll()
+            self._console = None
+            events = self._follower.poll()
         for event in events:
             if event["kind"] == Kind.CHECKPOINT:
                 self.newest_checkpoint = event["path"]

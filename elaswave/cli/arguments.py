@@ -39,7 +39,9 @@ class Parser(argparse.ArgumentParser):
 
     def parse_with_settings(self, words: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
         """Parse the options, and return them with the settings; raises ConfigError for a word that is neither."""
-        own, settings, left = list[str](), list[str](), iter(words)
+        own = list[str]()
+        settings = list[str]()
+        left = iter(words)
         for word in left:  # argparse would take the value of a setting for an argument
             name, has_value, _ = word.partition("=")
             if name.startswith("--") and "." in name:

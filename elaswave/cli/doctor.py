@@ -245,7 +245,8 @@ def _problem_of_seed(seed: Address) -> str:
 
 
 def _peers_read() -> bool:
-    pipe, silent = subprocess.PIPE, subprocess.DEVNULL
+    pipe = subprocess.PIPE
+    silent = subprocess.DEVNULL
     with subprocess.Popen([sys.executable, "-c", _SHOW], stdin=pipe, stdout=pipe, stderr=silent) as shown:
         assert shown.stdin is not None
         assert shown.stdout is not None
@@ -267,7 +268,8 @@ def _synchronized() -> bool | None:
     return None if state < 0 else state != _TIME_ERROR
 
 
-OLDEST_PYTHON, NEWEST_PYTHON = (3, 11), (3, 13)
+OLDEST_PYTHON = (3, 11)
+NEWEST_PYTHON = (3, 13)
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 4096
 PROCESSES_MIN, PROCESSES_GOOD = 100, 1000  # a worker of a small job has about 20 threads, and so has a spare
@@ -299,7 +301,8 @@ def _judged(level: Level, what: str, problem: str, remedy: str, good: str) -> Fi
     return Finding(what, level, problem, remedy) if problem else Finding(what, Level.OK, good)
 
 
-_fails, _warns = partial(_judged, Level.FAILURE), partial(_judged, Level.WARNING)
+_fails = partial(_judged, Level.FAILURE)
+_warns = partial(_judged, Level.WARNING)
 
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
@@ -312,7 +315,8 @@ def _software(machine: Machine) -> Iterator[Finding]:
     check = _fails if machine.python < OLDEST_PYTHON else _warns
     yield check("python", tested, "use Python 3.11, 3.12 or 3.13", version)
     if machine.torch is None:
-        why, remedy = machine.torch_too_old, "pip install torch==2.13.0"
+        why = machine.torch_too_old
+        remedy = "pip install torch==2.13.0"
         if why is None:
             yield Finding("torch", Level.FAILURE, "is not installed", remedy)
         else:

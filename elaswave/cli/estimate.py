@@ -104,9 +104,12 @@ def _gb(size: float) -> str:
 
 
 def advice(job: Job) -> str:
-    one, part = whole(job, nccl=False), sharded(after_loss(job), nccl=False)
-    fast, fewer = replace(job, is_exact=False), replace(job, copies=1)
-    needs, room = _gb(one.device_bytes), f"of {_gb(job.device_memory)} GB"
+    one = whole(job, nccl=False)
+    part = sharded(after_loss(job), nccl=False)
+    fast = replace(job, is_exact=False)
+    fewer = replace(job, copies=1)
+    needs = _gb(one.device_bytes)
+    room = f"of {_gb(job.device_memory)} GB"
     if fits(job, one):
         return f"It fits: the whole model takes {needs} {room} on each device, without activations."
     if fits(job, part):
@@ -117,6 +120,7 @@ def advice(job: Job) -> str:
         remedy = "--snapshot.copies=1"
     elif wanted := workers_needed(job):
         remedy = f"at least {wanted} workers"
-    device, host = f"{_gb(part.device_bytes)} {room}", f"{_gb(part.host_bytes)} of {_gb(job.host_memory)} GB"
+    device = f"{_gb(part.device_bytes)} {room}"
+    host = f"{_gb(part.host_bytes)} of {_gb(job.host_memory)} GB"
     why = f"after a loss, a worker would need {device} on its device, and {host} on its host"
     return f"It doesn't fit, even sharded. Use {remedy}: {why}."

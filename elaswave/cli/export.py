@@ -33,7 +33,8 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _export(arguments: argparse.Namespace) -> int:
-    source, target = arguments.checkpoint, Path(arguments.file)
+    source = arguments.checkpoint
+    target = Path(arguments.file)
     is_name = "/" not in source and not Path(source).exists()
     folder = folders.resolve(str(find_run(source)) if is_name else source)
     from elaswave.engines.loop import checkpoints
@@ -49,7 +50,8 @@ def _export(arguments: argparse.Namespace) -> int:
         print(f"{len(found.shapes)} parameters of step {found.step} with their state: {target}")
         return 0
     if is_loop:
-        found, tensors = folders.read_manifest(folder), checkpoints.weights_in(folder)
+        found = folders.read_manifest(folder)
+        tensors = checkpoints.weights_in(folder)
         export.write(target, tensors, found)
         number = len(tensors)
     else:

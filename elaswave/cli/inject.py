@@ -38,12 +38,14 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of random victims, times and bits")
     given = parser.parse_args(argv)
     folder = find_run(given.run, given.runs)
-    follower, job = Follower(folder), RunState()
+    follower = Follower(folder)
+    job = RunState()
     job.take(follower.stream())
     if not (agents := _agents(job)):
         raise ConfigError("--run", given.run, "has ended; name a live run")
     scenario = read_scenario(given.scenario, "SCENARIO").moved(steps=job.step, seed=given.seed)
-    router, config = find_router(folder), from_mapping(read_config(folder))
+    router = find_router(folder)
+    config = from_mapping(read_config(folder))
     workers = max((member.rank for member in job.members), default=0) + 1
     limits = limits_of(config, folder, workers, agents, hosts=0 if router is None else router.hosts)
     fit(given.scenario, scenario.fault, limits)
@@ -59,11 +61,13 @@ class Injection:
 
     def __init__(self, folder: Path, follower: Follower, job: RunState, scenario: Scenario) -> None:
         number = next(number for number in range(1, 10**6) if claim(folder, f"inject-{number}", 0))
-        self._follower, self._name = follower, f"inject-{number}"
+        self._follower = follower
+        self._name = f"inject-{number}"
         self._recorder = Recorder((JsonlSink(folder, node_id=f"nemesis-{number}"),), {"pid": os.getpid()})
         self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=job)
         own = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
-        self._own, self._expected = f"{self._name}-own", sum(fault.random or len(fault.ranks) or 1 for fault in own)
+        self._own = f"{self._name}-own"
+        self._expected = sum(fault.random or len(fault.ranks) or 1 for fault in own)
         if own:
             give(folder, self._own, Scenario(fault=own))
 

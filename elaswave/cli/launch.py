@@ -105,7 +105,8 @@ def run_to_end(
     brief: bool,
     has_steps: Callable[[], bool] = lambda: True,
 ) -> int:
-    onlooker, status = Onlooker(config, folder, faults), None
+    onlooker = Onlooker(config, folder, faults)
+    status = None
     agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, _say, has_steps)
     try:
         status = agents.wait(onlooker.tick, TICK_S)

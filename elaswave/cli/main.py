@@ -99,7 +99,8 @@ def _dispatch(words: list[str]) -> int:
     if words[0] in ("--version", "-V", "version"):
         print(f"elaswave {importlib.metadata.version('elaswave')}")
         return 0
-    name, rest = words[0], words[1:]
+    name = words[0]
+    rest = words[1:]
     if name not in COMMANDS:
         return _fail(f"unknown command '{name}'; {meant(name, COMMANDS)}use one of {', '.join(COMMANDS)}", EXIT_USAGE)
     return int(module_of(name).run(rest))

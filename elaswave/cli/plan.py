@@ -86,7 +86,8 @@ def forecast(config: Config, profile: Profile, view: View, previous: View | None
 
 def travel(config: Config, profile: Profile, before: Forecast, after: Forecast) -> Travel:
     """The data that survivors must exchange for the new plan, without new snapshots of shards."""
-    old, new = _layout(config, profile, before.plan), _layout(config, profile, after.plan)
+    old = _layout(config, profile, before.plan)
+    new = _layout(config, profile, after.plan)
     survivors = set(after.plan.worker_ids)
     holders = _holders(config, before.plan, survivors)
     lost = tuple(
@@ -192,7 +193,8 @@ def _checked(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[
 
 
 def _side(title: str, side: Forecast, workers: int, lost: frozenset[int]) -> list[RenderableType]:
-    plan, num_stages = side.plan, len(side.plan.stages)
+    plan = side.plan
+    num_stages = len(side.plan.stages)
     replicas = math.ceil(workers / num_stages)
     table = Table(title=f"{title}: {len(plan.worker_ids)} workers", title_justify="left", show_lines=True)
     table.add_column("stage", justify="right")
@@ -236,8 +238,10 @@ def _sum(side: Forecast, members: Sequence[int], lost: int) -> Text:
 
 
 def _facts(config: Config, before: Forecast, after: Forecast, moved: Travel) -> list[Text]:
-    left, all_of_them = len(after.view.members), len(before.view.members)
-    speed, bound = before.step / after.step, left / all_of_them
+    left = len(after.view.members)
+    all_of_them = len(before.view.members)
+    speed = before.step / after.step
+    bound = left / all_of_them
     lines = [
         f"throughput: {100 * speed:.1f} % of before; {left} of {all_of_them} workers could reach {100 * bound:.1f} %: "
         f"{100 * speed / bound:.1f} % of the bound"

@@ -82,7 +82,8 @@ def _check_source(config: Config, key: str, source: str, name: str) -> None:
 
 
 def check_device(config: Config) -> None:
-    kind, wanted = config.elasticity.collectives, config.training.device
+    kind = config.elasticity.collectives
+    wanted = config.training.device
     on_cpu = wanted == "cpu" or (wanted == "auto" and not DRIVER.exists())
     if on_cpu and kind in (Collectives.AUTO, Collectives.LINKS):
         return  # avoids importing torch, which takes a second

@@ -64,7 +64,8 @@ def _lines(name: str, value: str, width: int) -> str:
 
 
 def facts(report: Report) -> list[tuple[str, str]]:
-    accounts, mttrs_s = report.ledger, report.mttrs_s
+    accounts = report.ledger
+    mttrs_s = report.mttrs_s
     last = accounts.steps[-1] if accounts.steps else None
     trained = f"{accounts.samples} trained, {accounts.samples_lost} lost, {accounts.duplicate_samples} twice"
     found = [

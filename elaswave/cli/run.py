@@ -99,7 +99,8 @@ def _is_module(name: str) -> bool:
     sys.path.insert(0, os.getcwd())  # as `python -m` does
     try:
         top, *inner = name.split(".")
-        found, path = importlib.util.find_spec(top), top
+        found = importlib.util.find_spec(top)
+        path = top
         for part in inner:
             path = f"{path}.{part}"
             found = found and PathFinder.find_spec(path, found.submodule_search_locations or [])

@@ -27,7 +27,9 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--once", action="store_true", help="print the current state once, and exit")
     arguments = parser.parse_args(argv)
     folder = find_run(arguments.run)
-    follower, job, out = Follower(folder), LiveRun(), Console()
+    follower = Follower(folder)
+    job = LiveRun()
+    out = Console()
 
     def display(height: int) -> Group:
         trainings = trainings_of(folder)

@@ -26,7 +26,8 @@ class Section(BaseModel):
 
 
 MODELS = ("binary", "encoder", "gpt", "mixer", "perceptron", "transformers")
-ENGINE, LOOP = "deepspeed", "loop"
+ENGINE = "deepspeed"
+LOOP = "loop"
 """`model.name` in the run folder of a DeepSpeed engine, and of a training loop written by the user."""
 
 
@@ -602,11 +603,13 @@ class Config(Section):
             told = f"must not exceed training.steps = {steps}"
             raise ConfigError("optimizer.warmup_steps", self.optimizer.warmup_steps, told)
         # the optimizer of binary weights needs their temperature
-        given, wanted = self.optimizer.options.get("anneal_steps", 0), self.model.anneal_steps
+        given = self.optimizer.options.get("anneal_steps", 0)
+        wanted = self.model.anneal_steps
         if self.optimizer.name == "fields" and given != wanted:
             raise ConfigError("optimizer.options.anneal_steps", given, f"must be model.anneal_steps = {wanted}")
         # a step must have work for the fewest workers, in pieces that the policy can plan
-        stages, virtual_stages = self.parallelism.stages, self.parallelism.virtual_stages
+        stages = self.parallelism.stages
+        virtual_stages = self.parallelism.virtual_stages
         if self.micro_batches * stages < self.elasticity.min_workers:
             told = f"a step has only {self.micro_batches} micro-batches for each of {stages} stages; "
             told += "raise training.train_batch_size"

@@ -95,13 +95,18 @@ class Carrier:
     """Chooses the transport of gradients and weights in a job; `used` is that of the last step."""
 
     def __init__(self, kind: Collectives, mesh: Mesh, recorder: Recorder) -> None:
-        self._kind, self._mesh, self._recorder = kind, mesh, recorder
+        self._kind = kind
+        self._mesh = mesh
+        self._recorder = recorder
         self._is_wanted = kind is not Collectives.AUTO
         self.used = Collectives.LINKS
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
         self._ways: Ways | None = None
-        self._agreed, self._failures, self._carried, self._edits = False, 0, 0, -1
+        self._agreed = False
+        self._failures = 0
+        self._carried = 0
+        self._edits = -1
 
     def carry(
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
@@ -113,7 +118,8 @@ class Carrier:
         """
         if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
             self._recorder.emit(Error, message=why)
-        self.used, self._kind = Collectives.LINKS, resolve(self._kind, device)
+        self.used = Collectives.LINKS
+        self._kind = resolve(self._kind, device)
         if self._kind is not Collectives.LINKS and everyone.size > 1:
             self._meet(everyone, groups, device)
             if self._agreed and (found := self._carry(everyone, device, work)):
@@ -150,7 +156,8 @@ class Carrier:
         if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
             self._fail(why)
             return None
-        self.used, self._carried = self._kind, self._carried + 1
+        self.used = self._kind
+        self._carried = self._carried + 1
         if self._carried >= TRUSTED:
             self._failures = 0
         return found
@@ -175,7 +182,8 @@ class Carrier:
         """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
         if self._edits != self._mesh.edits:
             self.end()
-            self._edits, self._failures = self._mesh.edits, 0
+            self._edits = self._mesh.edits
+            self._failures = 0
             gpus = gather_json(everyone, serial(device)) if self._kind is Collectives.NCCL else []
             if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
                 self._failures = TRIES
@@ -211,7 +219,8 @@ class Carrier:
     def _fail(self, why: str) -> None:
         self.end()
         self.used = Collectives.LINKS
-        self._failures, self._carried = self._failures + 1, 0
+        self._failures = self._failures + 1
+        self._carried = 0
         if why:
             then = "tries again" if self._failures < TRIES else "stays with them until a worker comes or goes"
             fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
@@ -225,7 +234,8 @@ class Carrier:
         for one in (self._groups or {}).values():
             one.end()
             self._ending.append(one)
-        self._groups, self._agreed = None, False
+        self._groups = None
+        self._agreed = False
 
     def close(self) -> None:
         self.end()

@@ -33,7 +33,8 @@ class Checkpoints:
     script_advice = ""  # how to go on, where a framework writes the checkpoints
 
     def __init__(self, config: Config, run_folder: Path | None) -> None:
-        self._config, self._run_folder = config.checkpoint, run_folder
+        self._config = config.checkpoint
+        self._run_folder = run_folder
         now_s = SYSTEM.wall()
         self.run = run_folder.name if run_folder else f"{stamp(now_s)}-{now_s:.6f}"
         self.folder = folders.place(config, run_folder)
@@ -165,7 +166,8 @@ class Writer:
         """What became of the last one; None while it is being written, and after it was returned once."""
         if self.busy:
             return None
-        outcome, self._outcome = self._outcome, None
+        outcome = self._outcome
+        self._outcome = None
         return outcome
 
     def tell(self) -> Outcome | None:

@@ -50,7 +50,8 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     described by its config.
     """
     main = sys.modules["__main__"]
-    spec, path = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    spec = getattr(main, "__spec__", None)
+    path = getattr(main, "__file__", None)
     if path is None or (spec is not None and spec.name == TRAINER):
         return {}
     excused = {_plain(name) for name in environ.get(MAY_DIFFER, "").split(",")}
@@ -78,7 +79,8 @@ def _pairs(words: Iterable[str]) -> Iterator[tuple[str, str]]:
 
     Which options take no value is unknown here, so the word behind any option counts as its value.
     """
-    option, number = "", 0
+    option = ""
+    number = 0
     for word in words:
         if word.startswith("-") and not re.match(r"-\.?\d", word):
             if option:
@@ -150,7 +152,8 @@ def everything(config: Config, corpus: str, training: Mapping[str, str]) -> dict
 
 def settings(identity: Mapping[str, str]) -> dict[str, str]:
     """Readable settings behind the digest, for the message to a refused worker; as many as there is room for."""
-    shown, left = dict[str, str](), SETTINGS_BYTES_MAX
+    shown = dict[str, str]()
+    left = SETTINGS_BYTES_MAX
     for name, value in identity.items():
         text = value if len(value) <= TEXT_MAX else f"{value[: TEXT_MAX // 2]}... ({digest_of(value)})"
         left -= len(name.encode()) + len(text.encode())
@@ -162,7 +165,8 @@ def settings(identity: Mapping[str, str]) -> dict[str, str]:
 
 def config_identity(config: Config) -> dict[str, str]:
     """Settings that are not defaults, by dotted key; without paths of data, which is compared by content."""
-    default, values = Config().model_dump(mode="json"), config.model_dump(mode="json")
+    default = Config().model_dump(mode="json")
+    values = config.model_dump(mode="json")
     for part in (values["data"], *values["data"]["switches"]):
         if part["source"] in FILE_SOURCES:
             part["path"] = ""

@@ -37,8 +37,15 @@ class SoloClient:
     """Replaces a `NodeClient` without a launcher; `release` restores the script's own signal handlers."""
 
     def __init__(self) -> None:
-        self.worker_id, self.node_id, self.host_id = secrets.token_hex(6), "solo", "solo"
-        self.rank, self.leaving, self.spares, self.told_to_end, self.status, self.memory = 0, False, 0, False, 0, 0
+        self.worker_id = secrets.token_hex(6)
+        self.node_id = "solo"
+        self.host_id = "solo"
+        self.rank = 0
+        self.leaving = False
+        self.spares = 0
+        self.told_to_end = False
+        self.status = 0
+        self.memory = 0
         self.is_interrupted = False
         self.release: Callable[[], object] = lambda: None
         self.on_view: Callable[[View], None] | None = None
@@ -73,7 +80,8 @@ class SoloClient:
 
     def ask_to_leave(self, signal: int) -> None:
         """Handle a signal to end: this process ends after the current step."""
-        self.leaving, self.status = True, SIGNALLED + signal
+        self.leaving = True
+        self.status = SIGNALLED + signal
         self.is_interrupted = signal == Signals.SIGINT
         sys.stderr.write(f"elaswave: {Signals(signal).name}: ending after the current step; once more to end at once\n")
 
@@ -111,7 +119,8 @@ def begin_stay(stay: Stay) -> None:
     stay.client.rest()
     stay.client.on_view = partial(_note_view, stay.course, stay.mesh)  # the member's would keep the job in memory
     stay.mesh.watcher = None
-    _stay, HERE.done = stay, stay.has_state
+    _stay = stay
+    HERE.done = stay.has_state
     atexit.unregister(leave_job)
     atexit.register(leave_job)
 
@@ -194,7 +203,8 @@ def connect(config: Config) -> tuple[Client, Mesh]:
         why = "the job has ended with the training of layers before; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
     global _placed
-    placed, _placed = _placed, None
+    placed = _placed
+    _placed = None
     client = placed or (NodeClient.connect(deadline=Deadline(elastic.wait_for_workers_s)) if launched else SoloClient())
     mesh = Mesh(
         worker_id=client.worker_id,
@@ -217,7 +227,10 @@ def take_rank(member: Member) -> None:
 
     A warm spare waits in here until it is needed, or raises Dismissed.
     """
-    client, mesh, recorder, config = member.client, member.mesh, member.recorder, member.config
+    client = member.client
+    mesh = member.mesh
+    recorder = member.recorder
+    config = member.config
     if member.view is None:
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **facts}

@@ -99,7 +99,8 @@ class Meeting:
     def _hear(self, peer: int) -> tuple[torch.Tensor, Handle]:
         world = self._member.world()
         if world.epoch != self._epoch:
-            self._epoch, self._heard = world.epoch, {}
+            self._epoch = world.epoch
+            self._heard = {}
         if peer not in self._heard:
             step = torch.zeros(1, dtype=torch.int64)
             self._heard[peer] = step, world.irecv(step, peer, LEFT_TAG)
@@ -114,7 +115,9 @@ Entry = tuple[View | None, View, str, Choice | None, str, Mapping[str, float]]  
 
 class Life:
     def __init__(self, member: Member, engine: Engine) -> None:
-        self._member, self._engine, member.engine = member, engine, engine
+        self._member = member
+        self._engine = engine
+        member.engine = engine
         self.entry: Entry | None = None
         self.has_stopped = False  # all members have left after the same step
         self._on_one_machine = False
@@ -176,7 +179,8 @@ class Life:
         Unrecoverable, or, after too many losses in one step, LaunchError.
         """
         member = self._member
-        before, interrupted_at = member.view, member.recorder.clock.monotonic()
+        before = member.view
+        interrupted_at = member.recorder.clock.monotonic()
         member.course.settled = False
         while True:
             if target is None and cause == "lost":
@@ -186,13 +190,16 @@ class Life:
                 if target is None:
                     return
             except PeerLost:
-                target, calm = None, False
+                target = None
+                calm = False
 
     def _enter_once(
         self, before: View | None, cause: str, interrupted_at: float, target: View | None, calm: bool
     ) -> View | None:
         """Try once: detect, agree, plan, relink, restore. Returns a newer view to enter instead, if one came."""
-        member, engine, times = self._member, self._engine, dict[str, float]()
+        member = self._member
+        engine = self._engine
+        times = dict[str, float]()
         with member.phase(Phase.DETECT, times, since=interrupted_at):
             member.carrier.end()  # first, as sums that can't end hold memory, and allocations may wait for them
             engine.release()
@@ -221,7 +228,8 @@ class Life:
         return None
 
     def _warn_one_machine(self, view: View) -> None:
-        member, before = self._member, self._on_one_machine
+        member = self._member
+        before = self._on_one_machine
         self._on_one_machine = all_on_one_machine(view.members) and bootstrap.EMULATED not in os.environ
         if self._on_one_machine and not before and member.world().rank == 0:
             text = "all workers are on one machine now, and the state is lost with it: start some of them on another"
@@ -230,7 +238,8 @@ class Life:
 
     def tell_recovery(self, fields: RecoveryFields) -> None:
         assert self.entry is not None
-        member, (before, view, cause, choice, why, times) = self._member, self.entry
+        member = self._member
+        before, view, cause, choice, why, times = self.entry
         member.recorder.emit(
             Recovered,
             lost=[lost.rank for lost in lost_between(before, view)] if before else [],
@@ -246,7 +255,8 @@ class Life:
         )
 
     def _relink(self, view: View, plan: Plan, *, same: bool) -> None:
-        mesh, groups = self._member.mesh, {WORLD: GroupSpec(view.worker_ids()), **self._engine.groups(plan)}
+        mesh = self._member.mesh
+        groups = {WORLD: GroupSpec(view.worker_ids()), **self._engine.groups(plan)}
         if same:
             mesh.regroup(groups)
         else:
@@ -257,7 +267,8 @@ class Life:
 
         Returns what to do about a replacement on its way, and why; and the view to enter instead, if it has arrived.
         """
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         known = engine.known()
         rows = gather_rows(member.world(), [*known, *member.replacements.row(member.step)])
         seen = merge([row[len(known) :] for row in rows], member.config.training.steps)
@@ -274,7 +285,8 @@ class Life:
 
     def boundary(self) -> bool:
         """Called after a commit: part from members that leave, or admit new ones; false if nothing has changed."""
-        member, engine = self._member, self._engine
+        member = self._member
+        engine = self._engine
         try:
             if member.leavers:
                 members = member.world().members
@@ -305,8 +317,11 @@ class Life:
 
         If they are `replaced`, spares take their ranks, and the others continue when the spares are members.
         """
-        member, engine = self._member, self._engine
-        view, client, settings = member.view, member.client, member.config.elasticity
+        member = self._member
+        engine = self._engine
+        view = member.view
+        client = member.client
+        settings = member.config.elasticity
         assert view is not None
         engine.complete()
         peers = engine.peers(member.world())
@@ -353,7 +368,8 @@ class Life:
         """The script has left its loop: end the job after the last committed step, together with all other members."""
         member = self._member
         with reported(member):
-            member.last_step, member.replacements.over = member.step, True
+            member.last_step = member.step
+            member.replacements.over = True
             while not self.finish():
                 member.last_step = member.step  # a loss may have rolled back the last step; it is not repeated
 

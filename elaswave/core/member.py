@@ -75,25 +75,31 @@ class Liveness:
     """
 
     def __init__(self, settings: Elasticity, client: "Client") -> None:
-        self._settings, self._client = settings, client
+        self._settings = settings
+        self._client = client
         self.check: Callable[[Iterable[str]], None] = lambda peers: None
         self._steps_s: deque[float] = deque(maxlen=REMEMBERED)
-        self._where, self._waiting = "", False
-        self._losses, self._step = 0, -1
+        self._where = ""
+        self._waiting = False
+        self._losses = 0
+        self._step = -1
         self._shapes = set[Hashable]()
         self.is_last = self._is_new = False
 
     def reached(self, step: int, point: StepPart | Phase) -> None:
         """The worker has reached a point of the step after `step`."""
-        self._where, self._waiting = f"{point} of step {step + 1}", False
-        is_new, losses = self.is_last or self._is_new, self._losses if step == self._step else 0
+        self._where = f"{point} of step {step + 1}"
+        self._waiting = False
+        is_new = self.is_last or self._is_new
+        losses = self._losses if step == self._step else 0
         limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=min(losses, LOSSES_MAX))
         self._client.progress(step, str(point), limit_s)
         self._is_new = False
 
     def loads(self, step: int) -> None:
         """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
-        self._where, self._waiting = f"loading of step {step + 1}", False
+        self._where = f"loading of step {step + 1}"
+        self._waiting = False
         self._client.progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
 
     def begins(self, shape: Hashable) -> None:
@@ -180,20 +186,30 @@ class Member:
         probe: Probe | None = None,
         stay: "Stay | None" = None,
     ) -> None:
-        self.config, self.client, self.mesh, self.recorder, self._probe = config, client, mesh, recorder, probe
+        self.config = config
+        self.client = client
+        self.mesh = mesh
+        self.recorder = recorder
+        self._probe = probe
         self.engine = Engine()
-        self.step, self.loss, self.last_step = 0, float("nan"), config.training.steps
+        self.step = 0
+        self.loss = float("nan")
+        self.last_step = config.training.steps
         self.run_folder = run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder)
-        self.stay, self.stays = stay, False
+        self.stay = stay
+        self.stays = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
         self.training = 0 if stay is None else stay.training
-        self.course, self.corpus = Course() if stay is None else stay.course, ""
+        self.course = Course() if stay is None else stay.course
+        self.corpus = ""
         self._offer = None if stay is None else stay.offer
-        self.plan, self.replayed_size = NOBODY, 0
+        self.plan = NOBODY
+        self.replayed_size = 0
         self.began = self.departed = self.done = self.inside = False
         self.broken: Exception | None = None  # occurred while the script left its loop
-        self.agreed_epoch, self.leavers = 0, list[int]()
+        self.agreed_epoch = 0
+        self.leavers = list[int]()
         self.replacements = Replacements(recorder.clock)
         self.operation: PassFields = {}  # details of the current part of a step, for faults that name them
         self.flushes = False  # the process flushes denormals to zero until it leaves the job
@@ -379,8 +395,10 @@ class Member:
         """Mark a part of a step: it is reported, timed and traced, and faults can hit it."""
         self.operation = fields
         self.reach(part)
-        clock, step = self.recorder.clock, self.step + 1
-        start, t0 = clock.monotonic(), clock.wall()
+        clock = self.recorder.clock
+        step = self.step + 1
+        start = clock.monotonic()
+        t0 = clock.wall()
         try:
             yield
             if self.drag is not None and part in COMPUTES:
@@ -400,5 +418,6 @@ class Member:
             yield
         finally:
             times[str(phase)] = duration_s = clock.monotonic() - start
-            t1, epoch = clock.wall(), self.view.epoch if self.view else 0
+            t1 = clock.wall()
+            epoch = self.view.epoch if self.view else 0
             self.recorder.emit(Span, name=str(phase), t0=t1 - duration_s, t1=t1, step=self.step, epoch=epoch)

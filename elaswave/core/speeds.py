@@ -34,14 +34,16 @@ class Speeds:
 
     def __init__(self, config: Config) -> None:
         planner = config.planner
-        self._config, self._every = config, planner.measure_steps
+        self._config = config
+        self._every = planner.measure_steps
         self._rules = Rules(slow=planner.slow_factor, cleared=planner.cleared_factor, steps=planner.slow_reports)
         self._profile: Profile | None = None
         self._agreed: Agreed | None = None
         self.standby: tuple[Seen, dict[str, int]] | None = None
 
     def know(self, profile: Profile) -> None:
-        self._profile, self._agreed = profile, Agreed(profile=profile)
+        self._profile = profile
+        self._agreed = Agreed(profile=profile)
 
     @property
     def agreed(self) -> Agreed:
@@ -84,10 +86,13 @@ class Speeds:
         become slow gets less work at first, as that may soon be over. `now` and `best`: step times with the current and
         the best plan.
         """
-        view, (seen, spares) = job.view, self.standby or (None, {})
+        view = job.view
+        seen, spares = self.standby or (None, {})
         if not job.config.planner.relieve or seen is None or seen.step_s is None or view is None:
             return None
-        slow, known, tried = slowdowns(self.agreed), self.agreed.considered, self.agreed.relieved
+        slow = slowdowns(self.agreed)
+        known = self.agreed.considered
+        tried = self.agreed.relieved
         waiting = [one for one in slow if one in known and spares.get(one) and view.rank_of(one) not in tried]
         if not waiting:
             return None
@@ -108,7 +113,8 @@ class Speeds:
         if choice is not Choice.SWAP:
             return None
         if job.world().rank == 0:
-            rank, times = view.rank_of(worker_id), slow[worker_id]
+            rank = view.rank_of(worker_id)
+            times = slow[worker_id]
             assert rank is not None
             job.recorder.emit(
                 Slow,

@@ -95,7 +95,9 @@ class Course:
         return target
 
     def enter(self, view: View) -> None:
-        self.view, self.entered_epoch, self.chosen = view, view.epoch, None
+        self.view = view
+        self.entered_epoch = view.epoch
+        self.chosen = None
         HERE.epoch = view.epoch
 
     def settle(self) -> None:
@@ -138,10 +140,12 @@ class Replacements:
 
     def received(self, view: View) -> None:
         """A view has arrived: note which ranks became free and which were taken again."""
-        before, self._newest = self._newest, view
+        before = self._newest
+        self._newest = view
         if before is None:
             return
-        now, there = self._now(), set(view.ranks())
+        now = self._now()
+        there = set(view.ranks())
         for member in lost_between(before, view):
             if member.rank not in there:
                 self._lost_at[member.rank] = now

@@ -195,7 +195,8 @@ def _parsed(line: bytes) -> object:
 
 def _in_true_time(events: Sequence[Event]) -> list[Event]:
     """The events of a process with correct times, also after a fault has set its clock."""
-    found, ahead_s = [], 0.0
+    found = []
+    ahead_s = 0.0
     for event in events:
         found.append({**event, "t": event["t"] - ahead_s} if ahead_s else event)
         if event["kind"] == Kind.FAULT and "ahead_s" in event:
@@ -207,7 +208,8 @@ def _in_true_time(events: Sequence[Event]) -> list[Event]:
 
 RUN_FOLDER = b"ELASWAVE_RUN_FOLDER="
 PROC = "/proc"
-_SOCKET, _MEMORY = "socket {}", "shared memory {}"
+_SOCKET = "socket {}"
+_MEMORY = "shared memory {}"
 
 
 def left_over(record: Record) -> Iterator[str]:
@@ -236,7 +238,8 @@ def _command(path: str) -> str:
 
 def _open_files(path: str) -> set[str]:
     """Sockets and shared memory that a process has open; inodes are unique among each."""
-    found, links = set(), list[str]()
+    found = set()
+    links = list[str]()
     with suppress(OSError):
         links = os.listdir(f"{path}/fd")
     for link in links:
@@ -375,7 +378,8 @@ def _lost_commits(record: Record) -> Iterator[str]:
                     yield f"worker {worker_id} commits step {event['step']} after step {at}"
                 at = event["step"]
             elif event["kind"] == Kind.RECOVERY:
-                at, epoch = event["step"], event["epoch"]
+                at = event["step"]
+                epoch = event["epoch"]
                 before = max((step for known, step in newest.items() if known < epoch), default=0)
                 if at < before - 1:
                     yield f"step {before} was committed, epoch {epoch} begins from step {at} on worker {worker_id}"

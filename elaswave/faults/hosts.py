@@ -98,7 +98,8 @@ class Hosts:
 
     def _wire(self, count: int) -> None:
         for host in range(count):
-            gate, port = f"{NETWORK}.{host}.1", f"host{host}"
+            gate = f"{NETWORK}.{host}.1"
+            port = f"host{host}"
             peer = f"link add {port} type veth peer name eth0 netns {self._path(host)}"
             _ip(self.router.path, [peer, f"addr add {gate}/24 dev {port}", f"link set {port} up"])
             own = [f"addr add {address(host)}/24 dev eth0", "link set eth0 up", f"route add default via {gate}"]

@@ -32,7 +32,9 @@ class Injector:
     def __init__(
         self, scenario: Scenario | None, run_folder: Path, rank: Callable[[], int], recorder: Recorder
     ) -> None:
-        self._run_folder, self._rank, self._recorder = run_folder, rank, recorder
+        self._run_folder = run_folder
+        self._rank = rank
+        self._recorder = recorder
         self._orders = Orders(run_folder)
         self._faults: list[tuple[str, Fault]] = []
         self._here: list[tuple[str, Fault]] = []  # of these, what may happen at a point of this step
@@ -96,14 +98,16 @@ class Injector:
             if meant and claim(self._run_folder, name, self._rank()):
                 self._begun.add(name)
                 fault.record(self._recorder, name, self._step, self._rank(), os.getpid())
-        before, self._lasting = self._lasting, [fault for name, fault in self._due if name in self._begun]
+        before = self._lasting
+        self._lasting = [fault for name, fault in self._due if name in self._begun]
         for kind in {type(fault) for fault in (*before, *self._lasting)}:
             kind.in_steps(job, [fault for fault in self._lasting if isinstance(fault, kind)])
 
 
 def roles(job: Member) -> list[Slot]:
     """What every member does; empty while that is being decided."""
-    plan, view = job.plan, job.view
+    plan = job.plan
+    view = job.view
     if view is None or plan.worker_ids != view.worker_ids():
         return []
     from elaswave.engines.layers.holding import holders_of  # few jobs have faults that need it
@@ -141,7 +145,8 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
     region = random.choice(found)
     name = random.choice([name for name, tensor in region.tensors.items() if tensor.numel()])
     tensor = region.tensors[name]
-    element, bit = random.randrange(tensor.numel()), random.randrange(8 * tensor.element_size())
+    element = random.randrange(tensor.numel())
+    bit = random.randrange(8 * tensor.element_size())
 
     def do() -> None:
         tensor[element : element + 1].view(torch.uint8)[bit // 8] ^= 1 << bit % 8
@@ -172,7 +177,8 @@ def _shards(job: "LayersEngine") -> list[Region]:
 
     for held in job.state.holdings():
         if held.optimizer.versions:
-            optimizer, newest = held.optimizer, max(held.optimizer.versions)
+            optimizer = held.optimizer
+            newest = max(held.optimizer.versions)
             state = optimizer.state(newest)  # that of the host is whole by now
             if isinstance(optimizer, DeviceOptimizer):
                 state = optimizer.there(newest)

@@ -139,7 +139,8 @@ class Nemesis:
         """Remember to undo what a worker has done to itself and cannot undo, as it has stopped."""
         if event.get("kind") != Kind.FAULT or not event.get("phase") or event["what"] not in KINDS:
             return
-        kind, more = KINDS[event["what"]], event.get("more") or {}
+        kind = KINDS[event["what"]]
+        more = event.get("more") or {}
         fault = kind(**{key: more[key] for key in kind.own_keys() if key in more})
         undo = fault.undo_for([Process(event["target_pid"])])
         if undo is not None and fault.lasts_s is not None:

@@ -161,7 +161,8 @@ def give(run_folder: Path, name: str, scenario: Scenario) -> None:
 
 class Orders:
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
-        self._folder, self._clock = run_folder / FOLDER / "orders", clock
+        self._folder = run_folder / FOLDER / "orders"
+        self._clock = clock
         self._known: set[str] = set()
         self._look_at = 0.0
 
@@ -175,7 +176,8 @@ class Orders:
             names = {name for name in os.listdir(self._folder) if name.endswith(".toml")}
         except OSError:
             return []
-        fresh, self._known = sorted(names - self._known), names
+        fresh = sorted(names - self._known)
+        self._known = names
         found = []
         for name in fresh:
             with contextlib.suppress(ConfigError):  # written by somebody else: `give` writes only what has been checked

@@ -98,10 +98,15 @@ class Outputs:
     def __init__(
         self, job: Job, modules: Sequence[torch.nn.Module], move: Callable[[Any], Any], *, together: bool
     ) -> None:
-        self._job, self._modules, self._move, self.together = job, modules, move, together
+        self._job = job
+        self._modules = modules
+        self._move = move
+        self.together = together
         self._source: Iterator[Any] = iter(())
-        self._ahead, self._number = deque[Any](), -1
-        self._batch, self._busy = NONE, False
+        self._ahead = deque[Any]()
+        self._number = -1
+        self._batch = NONE
+        self._busy = False
         self._calls: dict[str, Known | None] = {}
         self._found: dict[tuple[int, str], deque[Any]] = {}
 
@@ -142,7 +147,8 @@ class Outputs:
             call = _call_of([args, more], self._batch)
         except LookupError:
             return compute(*args, **more)
-        self._busy, name = True, f"{index} {call}"
+        self._busy = True
+        name = f"{index} {call}"
         try:
             with loop.replay.unrecorded():  # a new worker computes all outputs itself
                 if name not in self._calls:
@@ -158,7 +164,8 @@ class Outputs:
 
     def _learn(self, name: str, compute: Callable[[], Any]) -> Any:
         """Compute the first output here, and find out whether such outputs can be shared."""
-        generators, clock = [(one, one.state()) for one in GENERATORS], self._job.member.recorder.clock
+        generators = [(one, one.state()) for one in GENERATORS]
+        clock = self._job.member.recorder.clock
         buffers = [(one, one._version) for module in self._modules for one in module.buffers()]
         self._job.member.await_device()
         began_s = clock.monotonic()
@@ -192,7 +199,8 @@ class Outputs:
         return self._found[place].popleft()
 
     def _exchange(self, name: str, known: Known, compute: Callable[..., Any], call: Any) -> None:
-        loop, first = loop_of(self._job), self._number
+        loop = loop_of(self._job)
+        first = self._number
         shared = share_list(loop, [*enumerate([self._batch, *self._coming(len(loop.crew.worker_ids) - 1)], first)])
         for number, batch in shared:
             try:
@@ -220,9 +228,13 @@ class Batchwise:
     """
 
     def __init__(self, job: Job, accumulate: int, call: str, old_seed: int = 0) -> None:
-        self.job, self.accumulate, self._call, self._old_seed = job, accumulate, call, old_seed
+        self.job = job
+        self.accumulate = accumulate
+        self._call = call
+        self._old_seed = old_seed
         self.modules: list[torch.nn.Module] = []
-        self.whole, self.skips = True, lambda: False
+        self.whole = True
+        self.skips = lambda: False
         self.outputs: Outputs | None = None
         self._epochs = 0
         self._saved: dict[str, Any] | None = None
@@ -241,7 +253,8 @@ class Batchwise:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
         role.meet()
         script_loop = ScriptLoop(sys._getframe())
-        epoch, self._unfinished = self._unfinished or self._epoch(loader, skipped), None
+        epoch = self._unfinished or self._epoch(loader, skipped)
+        self._unfinished = None
         for batch in epoch:
             if self._step is not None:
                 script_loop.count(self._turn(self._step) - skipped)
@@ -261,7 +274,10 @@ class Batchwise:
         return step.batches[loop.shares.current if loop.computing else 0] // launched.workers()
 
     def _epoch(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
-        job, workers, saved, self._saved = self.job, launched.workers(), self._saved, None
+        job = self.job
+        workers = launched.workers()
+        saved = self._saved
+        self._saved = None
         goes_on = saved is not None and skipped > 0
         epoch = self._epochs - goes_on
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
@@ -273,7 +289,8 @@ class Batchwise:
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             epochs.resume(loader, start)
-        self._epochs, loop_of(job).script.one_of = epoch + 1, workers
+        self._epochs = epoch + 1
+        loop_of(job).script.one_of = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
         self._trains = True
         try:
@@ -283,7 +300,9 @@ class Batchwise:
                 self.whole = False
                 yield copy.deepcopy(next(iter(loader)))
         finally:
-            self._step, self._trains, self.whole = None, False, True
+            self._step = None
+            self._trains = False
+            self.whole = True
             loop_of(job).script.one_of = 0
 
     def _check(self, batch: int, skipped: int) -> None:
@@ -306,7 +325,8 @@ class Batchwise:
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
-        self._batches, loop.stepped = batches_of(loop, step), False
+        self._batches = batches_of(loop, step)
+        loop.stepped = False
         self._next = next(self._batches, NONE)
         while self._next is not NONE:
             yield from self._offer(self._next)
@@ -368,7 +388,8 @@ class Batchwise:
         return {"epochs": self._epochs, "counted": [launched.workers(), self.accumulate], **found, **position}
 
     def go_on(self, state: dict[str, Any]) -> None:
-        self._saved, self._epochs = state, state["epochs"]
+        self._saved = state
+        self._epochs = state["epochs"]
         loop_of(self.job).gradients.resume(state["exponents"])
         loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
@@ -393,7 +414,10 @@ class Loader:
 
     def __init__(self, training: Batchwise, loader: DataLoader, move: Callable[[Any], Any], skipped: int = 0) -> None:
         vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
-        self.loader, self._training, self._move, self._skipped = loader, training, move, skipped
+        self.loader = loader
+        self._training = training
+        self._move = move
+        self._skipped = skipped
 
     def __getattr__(self, name: str) -> Any:
         if name in ("loader", "__setstate__"):
@@ -421,7 +445,8 @@ class Loader:
         if any(module.training for module in training.modules):
             yield from training.batches(self.loader, self._skipped, self._move)
             return
-        before, outputs = training.outputs, Outputs(training.job, training.modules, self._move, together=False)
+        before = training.outputs
+        outputs = Outputs(training.job, training.modules, self._move, together=False)
         training.outputs = outputs
         try:
             for raw in outputs.through(self.loader):

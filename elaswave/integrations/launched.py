@@ -222,7 +222,8 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
     decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
     """
     role.meet()
-    run, number = run_folder(), next(_numbers)
+    run = run_folder()
+    number = next(_numbers)
     if run is None:
         yield True
         return
@@ -288,7 +289,8 @@ def check_releases(package: str, kinds: Collection[type], new: Collection[str] =
     If one was renamed, ours would never be called, and each worker might train alone on all data. `new` are our own
     methods, which the framework lacks.
     """
-    version, wanted = metadata.version(package), _wanted(package)
+    version = metadata.version(package)
+    wanted = _wanted(package)
     if wanted is None or wanted.specifier.contains(version, prereleases=True):
         return
     for problem in (one for kind in kinds for one in _problems(kind, new)):

@@ -42,7 +42,8 @@ class FabricStrategy(SingleDeviceStrategy):
         launched.check()
         super().__init__(**more)
         self.job = launched.held(job, seed_of_lightning())
-        self.__training, self.__is_asked = Batchwise(self.job, accumulate, "fabric.backward"), False
+        self.__training = Batchwise(self.job, accumulate, "fabric.backward")
+        self.__is_asked = False
         self.__training.skips = lambda: self.__is_asked
         role.follow(self.job, self.__update_role)
         self.__update_role()
@@ -77,7 +78,8 @@ class FabricStrategy(SingleDeviceStrategy):
         module, optimizers, _ = super().setup_module_and_optimizers(module, optimizers)
         if scheduler is not None:
             self.__training.keep(scheduler)
-            kind, training = type(scheduler), self.__training
+            kind = type(scheduler)
+            training = self.__training
 
             def step(it: Any, *args: Any, **more: Any) -> None:
                 """Step once per step, however many batches this worker computes."""
@@ -170,7 +172,8 @@ def _connect(connector: Any, kind: type) -> None:
             refuse_fsdp(strategy)
             strategy = chosen(strategy) if launched.unedited else strategy
             if strategy == NAME or isinstance(strategy, kind):
-                devices, num_nodes = devices_here(devices, num_nodes), 1
+                devices = devices_here(devices, num_nodes)
+                num_nodes = 1
         begin(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
 
     connector.__init__ = init

@@ -105,8 +105,10 @@ class Progress:
     """
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self.inside = trainer, False
-        self._loops, self._left_out = dict[str, Any](), set[str]()
+        self._trainer = trainer
+        self.inside = False
+        self._loops = dict[str, Any]()
+        self._left_out = set[str]()
         self._loaded: dict[str, Any] = {"inside": False}
 
     def state_dict(self) -> dict[str, Any]:
@@ -159,7 +161,8 @@ class Progress:
 
     def _load(self, checkpoint: Mapping[str, Any]) -> None:
         """Restore module, data module and callbacks from `_checkpoint` of another Trainer, as from a file."""
-        connector, weights = self._trainer._checkpoint_connector, self._trainer.lightning_module.state_dict()
+        connector = self._trainer._checkpoint_connector
+        weights = self._trainer.lightning_module.state_dict()
         whole = tree_map(
             lambda value: weights[value[KEPT]].clone() if isinstance(value, dict) else value,
             dict(checkpoint),
@@ -188,7 +191,9 @@ class Progress:
 
     def resume(self) -> None:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
-        fit, loops, self._loops = self._trainer.fit_loop, self._loops, {}
+        fit = self._trainer.fit_loop
+        loops = self._loops
+        self._loops = {}
         self._loaded = {"inside": False}
         if loops:
             fit.load_state_dict(loops)
@@ -221,7 +226,8 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__at_sigterm: Any = None
         self.__step: Any = None
         self.__batches: Iterator[Any] = iter(())
-        self.__other, self.__is_fresh = NONE, False
+        self.__other = NONE
+        self.__is_fresh = False
         self.__outputs: Outputs | None = None
         self.__how: dict[str, Any] = {}
         role.meet()
@@ -267,7 +273,8 @@ class TrainerStrategy(SingleDeviceStrategy):
             self.job.__enter__()
         role.follow(self.job, self.__take_over)
         self.__at_sigterm = signal.getsignal(signal.SIGTERM)
-        self.accumulate, self.trainer.accumulate_grad_batches = self.trainer.accumulate_grad_batches, 1
+        self.accumulate = self.trainer.accumulate_grad_batches
+        self.trainer.accumulate_grad_batches = 1
         self.workers = launched.workers()
         for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
             if (folder := os.environ.get(VARIABLE)) and getattr(logger, "_version", "") is None:
@@ -275,7 +282,8 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def __prepare_data(self) -> None:
         """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
-        connector, known = self.trainer._data_connector, (self.lightning_module, self.trainer.datamodule)
+        connector = self.trainer._data_connector
+        known = (self.lightning_module, self.trainer.datamodule)
         with once(everywhere=not any(getattr(one, "prepare_data_per_node", False) for one in known)) as is_first:
             if is_first:
                 self.local_rank, before = 0, self.local_rank
@@ -309,7 +317,9 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def __begin(self) -> None:
         """Enter the job. A new worker then has the state of the others, and continues where they are."""
-        trainer, fit, job = self.trainer, self.trainer.fit_loop, self.job
+        trainer = self.trainer
+        fit = self.trainer.fit_loop
+        job = self.job
         saved = [one for one in fit._combined_loader_states_to_load if "exponents" in one]
         fit.setup_data()
         if fit._combined_loader is None:
@@ -361,9 +371,11 @@ class TrainerStrategy(SingleDeviceStrategy):
         super().teardown()
         if not self.__fits or self.job is None:
             return
-        self.trainer.accumulate_grad_batches, self.local_rank = self.accumulate, 0
+        self.trainer.accumulate_grad_batches = self.accumulate
+        self.local_rank = 0
         self.lightning_module.__dict__.pop("log", None)
-        error, self.__error = self.__error, None
+        error = self.__error
+        self.__error = None
         if self.__is_own:
             self.job.__exit__(type(error) if error else None, error, None)
 
@@ -375,7 +387,8 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def open(self, step: Step) -> Any:
         """Start a step, and return the first batch that this worker has in it."""
-        self.__step, self.__is_fresh = step, True
+        self.__step = step
+        self.__is_fresh = True
         batch = self.__enter(step)
         self.__update_role()
         return batch
@@ -434,7 +447,8 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def __log_means(self, step: Step) -> None:
         module = self.lightning_module
-        before, module._current_fx_name = module._current_fx_name, "training_step"
+        before = module._current_fx_name
+        module._current_fx_name = "training_step"
         for name, (args, more) in sorted(self.__how.items()):
             if name in step.means:
                 type(module).log(module, name, step[name], *args, **more)
@@ -464,7 +478,8 @@ class TrainerStrategy(SingleDeviceStrategy):
 
 def shared_out(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
     """A validation loader whose batches the job's workers share; otherwise like the script's own."""
-    kind, found = type(loader), copy.copy(loader)
+    kind = type(loader)
+    found = copy.copy(loader)
     found.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda it: strategy.evaluate(kind.__iter__(it))})
     return found
 
@@ -475,7 +490,9 @@ class Steps:
     def __init__(self, strategy: TrainerStrategy, loader: DataLoader) -> None:
         if not isinstance(loader, DataLoader):
             raise ConfigError("train_dataloader", type(loader).__name__, "use a DataLoader")
-        self.loader, self._strategy, self._size = loader, strategy, 0
+        self.loader = loader
+        self._strategy = strategy
+        self._size = 0
         if isinstance(loader.dataset, IterableDataset):
             limit = strategy.trainer.limit_train_batches
             self._size = limit if isinstance(limit, int) else ENDLESS
@@ -496,7 +513,8 @@ class Steps:
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         """Set the steps, and wait for the first one together with the other workers."""
-        self._steps, self._progress = steps, progress
+        self._steps = steps
+        self._progress = progress
         self._first = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
@@ -505,7 +523,8 @@ class Steps:
             self._compare()
         while True:
             self._progress.inside = True
-            step, self._first = self._first or next(self._steps, None), None
+            step = self._first or next(self._steps, None)
+            self._first = None
             if step is None:
                 return
             self._progress.resume()

@@ -120,7 +120,8 @@ class Role:
             self._is_alone, self._stands_in = before
 
     def _become(self, is_main: bool) -> None:
-        was_main, self._is_main = self._is_main, is_main
+        was_main = self._is_main
+        self._is_main = is_main
         if is_main and not was_main and (on_takeover := self._on_takeover()) is not None:
             with self.alone():
                 on_takeover()
@@ -134,7 +135,8 @@ class Role:
         return engine if isinstance(engine, Loop) else None
 
     def _mesh(self) -> Mesh:
-        stay, loop = current_stay(), self._loop()
+        stay = current_stay()
+        loop = self._loop()
         if stay is not None:
             return stay.mesh
         assert loop is not None
@@ -145,7 +147,8 @@ class Role:
         is_child = os.getpid() != self._pid and not is_own_worker()  # the copy of a spare is a worker itself
         if self._is_alone or is_child or threading.current_thread() is not threading.main_thread():
             return None
-        stay, loop = current_stay(), self._loop()
+        stay = current_stay()
+        loop = self._loop()
         if stay is not None and stay.has_state:
             stretch = STRETCH.pack(stay.training, 0)
         elif loop is not None and loop.is_between and not (loop.behind or loop.member.departed):
@@ -153,7 +156,8 @@ class Role:
         else:
             return None
         if stretch != self._stretch:
-            self._stretch, self._meetings = stretch, 0
+            self._stretch = stretch
+            self._meetings = 0
         return stretch + MEETINGS.pack(self._meetings)
 
     # -- waiting for the main worker ---------------------------------------------------------------------------

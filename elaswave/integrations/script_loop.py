@@ -97,7 +97,8 @@ def _breaks(frame: FrameType | None) -> bool:
 @cache
 def _returning(code: CodeType) -> frozenset[int]:
     """Offsets of the instructions from which a function returns within the same line, whatever happens."""
-    offsets, returning_line = set[int](), None
+    offsets = set[int]()
+    returning_line = None
     for instruction in reversed(list(dis.get_instructions(code))):
         line = instruction.positions and instruction.positions.lineno
         if instruction.opname in ("RETURN_VALUE", "RETURN_CONST"):

@@ -76,7 +76,9 @@ class Progress:
     """Position of a Trainer as an object with a state: counters, log, and callbacks that decide something."""
 
     def __init__(self, trainer: Any) -> None:
-        self._trainer, self._others, self._sums = trainer, Others(trainer), dict[str, Any]()
+        self._trainer = trainer
+        self._others = Others(trainer)
+        self._sums = dict[str, Any]()
         for name in (*SUMS, "_tr_loss"):  # from an earlier training
             vars(trainer).pop(name, None)
 
@@ -106,7 +108,8 @@ class Progress:
         for one, known in zip(self._callbacks(), trainer["callbacks"], strict=True):
             for name, value in known["attributes"].items():
                 setattr(one, name, value)
-        self._trainer.current_flos, self._sums = trainer["flos"], trainer["sums"]
+        self._trainer.current_flos = trainer["flos"]
+        self._sums = trainer["sums"]
         run, folder = trainer.get("output", ("", ""))
         if run_folder() is not None and run == str(run_folder()) and Path(folder).is_dir():
             self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
@@ -114,7 +117,8 @@ class Progress:
 
     def resume(self) -> None:
         """Restore the sums, when the first epoch of this worker begins."""
-        sums, self._sums = self._sums, {}
+        sums = self._sums
+        self._sums = {}
         for name, value in sums.items():
             setattr(self._trainer, name, torch.tensor(value) if name == "_tr_loss" else value)
 
@@ -133,9 +137,11 @@ class Numbers:
     """Numbers that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
 
     def __init__(self, trainer: Any, step: Step) -> None:
-        self._trainer, self._step = trainer, step
+        self._trainer = trainer
+        self._step = step
         self._lists = lists_of(trainer)
-        self._before, self._tokens = dict(self._lists), getattr(trainer, TOKENS, None)
+        self._before = dict(self._lists)
+        self._tokens = getattr(trainer, TOKENS, None)
         self._lists.clear()
 
     def batch(self) -> None:
@@ -170,7 +176,8 @@ class Scales(TrainerCallback, ExportableState):
     """
 
     def __init__(self) -> None:
-        self.workers, self.exponents = 1, list[int]()
+        self.workers = 1
+        self.exponents = list[int]()
         self.position: dict[str, Any] | None = None
         self.trackers: dict[str, str] = {}
         self._job: Job | None = None
@@ -273,7 +280,8 @@ class Elastic(_Other):
         refuse(args)
         self.__job: Any = job
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
-        self.__given, self.__workers = job is not None, launched.workers()
+        self.__given = job is not None
+        self.__workers = launched.workers()
         self.__step: Step | None = None
         self.__steps: Any = iter(())
         self.__trains = False
@@ -301,7 +309,8 @@ class Elastic(_Other):
         self.__check_role()
         openings.answered(True)
         set_verbosity(self.args.get_process_log_level())
-        handler, every = self.callback_handler, self.callback_handler.callbacks
+        handler = self.callback_handler
+        every = self.callback_handler.callbacks
         handler.callbacks = [callback for callback in every if type(callback).__module__.startswith("transformers.")]
         for callback in handler.callbacks:
             if getattr(callback, "_initialized", False):  # without a run, as this was not the main worker
@@ -344,14 +353,16 @@ class Elastic(_Other):
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
         self.__workers = self.__scales.workers = saved.get("workers", self.__workers)
-        self.__scales.exponents, self.__scales.position = saved.get("exponents", []), saved.get("position")
+        self.__scales.exponents = saved.get("exponents", [])
+        self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
             loop_of(self.__job).trackers.resume(runs, logs=role.is_main())
         return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
-        self.__loader, whole = dataloader, copy.copy(args)
+        self.__loader = dataloader
+        whole = copy.copy(args)
         whole.gradient_accumulation_steps = self.__batches_per_step
         return super().set_initial_training_values(whole, dataloader)
 
@@ -374,7 +385,8 @@ class Elastic(_Other):
         """Enter the job together with the others. A new worker then has their state, and continues where they are."""
         super()._init_training_state(max_steps, per_epoch, epochs, resume, trial)
         self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
-        job, self.__progress = self.__job, Progress(self)
+        job = self.__job
+        self.__progress = Progress(self)
         things = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
         job.keep(*(one for one in things if one is not None))
         self.__scales.follow(job)
@@ -450,7 +462,8 @@ class Elastic(_Other):
         """Compute this worker's batches of a step. Each is weighted by its number of items, so the sum is the mean."""
         self.current_gradient_accumulation_steps = parts = generated_for(self.args)
         self.accelerator.gradient_state._set_sync_gradients(True)
-        seen, numbers = self.state.num_input_tokens_seen, Numbers(self, step)
+        seen = self.state.num_input_tokens_seen
+        numbers = Numbers(self, step)
         for inputs in step:
             items = self._get_num_items_in_batch([inputs], self.args.device)
             if items is not None:
@@ -514,10 +527,12 @@ class Elastic(_Other):
         return output
 
     def __evaluate_together(self, dataloader: Any, *args: Any, **more: Any) -> Any:
-        loader, process = getattr(dataloader, "base_dataloader", dataloader), self.preprocess_logits_for_metrics
+        loader = getattr(dataloader, "base_dataloader", dataloader)
+        process = self.preprocess_logits_for_metrics
         if isinstance(loader.dataset, IterableDataset):
             return super().evaluation_loop(dataloader, *args, **more)
-        found, compute = deque[Any](), self.prediction_step
+        found = deque[Any]()
+        compute = self.prediction_step
 
         def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
             """The first call computes all batches, and processes logits before they are sent."""
@@ -536,7 +551,8 @@ class Elastic(_Other):
                 numbers.setdefault(name, []).extend(values)
             return prediction
 
-        self.prediction_step, self.preprocess_logits_for_metrics = next_prediction, None
+        self.prediction_step = next_prediction
+        self.preprocess_logits_for_metrics = None
         try:
             return super().evaluation_loop(dataloader, *args, **more)
         finally:

@@ -31,12 +31,15 @@ from elaswave.state.rng import Streams
 class Patches(nn.Module):
     def __init__(self, config: Model) -> None:
         super().__init__()
-        self.patch, self.side, self.white = config.patch, math.isqrt(config.sequence_length), config.vocabulary - 1
+        self.patch = config.patch
+        self.side = math.isqrt(config.sequence_length)
+        self.white = config.vocabulary - 1
         self.embed = nn.Linear(config.patch**2, config.width)
         self.dropout = KeyedDropout(config.dropout, layer=0, site=0)
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:  # (batch, side * side) -> (batch, patches, width)
-        size, count = self.patch, self.side // self.patch
+        size = self.patch
+        count = self.side // self.patch
         rows = pixels.view(-1, count, size, count, size).transpose(2, 3).reshape(-1, count**2, size**2)
         dtype = next(self.embed.parameters()).dtype
         return self.dropout(self.embed((rows.float() / self.white - 0.5).to(dtype)))
@@ -47,7 +50,8 @@ class Mixing(nn.Module):
 
     def __init__(self, config: Model, layer: int) -> None:
         super().__init__()
-        self.norm_1, self.norm_2 = nn.LayerNorm(config.width), nn.LayerNorm(config.width)
+        self.norm_1 = nn.LayerNorm(config.width)
+        self.norm_2 = nn.LayerNorm(config.width)
         patches = config.sequence_length // config.patch**2
         self.over_patches = _network(patches, 2 * patches)
         self.over_channels = _network(config.width, 4 * config.width)
@@ -62,7 +66,8 @@ class Mixing(nn.Module):
 class Pool(nn.Module):
     def __init__(self, config: Model) -> None:
         super().__init__()
-        self.norm, self.logits = nn.LayerNorm(config.width), nn.Linear(config.width, config.classes)
+        self.norm = nn.LayerNorm(config.width)
+        self.logits = nn.Linear(config.width, config.classes)
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, patches, width) -> (batch, classes)
         return self.logits(self.norm(x).mean(1))
@@ -94,7 +99,8 @@ class _Classifier:
 class Mixer(_Classifier):
     """Raises ConfigError when the image cannot be cut into square patches."""
 
-    names, shape = ("patches", "blocks", "pool"), staticmethod(shapes.mixer)
+    names = ("patches", "blocks", "pool")
+    shape = staticmethod(shapes.mixer)
 
     def _layer(self, place: int) -> nn.Module:
         ends = {0: Patches, self._config.layers + 1: Pool}
@@ -117,7 +123,8 @@ class BinaryLinear(Keyed):
 
     def __init__(self, inner: int, outer: int, *, layer: int, anneal_steps: int = 0) -> None:
         super().__init__()
-        self.layer, self.anneal_steps = layer, anneal_steps
+        self.layer = layer
+        self.anneal_steps = anneal_steps
         self.field = nn.Parameter(torch.randn(inner, outer))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, in) -> (batch, out)
@@ -132,7 +139,8 @@ class BinaryLinear(Keyed):
 class Grey(nn.Module):
     def __init__(self, config: Model, linear: nn.Module) -> None:
         super().__init__()
-        self.white, self.linear = config.vocabulary - 1, linear
+        self.white = config.vocabulary - 1
+        self.linear = linear
 
     def forward(self, pixels: torch.Tensor) -> torch.Tensor:  # (batch, pixels) int64 -> (batch, width)
         weight = next(self.linear.parameters())
@@ -151,10 +159,12 @@ class Hidden(nn.Module):
 class Perceptron(_Classifier):
     """With `layers` + 1 hidden layers."""
 
-    names, shape = ("grey", "hidden", "classes"), staticmethod(shapes.perceptron)
+    names = ("grey", "hidden", "classes")
+    shape = staticmethod(shapes.perceptron)
 
     def _layer(self, place: int) -> nn.Module:
-        config, width = self._config, self._config.width
+        config = self._config
+        width = self._config.width
         if place > config.layers:
             return self._linear(width, config.classes, place)
         linear = self._linear(width if place else config.sequence_length, width, place)

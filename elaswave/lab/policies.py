@@ -122,7 +122,8 @@ def _routed(grid: Sequence[dict[int, int]], bounds: Sequence[int], num_micro_bat
     """Micro-batch i goes through replica i mod D, and around its holes through whichever peer has least to do."""
     replicas = 1 + max(replica for row in grid for replica in row)
     loads = [{member: len(range(r, num_micro_batches, replicas)) for r, member in row.items()} for row in grid]
-    whole, tasks = ((0, bounds[-1]),), []
+    whole = ((0, bounds[-1]),)
+    tasks = []
     for i in range(num_micro_batches):
         legs = []
         for stage, (row, load) in enumerate(zip(grid, loads, strict=True)):
@@ -150,7 +151,8 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
         raise ConfigError("parallelism.stages", depth, f"the model does not fit {len(view.members)} workers")
     shares = [_shares(profile.costs, [templates[size] for size in sizes], config.micro_batches) for sizes in choices]
     best = min(range(len(choices)), key=lambda i: shares[i][0])
-    pipelines, first = [], 0
+    pipelines = []
+    first = 0
     for size in choices[best]:
         pipelines.append((tuple(range(first, first + size)), templates[size]))
         first += size
@@ -159,7 +161,8 @@ def oobleck_plan(config: Config, previous: View | None, view: View, profile: Pro
         [members[stage - deepest] for members, _ in pipelines if stage >= deepest - len(members)]
         for stage in range(deepest)
     ]
-    tasks, teams = through(pipelines, shares[best][1], profile.num_layers), [members for members, _ in pipelines]
+    tasks = through(pipelines, shares[best][1], profile.num_layers)
+    teams = [members for members, _ in pipelines]
     reason = f"pipelines of {'+'.join(map(str, choices[best]))} workers"
     return assemble(previous, view, profile, stages, teams, tasks, reason)
 
@@ -202,7 +205,8 @@ def _shares(
     slowest = [max(sum(costs[start:stop]) for start, stop in pairwise(bounds)) for bounds in templates]
     queue = [(slow * len(bounds), i) for i, (slow, bounds) in enumerate(zip(slowest, templates, strict=True))]
     heapq.heapify(queue)
-    chosen, end = [], 0.0
+    chosen = []
+    end = 0.0
     for _ in range(num_micro_batches):
         finish, pipeline = queue[0]
         chosen.append(pipeline)

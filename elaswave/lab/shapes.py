@@ -19,10 +19,13 @@ def check_image(config: Model) -> None:
 
 def mixer(config: Model) -> Profile:
     check_image(config)
-    width, patch, patches = config.width, config.patch**2, config.sequence_length // config.patch**2
+    width = config.width
+    patch = config.patch**2
+    patches = config.sequence_length // config.patch**2
     mixing = 4 * width * patches**2 + 8 * patches * width**2
     costs = [config.sequence_length * width, *[mixing] * config.layers, width * (config.classes + patches)]
-    over_patches, over_channels = 4 * patches**2 + 3 * patches, 8 * width**2 + 5 * width
+    over_patches = 4 * patches**2 + 3 * patches
+    over_channels = 8 * width**2 + 5 * width
     block = 4 * width + over_patches + over_channels
     sizes = [patch * width + width, *[block] * config.layers, 2 * width + config.classes * (width + 1)]
     users = tuple((layer,) for layer in range(len(sizes)))

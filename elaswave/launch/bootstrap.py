@@ -56,7 +56,8 @@ def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> Non
 
 def is_own_worker() -> bool:
     """Whether this process is the worker itself, and not a child process of it."""
-    claimed, parent = os.environ.get(WORKER_PID), os.environ.get(PARENT_PID, "")
+    claimed = os.environ.get(WORKER_PID)
+    parent = os.environ.get(PARENT_PID, "")
     if claimed is None and parent.isdigit() and _is_below(int(parent)):
         claimed = os.environ[WORKER_PID] = str(os.getpid())
     return claimed == str(os.getpid())

@@ -146,7 +146,8 @@ def _write(path: Path, words: LastWords) -> None:
 
 def _shares_stderr() -> bool:
     try:
-        own, theirs = os.fstat(2), os.stat(f"/proc/{os.getppid()}/fd/2")
+        own = os.fstat(2)
+        theirs = os.stat(f"/proc/{os.getppid()}/fd/2")
     except OSError:
         return False
     return (own.st_dev, own.st_ino) == (theirs.st_dev, theirs.st_ino)

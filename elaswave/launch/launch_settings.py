@@ -64,7 +64,8 @@ def seeds_of(endpoint: str, max_nodes: int = 1) -> list[tuple[str, int]]:
 def _seed_of(word: str) -> tuple[str, int]:
     host, colon, port = word.rpartition(":")
     if not colon or word.endswith("]"):
-        host, port = word, str(DEFAULT_PORT)
+        host = word
+        port = str(DEFAULT_PORT)
     if not host or not port.isdigit() or not 0 < int(port) < 65536:
         raise ConfigError("--rdzv-endpoint", word, f"write it as host:port, such as 10.0.0.1:{DEFAULT_PORT}")
     return host.strip("[]"), int(port)

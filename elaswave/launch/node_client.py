@@ -44,7 +44,8 @@ class NodeClientCore:
             case msg.NewView():
                 self._new_view(msg.apply_delta(self.view, message))
             case msg.WorkerWelcome():
-                self.node_id, self.host_id = message.node_id, message.host_id
+                self.node_id = message.node_id
+                self.host_id = message.host_id
             case msg.Activate(local_rank=local_rank):
                 self.local_rank = local_rank
             case msg.LeaveSoon(is_interrupt=is_interrupt):
@@ -100,14 +101,16 @@ class NodeClient(NodeClientCore):
 
     def __init__(self, stream: Stream, life: Life, worker_id: str) -> None:
         super().__init__(worker_id)
-        self._stream, self._life = stream, life
+        self._stream = stream
+        self._life = life
         self._inbox: collections.deque[msg.Message] = collections.deque()
         self._pulse = msg.Pulse()
         self._stands_by = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
-        self.told_to_end, self.memory = False, os.fstat(life.descriptor).st_ino
+        self.told_to_end = False
+        self.memory = os.fstat(life.descriptor).st_ino
 
     @classmethod
     def connect(cls, *, deadline: Deadline, secret: bytes | None = None) -> Self:

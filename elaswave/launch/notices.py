@@ -96,7 +96,8 @@ def _on_signal(number: int, frame: FrameType | None) -> None:
 
 def _heard_by_worker(number: int) -> bool:
     try:
-        heard, at = Path(_worker[0]).read_bytes(), os.stat(_worker[0]).st_mtime
+        heard = Path(_worker[0]).read_bytes()
+        at = os.stat(_worker[0]).st_mtime
     except OSError:
         return False
     return heard.count(number) > _passed.get(number, 0) and SYSTEM.wall() - at < TOGETHER_S
@@ -110,13 +111,15 @@ _DEFAULTS = (signal.SIG_DFL, signal.default_int_handler)
 class Notice:
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self.signal: signal.Signals | None = None
-        self._clock, self._given_s = clock, 0.0
+        self._clock = clock
+        self._given_s = 0.0
 
     def take(self, number: int) -> bool:
         """Record a signal; true when it is a second one, after which everything must end at once."""
         now = self._clock.monotonic()
         if self.signal is None:
-            self.signal, self._given_s = signal.Signals(number), now
+            self.signal = signal.Signals(number)
+            self._given_s = now
             return False
         return number == signal.SIGINT or now - self._given_s >= ONE_NOTICE_S
 

@@ -29,7 +29,8 @@ class OnHost(TorchFunctionMode):
 
     def __init__(self, device: torch.device) -> None:
         super().__init__()
-        self.device, self.visible = device, os.environ.get(VISIBLE, "")
+        self.device = device
+        self.visible = os.environ.get(VISIBLE, "")
         self.count = torch.accelerator.device_count()
         self.patches = ExitStack()
         self.before_move: Callable[[], None] = lambda: devices.enter(device, exactly=False, replaces=True)
@@ -37,7 +38,8 @@ class OnHost(TorchFunctionMode):
         self._answers = {getattr(torch.Tensor, name).__get__: answer for name, answer in answers.items()}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = dict(kwargs or {}), getattr(func, "__name__", "")
+        kwargs = dict(kwargs or {})
+        name = getattr(func, "__name__", "")
         if func in self._answers and _is_marked(args[0]):
             return self._answers[func]
         if func in (torch.Tensor.backward, torch.autograd.backward):  # autograd would start threads for the device
@@ -64,9 +66,11 @@ class OnHost(TorchFunctionMode):
         """A tensor on another device or of another type; between host and device, that is a copy."""
         other = next((one for one in (*args, *kwargs.values()) if isinstance(one, torch.Tensor)), None)
         if name in ("cpu", self.device.type):
-            target, dtype = CPU if name == "cpu" else self.device, None
+            target = CPU if name == "cpu" else self.device
+            dtype = None
         elif other is not None:
-            target, dtype = self.device if _is_marked(other) else other.device, other.dtype
+            target = self.device if _is_marked(other) else other.device
+            dtype = other.dtype
         else:
             target, dtype, *_ = torch._C._nn._parse_to(*args, **{key: kwargs[key] for key in kwargs if key != "copy"})
         is_elsewhere = _is_marked(tensor) if target is None else self._is_named(target)
@@ -132,7 +136,8 @@ def before_move(enter_device: Callable[[], None]) -> None:
 def end(local_rank: int) -> None:
     """The understudy has got a rank, and has left its copy: put all tensors where they say that they are."""
     global _mode
-    mode, _mode = _mode, None
+    mode = _mode
+    _mode = None
     if mode is None:
         return
     for other in reversed([_pop_mode() for _ in _get_current_function_mode_stack()]):

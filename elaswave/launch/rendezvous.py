@@ -105,7 +105,8 @@ class ElasticRendezvous(RendezvousHandler):
     def __init__(self, params: RendezvousParameters, settings: "Elasticity", seeds: list[tuple[str, int]]) -> None:
         from elaswave.run.event_files import JsonlSink
 
-        self.settings, self.seeds = settings, seeds
+        self.settings = settings
+        self.seeds = seeds
         self.local_world_size: int | None = None
         self.leaving = False
         self.supervised = False

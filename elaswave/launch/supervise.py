@@ -24,7 +24,8 @@ from elaswave.launch import bootstrap, last_words
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 
 FAILURES_MAX = 5  # a rank is given up after this many processes in a row that failed before they took part
-BACKOFF_S, BACKOFF_MAX_S = 0.2, 10.0
+BACKOFF_S = 0.2
+BACKOFF_MAX_S = 10.0
 """The delay after the second of them, which doubles with each further one, and its limit."""
 
 
@@ -102,7 +103,8 @@ JOINED_S = 10.0
 
 class Supervisor:
     def __init__(self, command: Sequence[str], max_restarts: int) -> None:
-        self._command, self._max_restarts = list(command), max_restarts
+        self._command = list(command)
+        self._max_restarts = max_restarts
         self._child: subprocess.Popen[bytes] | None = None
         self._stop_signal: int | None = None
 
@@ -146,7 +148,8 @@ class Supervisor:
             self._kill_group(self._stop_signal)
         os.waitid(os.P_PID, self._child.pid, os.WEXITED | os.WNOWAIT)
         self._kill_group(signal.SIGKILL)  # its leftover children; it isn't reaped yet, so its pid can't be reused
-        exit_code, self._child = self._child.wait(), None
+        exit_code = self._child.wait()
+        self._child = None
         return exit_code, SYSTEM.monotonic() - born
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:

@@ -57,7 +57,8 @@ def leave_copy(prepare: Callable[[], str], let_go: Callable[[], None]) -> bool:
         let_go: closes the connections of the job in the copy, without a word to their peers.
     """
     global _door
-    door, _door = _door, None
+    door = _door
+    _door = None
     if door is None:
         return False
     with door:
@@ -156,7 +157,8 @@ def _part_from_original(door: socket.socket, positions: dict[int, int], contents
 
 def _be_adopted(door: socket.socket) -> None:
     """Fork once more: when the process in between has ended, the kernel makes the agent the parent."""
-    agent, deadline = int(os.environ[bootstrap.PARENT_PID]), Deadline(ADOPTION_S)
+    agent = int(os.environ[bootstrap.PARENT_PID])
+    deadline = Deadline(ADOPTION_S)
     processes.send_message(door, {})
     request, (stdout, stderr) = processes.receive_message(door)
     if _fork():

@@ -28,8 +28,11 @@ class Beside:
     """
 
     def __init__(self, group: "Group", board: torch.Tensor, boards: Sequence[int]) -> None:
-        self.rank, self.size = group.rank, group.size
-        self._group, self._edits, self._board = group, group.mesh.edits, board.numpy()
+        self.rank = group.rank
+        self.size = group.size
+        self._group = group
+        self._edits = group.mesh.edits
+        self._board = board.numpy()
         links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
         self._others = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
         self._never = threading.Event()

@@ -43,18 +43,24 @@ class Group:
     device = CPU
 
     def __init__(self, mesh: "Mesh", name: str, epoch: int, spec: GroupSpec) -> None:
-        self.mesh, self.name, self.id = mesh, name, zlib.crc32(name.encode())
+        self.mesh = mesh
+        self.name = name
+        self.id = zlib.crc32(name.encode())
         self.spec = GroupSpec(())
         self.edit(epoch, spec)
 
     def edit(self, epoch: int, spec: GroupSpec) -> None:
-        self.epoch, self._sequence = epoch, 0
+        self.epoch = epoch
+        self._sequence = 0
         self._in_place: bool | None = None
         if spec == self.spec:
             return
-        self.spec, self.members = spec, spec.members
-        me, members = self.mesh.worker_id, spec.members
-        self.rank, self.size = members.index(me), len(members)
+        self.spec = spec
+        self.members = spec.members
+        me = self.mesh.worker_id
+        members = spec.members
+        self.rank = members.index(me)
+        self.size = len(members)
         self.peers = members[: self.rank] + members[self.rank + 1 :]
 
     @property
@@ -97,7 +103,8 @@ class Group:
 
     def all_reduce(self, x: torch.Tensor, out: torch.Tensor | None = None) -> None:
         """Sum `x` over all members into `out`, by default into `x`, whose value is then lost at an interrupt."""
-        source, dtype = flat(x), x.dtype
+        source = flat(x)
+        dtype = x.dtype
         result = source if out is None else flat(out)
         if len(source) != len(result):
             raise ValueError(f"group {self.name}: tensors of different sizes cannot be added")
@@ -124,7 +131,8 @@ class Group:
 
         `x` must not change until all members have left the `with`; `blocks` has the `spans` of each part, in order.
         """
-        source, coming = flat(x), iter(blocks)
+        source = flat(x)
+        coming = iter(blocks)
         with inline.opened(self, source) if self._reads_in_place(len(source)) else nullcontext() as places:
             yield lambda out: self._reduce_scatter(x, source, places, out, next(coming))
 
@@ -168,7 +176,8 @@ class Group:
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""
-        source, result = flat(x), flat(out)
+        source = flat(x)
+        result = flat(out)
         cuts = self._cuts(out.numel(), out.element_size(), spans, len(source))
         if self.size == 1:
             scatter(source, cuts[0], result)

@@ -22,7 +22,8 @@ class Handle:
     __slots__ = ("done", "peer")
 
     def __init__(self, peer: str) -> None:
-        self.peer, self.done = peer, False
+        self.peer = peer
+        self.done = False
 
 
 class Receive(Handle):
@@ -30,7 +31,9 @@ class Receive(Handle):
 
     def __init__(self, peer: str, buffer: np.ndarray) -> None:
         super().__init__(peer)
-        self.buffer, self.view, self.got = buffer, buffer.data, 0
+        self.buffer = buffer
+        self.view = buffer.data
+        self.got = 0
 
 
 class Send(Handle):
@@ -38,7 +41,10 @@ class Send(Handle):
 
     def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
         super().__init__(key[0])
-        self.key, self.buffer, self.patient, self.sent = key, buffer, patient, 0
+        self.key = key
+        self.buffer = buffer
+        self.patient = patient
+        self.sent = 0
 
     def push(self, link: Link) -> None:
         if self.patient and link.read and len(self.buffer) > OFFER_BYTES:
@@ -53,11 +59,13 @@ class Send(Handle):
     def _push_offers(self, link: Link) -> None:
         """Let the peer read the buffer in place; a final empty frame confirms that it didn't change meanwhile."""
         _, group, epoch, tag = self.key
-        total, address = len(self.buffer), address_of(self.buffer)
+        total = len(self.buffer)
+        address = address_of(self.buffer)
         while self.sent < total and link.offers < OFFERS:
             size = min(OFFER_BYTES, total - self.sent)
             link.send(pack(Kind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent))
-            self.sent, link.offers = self.sent + size, link.offers + 1
+            self.sent = self.sent + size
+            link.offers = link.offers + 1
         if self.sent == total and not link.offers and not link.dead:
             link.send(pack(Kind.DATA, last=True, group=group, epoch=epoch, tag=tag))
             self.done = True
@@ -68,7 +76,8 @@ class Send(Handle):
         total = len(self.buffer)
         while self.sent < total and len(link.loans) < OFFERS and not link.dead:
             piece = self.buffer[self.sent : self.sent + OFFER_BYTES].copy()
-            self.sent, place = self.sent + len(piece), address_of(piece)
+            self.sent = self.sent + len(piece)
+            place = address_of(piece)
             link.loans[place] = piece
             last = self.sent == total
             link.send(pack(Kind.LOAN, last=last, group=group, epoch=epoch, tag=tag, size=len(piece), place=place))
@@ -76,7 +85,8 @@ class Send(Handle):
 
     def _push_inline(self, link: Link) -> None:
         _, group, epoch, tag = self.key
-        total, view = len(self.buffer), self.buffer.data
+        total = len(self.buffer)
+        view = self.buffer.data
         for start in range(self.sent, max(total, 1), FRAME_BYTES_MAX):
             if self.patient and not link.idle:
                 return
@@ -101,7 +111,8 @@ class Outbox:
 
     def start(self, key: Key, buffer: np.ndarray, *, patient: bool = False) -> Send:
         """Begin to send a flat uint8 array; it must not change until the handle is done."""
-        send, peer = Send(key, buffer, patient), key[0]
+        send = Send(key, buffer, patient)
+        peer = key[0]
         link = self._links.get(peer)
         before = (*self._urgent, *self._patient) if patient else self._urgent
         if link is not None and not any(other.peer == peer for other in before):
@@ -153,7 +164,8 @@ class Inbox:
         self._asked: dict[str, Link] = {}
 
     def enter(self, epoch: int, members: set[str]) -> None:
-        self.epoch, self.members = epoch, members
+        self.epoch = epoch
+        self.members = members
         while self._asked:
             self._tell_epoch(self._asked.popitem()[1])
         self._posted.clear()
@@ -181,7 +193,8 @@ class Inbox:
         return memoryview(bytearray(frame.size))
 
     def arrived(self, link: Link, frame: Frame, payload: Payload | None) -> None:
-        kind, epoch = frame.kind, frame.epoch
+        kind = frame.kind
+        epoch = frame.epoch
         if kind == Kind.READER:
             link.read = link.near  # a worker on another host can't read this memory
             return
@@ -213,7 +226,8 @@ class Inbox:
         link.send(pack(Kind.EPOCH, epoch=self.epoch))
 
     def _deliver(self, link: Link, frame: Frame, payload: Payload | None, key: Key, receive: Receive) -> None:
-        start, stop = receive.got, receive.got + frame.size
+        start = receive.got
+        stop = receive.got + frame.size
         if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
             raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
         if frame.kind in (Kind.OFFER, Kind.LOAN):
@@ -231,7 +245,8 @@ class Inbox:
             copy = np.empty(frame.size, np.uint8)
             if not _take(link, frame, copy):
                 return
-            frame, payload = frame._replace(kind=Kind.DATA), copy.data
+            frame = frame._replace(kind=Kind.DATA)
+            payload = copy.data
         self._early_bytes += frame.size
         if self._early_bytes > STASH_BYTES_MAX:
             raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
@@ -283,7 +298,8 @@ class Patience:
     _ahead_since_s: float | None = None
 
     def enter(self, epoch: int) -> None:
-        self.epoch, self._ahead_since_s = epoch, None
+        self.epoch = epoch
+        self._ahead_since_s = None
         self.broken.clear()
 
     def verdict(self, now: float, ahead: int, needs: Callable[[], Iterable[str]]) -> int | None:

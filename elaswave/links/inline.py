@@ -32,7 +32,9 @@ def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -
 
 def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequence[int]) -> list[Payload]:
     """Wait for the payloads of all `peers` in the round `tag`, which must have these sizes."""
-    number, epoch, notes = group.id, group.epoch, group.mesh.inbox.notes
+    number = group.id
+    epoch = group.epoch
+    notes = group.mesh.inbox.notes
     keys = [(peer, number, epoch, tag) for peer in peers]
 
     def missing() -> list[str]:
@@ -97,7 +99,8 @@ def agree(group: "Group", yes: bool) -> bool:
 
 
 def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
-    tag, mesh = group.next_tag(), group.mesh
+    tag = group.next_tag()
+    mesh = group.mesh
     if group.rank == src:
         wait(group, [mesh.outbox.start(_key(group, rank, tag), data) for rank in _others(group)])
     else:
@@ -108,7 +111,8 @@ def _make_of_all(
     group: "Group", own: bytes, sizes: Sequence[int], out: np.ndarray, make: Callable[[list[Payload]], object]
 ) -> None:
     """Every member gets the bytes of all, of these sizes, and makes `out`; in larger groups the first one for all."""
-    tag, direct = group.next_tag(), group.size <= DIRECT_MEMBERS_MAX
+    tag = group.next_tag()
+    direct = group.size <= DIRECT_MEMBERS_MAX
     if direct or group.rank:
         send_notes(group, tag, group.peers if direct else group.members[:1], own)
     if not direct and group.rank:
@@ -152,13 +156,15 @@ def reduce_scatter(
 
 def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
     """Every member sends its part to all others; whole spans are received in place."""
-    tag, mesh = group.next_tag(), group.mesh
+    tag = group.next_tag()
+    mesh = group.mesh
     receiving = []
     for rank in _others(group):
         for run in pieces(cuts[rank], PIECE_BYTES):
             for start, stop in run.tolist():
                 receiving.append(mesh.inbox.post(_key(group, rank, tag), out[start:stop]))
-    sending, done = [], 0
+    sending = []
+    done = 0
     for run in pieces(cuts[group.rank], PIECE_BYTES):
         for start, stop in run.tolist():
             part = source[done : done + stop - start]
@@ -177,7 +183,8 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
     width = torch.empty(0, dtype=dtype).element_size()
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
-    tag, mesh = group.next_tag(), group.mesh
+    tag = group.next_tag()
+    mesh = group.mesh
     receiving = [
         mesh.inbox.post(_key(group, rank, tag), out[start:stop])
         for rank in _others(group)
@@ -211,8 +218,12 @@ class Exchange:
     def __init__(
         self, group: "Group", source: np.ndarray, runs: Sequence[Sequence[np.ndarray]], out: np.ndarray
     ) -> None:
-        self._group, self._source, self._runs, self._tag = group, source, runs, group.next_tag()
-        self._others, self._own = _others(group), runs[group.rank]
+        self._group = group
+        self._source = source
+        self._runs = runs
+        self._tag = group.next_tag()
+        self._others = _others(group)
+        self._own = runs[group.rank]
         self._is_overwritten = group.rank > 0 and np.may_share_memory(source, out)  # a sum may replace its first part
         self._room = max((size_of(run) for run in self._own), default=0)
         self._posted: deque[tuple[list[Handle], list[np.ndarray]]] = deque()
@@ -242,7 +253,8 @@ class Exchange:
     def _post(self, number: int) -> None:
         if number >= len(self._own):
             return
-        group, size = self._group, size_of(self._own[number])
+        group = self._group
+        size = size_of(self._own[number])
         first = number % DEPTH * len(self._others) * self._room
         parts = [self._scratch[first + at * self._room :][:size] for at in range(len(self._others))]
         ranks = zip(group.peer_ranks, parts, strict=True)
@@ -350,7 +362,8 @@ class Shown:
     def __init__(
         self, rank: int, mine: np.ndarray, places: Sequence[int], copy: Copy, meet: Callable[[], object]
     ) -> None:
-        self.copy, self.meet = copy, meet
+        self.copy = copy
+        self.meet = meet
         self.tables = np.empty((len(places), *mine.shape), np.int64)
         self.tables[rank] = mine
         for other, place in enumerate(places):

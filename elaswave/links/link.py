@@ -68,7 +68,8 @@ def attach(sock: socket.socket, probe: bytes) -> PeerMemory | None:
     """The memory of the process at the other end of a unix socket, which has sent `probe`; None if unreadable."""
     if len(probe) != PROBE_BYTES:
         return None
-    memory, found = PeerMemory(credentials(sock)[0]), np.empty(_TOKEN_BYTES, np.uint8)
+    memory = PeerMemory(credentials(sock)[0])
+    found = np.empty(_TOKEN_BYTES, np.uint8)
     (address,) = struct.unpack_from("<Q", probe)
     return memory if memory.read(address, found) and found.tobytes() == probe[-_TOKEN_BYTES:] else None
 
@@ -136,7 +137,8 @@ READ_BYTES = 16 << 10
 READS_MAX = 64  # limit of reads from one link in one turn
 BUFFERS_MAX = 32
 SYN_SENT = 2
-RETRIES_MAX, DIAL_RETRIES_MAX = 4, 2
+RETRIES_MAX = 4
+DIAL_RETRIES_MAX = 2
 """A host counts as unreachable after this many TCP retransmissions without an acknowledgement: about 3 s."""
 
 
@@ -160,7 +162,8 @@ class _Out:
     __slots__ = ("rest", "started")
 
     def __init__(self, rest: list[memoryview], *, started: bool = False) -> None:
-        self.rest, self.started = rest, started
+        self.rest = rest
+        self.started = started
 
 
 class Link:
@@ -177,11 +180,19 @@ class Link:
 
     def __init__(self, owner: Owner, sock: socket.socket, shake: Handshake, hello: bytes) -> None:
         sock.setblocking(False)
-        self._owner, self.sock, self.fd, self._shake, self._hello = owner, sock, sock.fileno(), shake, hello
+        self._owner = owner
+        self.sock = sock
+        self.fd = sock.fileno()
+        self._shake = shake
+        self._hello = hello
         self.near = sock.family == socket.AF_UNIX
-        self.peer, self.up, self.dead, self.write_closed = "", False, False, False
+        self.peer = ""
+        self.up = False
+        self.dead = False
+        self.write_closed = False
         self.memory: PeerMemory | None = None
-        self.read, self.offers = False, 0
+        self.read = False
+        self.offers = 0
         self.loans: dict[int, np.ndarray] = {}
         self._late_loans = self.loans  # of the epoch before: a peer that is still in it may read them
         self._probe = b""
@@ -274,7 +285,9 @@ class Link:
 
     def leave_epoch(self) -> None:
         """Drop unsent frames, finish a half-sent one, and discard the rest of a half-received payload."""
-        self.offers, self._late_loans, self.loans = 0, self.loans, {}
+        self.offers = 0
+        self._late_loans = self.loans
+        self.loans = {}
         self._queue = deque(out for out in self._queue if out.started)
         if self._target is not None:
             self._target = memoryview(bytearray(self._missing))
@@ -317,13 +330,16 @@ class Link:
         self._target = self._target[got:]
         if self._missing:
             return True
-        frame, self._frame, self._target = self._frame, None, None
+        frame = self._frame
+        self._frame = None
+        self._target = None
         assert frame is not None
         self._owner.arrived(self, frame, self._payload)
         return True
 
     def _parse(self, data: bytes) -> None:
-        offset, end = 0, len(data)
+        offset = 0
+        end = len(data)
         while end - offset >= HEADER_BYTES and not self.dead:
             frame = parse(data, offset)
             offset += HEADER_BYTES
@@ -338,8 +354,11 @@ class Link:
                 continue
             target = self._owner.payload_target(self, frame)
             target[:have] = data[offset:]
-            self._frame, self._payload, offset = frame, target, end
-            self._target, self._missing = target[have:], frame.size - have
+            self._frame = frame
+            self._payload = target
+            offset = end
+            self._target = target[have:]
+            self._missing = frame.size - have
             break
         self._buffer = data[offset:] if not self._missing else b""
 
@@ -368,7 +387,8 @@ class Link:
         self._buffer = b""
         if frame.kind != Kind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:
             raise ProtocolError("the peer's first frame is not a hello")
-        self.peer, self._probe = data[HEADER_BYTES:-PROBE_BYTES].decode("ascii", "replace"), data[-PROBE_BYTES:]
+        self.peer = data[HEADER_BYTES:-PROBE_BYTES].decode("ascii", "replace")
+        self._probe = data[-PROBE_BYTES:]
         self.up = True
         self._owner.came_up(self)
 

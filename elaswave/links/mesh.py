@@ -36,7 +36,8 @@ class Doors:
     """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
 
     def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
-        self._host_id, self._transport = host_id, transport
+        self._host_id = host_id
+        self._transport = transport
         self.address: dict[str, object] = {"host_id": host_id}
         self.strangers: dict[int, Deadline] = {}
         listeners = []
@@ -73,11 +74,14 @@ class Doors:
 
     def dial(self, peer: str, address: Mapping[str, object]) -> socket.socket:
         near = self._transport is not Transport.TCP and address.get("host_id") == self._host_id
-        unix, tcp = address.get("unix"), address.get("tcp")
+        unix = address.get("unix")
+        tcp = address.get("tcp")
         if near and isinstance(unix, str):
-            sock, target = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), f"\0{unix}"
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+            target = f"\0{unix}"
         elif isinstance(tcp, list | tuple) and len(tcp) == 2:
-            sock, target = socket.socket(_family(str(tcp[0])), socket.SOCK_STREAM), (str(tcp[0]), int(tcp[1]))
+            sock = socket.socket(_family(str(tcp[0])), socket.SOCK_STREAM)
+            target = (str(tcp[0]), int(tcp[1]))
             _enlarge_buffers(sock)
         else:
             raise ProtocolError(
@@ -174,11 +178,13 @@ class Mesh:
         on_broken: Callable[[str, str], None] | None = None,
     ) -> None:
         self.timeout_s = timeout_s
-        self.inbox, self._patience = Inbox(), Patience()
+        self.inbox = Inbox()
+        self._patience = Patience()
         self.links: dict[str, Link] = {}
         self.outbox = Outbox(self.links)
         self.payload_target, self.arrived = self.inbox.payload_target, self.inbox.arrived  # links call these
-        self._secret, self._on_broken = secret, on_broken
+        self._secret = secret
+        self._on_broken = on_broken
         self._reads_peers = transport is Transport.AUTO
         self._groups: dict[str, Group] = {}
         self._by_fd: dict[int, Link] = {}
@@ -346,8 +352,12 @@ class Mesh:
         if done():
             return
         limit_s = self.timeout_s if timeout_s is None else timeout_s
-        start, waited_s = SYSTEM.monotonic(), 0.0
-        report_s, moved_s, events, reported = REPORT_S, 0.0, self._events, ""
+        start = SYSTEM.monotonic()
+        waited_s = 0.0
+        report_s = REPORT_S
+        moved_s = 0.0
+        events = self._events
+        reported = ""
         asked = set[Link]()
         try:
             while True:
@@ -362,10 +372,12 @@ class Mesh:
                     return
                 waited_s = SYSTEM.monotonic() - start
                 if self._events != events:
-                    events, moved_s = self._events, waited_s
+                    events = self._events
+                    moved_s = waited_s
                 if waited_s < report_s:
                     continue
-                report_s, reported = waited_s + REPORT_S, reported or what()
+                report_s = waited_s + REPORT_S
+                reported = reported or what()
                 self._close_unanswered()
                 self._ask_epoch(needs(), asked)
                 if self.watcher is not None:

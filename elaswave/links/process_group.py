@@ -30,7 +30,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def __init__(self, mesh: Mesh, name: str) -> None:
         group = mesh.group(name)
         super().__init__(group.rank, group.size)  # type: ignore[call-arg]  # the stubs lack this constructor
-        self._mesh, self._name = mesh, name
+        self._mesh = mesh
+        self._name = name
 
     @property
     def group(self) -> Group:
@@ -47,7 +48,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def getSize(self) -> int:
         return self.group.size
 
-    rank, size = getRank, getSize
+    rank = getRank
+    size = getSize
 
     # pyrefly: ignore [bad-override]
     def allreduce(self, tensors: Tensors, opts: Any = None) -> dist.Work:
@@ -110,7 +112,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def _reduce_scatter_base(
         self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
     ) -> dist.Work:
-        average, x = _averages(opts), inputTensor.contiguous().view(-1)
+        average = _averages(opts)
+        x = inputTensor.contiguous().view(-1)
         _in_place(outputTensor, lambda own: self.group.reduce_scatter(x, own.view(-1)))
         if average:
             outputTensor.div_(self.group.size)

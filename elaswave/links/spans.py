@@ -27,15 +27,19 @@ def size_of(cuts: np.ndarray) -> int:
 
 def pieces(cuts: np.ndarray, num_bytes: int) -> list[np.ndarray]:
     """Cut a member's spans into consecutive runs of at most `num_bytes`."""
-    runs, current, room = [], [], num_bytes
+    runs = []
+    current = []
+    room = num_bytes
     for a, b in cuts.tolist():
         while a < b:
             size = min(b - a, room)
             current.append((a, a + size))
-            a, room = a + size, room - size
+            a = a + size
+            room = room - size
             if not room:
                 runs.append(np.array(current, np.int64))
-                current, room = [], num_bytes
+                current = []
+                room = num_bytes
     if current:
         runs.append(np.array(current, np.int64))
     return runs
@@ -62,7 +66,8 @@ def spread(x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor)
     """The inverse of `collect`; skips spans that are already in place."""
     at = 0
     for start, stop in spans:
-        place, part = out[start:stop], x[at : at + stop - start]
+        place = out[start:stop]
+        part = x[at : at + stop - start]
         if place.data_ptr() != part.data_ptr():
             place.copy_(part, non_blocking=not out.is_cpu)
         at += stop - start
@@ -116,7 +121,8 @@ def add(parts: Sequence[np.ndarray], out: np.ndarray, dtype: torch.dtype) -> Non
     size = len(out) if len(parts) == 2 and kind is not None else BLOCK_BYTES  # of two parts, blocks would bring nothing
     for start in range(0, len(out), size or 1):
         stop = start + size
-        pieces, target = [part[start:stop] for part in parts], out[start:stop]
+        pieces = [part[start:stop] for part in parts]
+        target = out[start:stop]
         if len(pieces) == 1:
             target[:] = pieces[0]
         elif kind is None:

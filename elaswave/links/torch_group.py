@@ -93,7 +93,8 @@ def _problem(kind: Collectives, device: torch.device) -> str:
 def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str) -> Any:
     options = dist.ProcessGroupGloo._Options()  # pyrefly: ignore [missing-attribute]
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
-    options._timeout, options._threads = timeout, 1
+    options._timeout = timeout
+    options._threads = 1
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
@@ -133,16 +134,21 @@ class TorchGroup(Apart):
     READY = "ready"
 
     def __init__(self, group: Group, kind: Collectives, device: torch.device, host: str) -> None:
-        self.mesh, self.rank, self.size, self._edits = group.mesh, group.rank, group.size, group.mesh.edits
+        self.mesh = group.mesh
+        self.rank = group.rank
+        self.size = group.size
+        self._edits = group.mesh.edits
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(OPERATION_S, group.mesh.timeout_s / 4)  # others may wait for this member's timeout
-        self._store, self._known = dist.HashStore(), set[str]()
+        self._store = dist.HashStore()
+        self._known = set[str]()
         self._store.set_timeout(timedelta(seconds=FORM_S))
         timeout = timedelta(seconds=self._timeout_s)
         by_nccl = kind is Collectives.NCCL
         make = partial(_nccl, device=device) if by_nccl else partial(_gloo, timeout=timeout, host=host)
         self._backend: Any = None
-        self.state, self._ended = "", threading.Event()
+        self.state = ""
+        self._ended = threading.Event()
         self._ending = threading.Lock()  # taken for good by whoever ends the group first
         self.thread = threading.Thread(
             target=self._form, args=(partial(make, self._store, self.rank, self.size),), daemon=True
@@ -216,7 +222,8 @@ class TorchGroup(Apart):
             return
         at = 0
         for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK):
-            width, mine = max(map(count, cuts)), count(cuts[self.rank])
+            width = max(map(count, cuts))
+            mine = count(cuts[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
             for row, cut in zip(rows, cuts, strict=True):
                 collect(x, cut, row)
@@ -247,7 +254,8 @@ class TorchGroup(Apart):
             return
         at = 0
         for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK):
-            width, mine = max(map(count, cuts)), count(cuts[self.rank])
+            width = max(map(count, cuts))
+            mine = count(cuts[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:mine].copy_(x[at : at + mine])
             rows = part.new_empty(self.size, width)
@@ -298,7 +306,8 @@ class TorchGroup(Apart):
         self.thread = ending
 
     def _abort(self) -> None:
-        backend, self._backend = self._backend, None
+        backend = self._backend
+        self._backend = None
         if backend is not None:
             with suppress(RuntimeError):  # it has failed already
                 backend.abort()
@@ -307,7 +316,8 @@ class TorchGroup(Apart):
 # Collectives for tensors on an accelerator, through a group that only transfers host memory. A side stream copies the
 # next block to pinned memory while one is reduced; the host needs pinned memory for four blocks.
 
-TRANSFER_BLOCK, BLOCKS = 1 << 18, 1 << 22
+TRANSFER_BLOCK = 1 << 18
+BLOCKS = 1 << 22
 """Limits of elements in one block: of each member, and of all members together."""
 TURNS = 2  # buffers per direction: one is reduced while the other is copied
 _IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
@@ -320,7 +330,9 @@ def block_of(num_members: int) -> int:
 
 class Bounce:
     def __init__(self, device: torch.device, mesh: Mesh) -> None:
-        self._device, self._mesh, self._turn = device, mesh, 0
+        self._device = device
+        self._mesh = mesh
+        self._turn = 0
         self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(TURNS)]
         self._copied: list[torch.Event | None] = [None] * TURNS
 
@@ -349,21 +361,28 @@ class Bounce:
 
 class Ways:
     def __init__(self, device: torch.device, mesh: Mesh) -> None:
-        self.device, self.mesh = device, mesh
-        self.leaving, self.out, self.home = HostCopies(device), Bounce(device, mesh), Bounce(device, mesh)
+        self.device = device
+        self.mesh = mesh
+        self.leaving = HostCopies(device)
+        self.out = Bounce(device, mesh)
+        self.home = Bounce(device, mesh)
 
 
 class DeviceGroup(Apart):
     """The collectives of `Group`, for tensors on an accelerator; reductions can also write to host memory."""
 
     def __init__(self, group: Group | TorchGroup, ways: Ways) -> None:
-        self._group, self._ways = group, ways
-        self.device, self.rank, self.size = ways.device, group.rank, group.size
+        self._group = group
+        self._ways = ways
+        self.device = ways.device
+        self.rank = group.rank
+        self.size = group.size
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
         """See `Group.reducing`; a block has at most `block_of(size)` elements of each member."""
-        ways, waiting = self._ways, [one or equal_spans(x.numel(), self.size) for one in reversed(blocks)]
+        ways = self._ways
+        waiting = [one or equal_spans(x.numel(), self.size) for one in reversed(blocks)]
         if self.size == 1:
             yield lambda out: self._copy(x, waiting.pop()[0], out)
             return
@@ -391,7 +410,8 @@ class DeviceGroup(Apart):
             ways.leaving.join()
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        parts, at = blocks(spans or equal_spans(x.numel(), self.size), block_of(self.size)), 0
+        parts = blocks(spans or equal_spans(x.numel(), self.size), block_of(self.size))
+        at = 0
         with self.reducing(x, parts) as reduce_next:
             for part in parts:
                 size = count(part[self.rank])
@@ -403,14 +423,16 @@ class DeviceGroup(Apart):
             spans = spans or equal_spans(out.numel(), 1)
             spread(x, spans[0], out)
             return
-        ways, at = self._ways, 0
+        ways = self._ways
+        at = 0
         waiting = blocks(spans or equal_spans(out.numel(), self.size), block_of(self.size))[::-1]
         leaving = deque[tuple[torch.Event, torch.Tensor, Spans]]()
 
         def leave() -> None:
             nonlocal at
             if waiting:
-                part, start = waiting.pop(), at
+                part = waiting.pop()
+                start = at
                 at += count(part[self.rank])
                 arrived, near, _ = self._leave(x, [[(start, at)]])
                 leaving.append((arrived, near, part))
@@ -436,7 +458,8 @@ class DeviceGroup(Apart):
 
     def _leave(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
         places = _packed(spans)
-        near, at = self._ways.out.take(places[-1][0][1], x.dtype), 0
+        near = self._ways.out.take(places[-1][0][1], x.dtype)
+        at = 0
         pairs = list[tuple[torch.Tensor, torch.Tensor]]()
         for start, stop in (span for member in spans for span in member):
             pairs.append((near[at : at + stop - start], x[start:stop]))

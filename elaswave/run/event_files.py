@@ -48,7 +48,8 @@ class JsonlSink:
         if run_folder is not None and (worker_id is None) == (node_id is None):
             raise ValueError("pass either worker_id or node_id")
         self._folder = None if run_folder is None else Path(run_folder) / EVENTS_FOLDER
-        self._worker_id, self._node_id = worker_id, node_id
+        self._worker_id = worker_id
+        self._node_id = node_id
         self._fd: int | None = None
         self._named = self._torn = self._closed = self._complained = False
         self._waiting: deque[bytes] = deque()
@@ -60,7 +61,8 @@ class JsonlSink:
         """Write the waiting events and all later ones to the file of a node; it may be another one than before."""
         with self._lock:
             self._end_file()
-            self._folder, self._node_id = run_folder / EVENTS_FOLDER, node_id
+            self._folder = run_folder / EVENTS_FOLDER
+            self._node_id = node_id
             self._named = self._torn = False
             self._try()
 
@@ -204,7 +206,8 @@ class Follower:
         return self._parse(data[:end])
 
     def _parse(self, data: bytes) -> list[dict[str, Any]]:
-        events, quick = [], LONG.search(data) is None
+        events = []
+        quick = LONG.search(data) is None
         for line in filter(None, data.splitlines()):
             event = _parsed(line, quick)
             if isinstance(event, dict):

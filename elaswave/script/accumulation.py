@@ -45,7 +45,8 @@ class UnusedGradients:
         self._is_updated = True
         if self._earlier is None or self._loop.computing:
             return
-        (gradient, copy), self._earlier = self._earlier, None
+        gradient, copy = self._earlier
+        self._earlier = None
         is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
         if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
             why = (
@@ -62,13 +63,16 @@ class UnusedGradients:
         """The gradients of the last step are about to be discarded; raises ConfigError if the script counts on them."""
         if self._committed is None or not self._loop.kept.optimizers:
             return
-        (step, is_updated), self._committed = self._committed, None
+        step, is_updated = self._committed
+        self._committed = None
         if not is_updated:
             is_left = step.has_finite_gradients and self._has_gradients()
             self._first_unused = (self._first_unused or step.number) if is_left else 0
             return
-        first, self._first_unused = self._first_unused, 0
-        was_suspect, self._was_suspect = self._was_suspect, first > 0
+        first = self._first_unused
+        self._first_unused = 0
+        was_suspect = self._was_suspect
+        self._was_suspect = first > 0
         if not first:
             return
         loop = self._loop

@@ -69,7 +69,8 @@ class Hints:
 
     def _idle_workers(self) -> None:
         loop = self._loop
-        workers, batches = len(loop.crew.worker_ids), loop.epochs.per_step
+        workers = len(loop.crew.worker_ids)
+        batches = loop.epochs.per_step
         if batches < workers and loop.computes_alone:
             text = (
                 f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "

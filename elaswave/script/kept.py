@@ -23,7 +23,10 @@ from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat, weighed
 from elaswave.state.numerics.sums import Sums, make_sums
 
-LOOSE, TRAINED, GROUPS, BUFFERS = "loose", "trained", "groups", "buffers"
+LOOSE = "loose"
+TRAINED = "trained"
+GROUPS = "groups"
+BUFFERS = "buffers"
 """What a training changes of kept objects, and their own states leave out.
 
 These are parameters that only an optimizer knows, frozen parameters, the groups of optimizers, and buffers that aren't
@@ -223,7 +226,8 @@ class Kept:
 
     def tell_each(self) -> dict[str, int]:
         """Digests of all parameters by name, and whether they are trained, to find out which one differs."""
-        named, found = self.named(), Digests()
+        named = self.named()
+        found = Digests()
         for name, one in named.items():
             found.add(name, ((0, flat(one).numel()),), {"": flat(one)})
         results = found.results()
@@ -231,7 +235,8 @@ class Kept:
 
     def begin(self) -> None:
         """A loop begins: new workers will not run the code of its steps."""
-        facts, wide = self._facts(), (torch.float64, torch.complex128)
+        facts = self._facts()
+        wide = (torch.float64, torch.complex128)
         self._changed |= self._differing(facts)
         self._begun = facts
         named = self.named().items()
@@ -357,7 +362,8 @@ class Gradients:
     """
 
     def __init__(self, kept: Kept, numerics: Numerics) -> None:
-        self._kept, self._numerics = kept, numerics
+        self._kept = kept
+        self._numerics = numerics
         self.proven = False
         self.carried: Sequence[str] = ()
         self._sums: Sums | None = None
@@ -394,7 +400,8 @@ class Gradients:
     def remember(self) -> None:
         """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
         assert self._sums is not None
-        self._first, self._second = _digests(self._sums.parameters), None
+        self._first = _digests(self._sums.parameters)
+        self._second = None
         for parameter in self._sums.parameters:
             parameter.grad = None
 
@@ -403,7 +410,8 @@ class Gradients:
         if self._first is None or self._second is not None:
             return
         assert self._sums is not None
-        self._second, self.proven = _digests(self._sums.parameters), True
+        self._second = _digests(self._sums.parameters)
+        self.proven = True
         if not self.owed():
             self.check()
 
@@ -415,7 +423,8 @@ class Gradients:
         if self._first is None or self._second is None:
             return
         assert self._sums is not None
-        first, second = self._first.results(), self._second.results()
+        first = self._first.results()
+        second = self._second.results()
         self._first = self._second = None
         for index, parameter in enumerate(self._sums.parameters):
             if first.get(index) != second.get(index):

@@ -27,7 +27,8 @@ class Streams:
         self._generator = np.random.Generator(self._philox)
 
     def at(self, step: int, samples: Sequence[int]) -> None:
-        self.step, self._samples = step, tuple(samples)
+        self.step = step
+        self._samples = tuple(samples)
 
     def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
         """Bool mask of `shape`, true with probability `keep` (to 16 bits); row i belongs to sample i."""

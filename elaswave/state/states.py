@@ -235,7 +235,9 @@ def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
     if isinstance(value, torch.Tensor):
         is_dense = value.is_contiguous() or torch.empty_like(value, device="meta").stride() == value.stride()
         tensors.append(value if is_dense else value.contiguous())
-        kind, shape, stride = str(value.dtype).removeprefix("torch."), list(value.shape), list(tensors[-1].stride())
+        kind = str(value.dtype).removeprefix("torch.")
+        shape = list(value.shape)
+        stride = list(tensors[-1].stride())
         return ["tensor", kind, shape, stride, not value.is_cpu]
     if isinstance(value, dict):
         attributes = _pack(vars(value), tensors) if type(value) is OrderedDict else None
@@ -287,8 +289,10 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     """Send the value of member `source` to all; tensors on a device there come to `device`. Raises PeerLost."""
     if group.size == 1:
         return value
-    tensors, rooms = list[torch.Tensor](), list[tuple[torch.Tensor, bool]]()
-    size, data = torch.zeros(1, dtype=torch.int64), torch.empty(0, dtype=torch.uint8)
+    tensors = list[torch.Tensor]()
+    rooms = list[tuple[torch.Tensor, bool]]()
+    size = torch.zeros(1, dtype=torch.int64)
+    data = torch.empty(0, dtype=torch.uint8)
     if group.rank == source:
         data = torch.frombuffer(bytearray(json.dumps(pack(value, tensors)).encode()), dtype=torch.uint8)
         size[0] = len(data)
@@ -315,11 +319,13 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
 
 def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """The bytes of tensors, where small ones travel together."""
-    some, size = list[torch.Tensor](), 0
+    some = list[torch.Tensor]()
+    size = 0
     for one in tensors:
         if some and size + one.nbytes > MESSAGE_BYTES:
             yield some
-            some, size = [], 0
+            some = []
+            size = 0
         if one.numel():
             some.append(_memory(one).view(torch.uint8))
             size += one.nbytes

@@ -69,7 +69,8 @@ def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
 
 
 def mean(pieces: np.ndarray, weight: float) -> None:
-    divisor, scales = torch.tensor(weight, dtype=torch.float32), pieces[:, 1:3].copy().view(np.float64).tolist()
+    divisor = torch.tensor(weight, dtype=torch.float32)
+    scales = pieces[:, 1:3].copy().view(np.float64).tolist()
     for (size, _, _, place, *sources), (shift, unit) in zip(pieces.tolist(), scales, strict=True):
         pairs = zip(sources[::2], sources[1::2], strict=True)
         parts = [_there(address, width, size) for address, width in pairs if address]
@@ -136,7 +137,8 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
     if values.dtype is torch.int64:
         values = to_float(values)
     lengths = np.diff(starts.numpy(), append=len(values))
-    found, at = [torch.empty(0, dtype=torch.float64, device=values.device)], 0
+    found = [torch.empty(0, dtype=torch.float64, device=values.device)]
+    at = 0
     edges = np.flatnonzero(np.diff(lengths, prepend=-1))
     for first, last in zip(edges.tolist(), [*edges[1:].tolist(), len(lengths)], strict=True):
         size = int(lengths[first])  # neighbouring chunks of the same length

@@ -11,7 +11,9 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-_POINTER, _SIZE, _FLAG = ctypes.c_void_p, ctypes.c_int64, ctypes.c_int32
+_POINTER = ctypes.c_void_p
+_SIZE = ctypes.c_int64
+_FLAG = ctypes.c_int32
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -70,7 +72,8 @@ def load(library: Library) -> ctypes.CDLL | None:
             return None
         for name, (result, arguments) in library.signatures.items():
             function = getattr(loaded, name)
-            function.restype, function.argtypes = result, arguments
+            function.restype = result
+            function.argtypes = arguments
     except (OSError, AttributeError):
         return None
     return loaded
@@ -97,7 +100,8 @@ def simulate(
     rows = [array("q", member), array("q", chain.from_iterable(times)), array("B", is_first)]
     rows += [array("q", forward), array("q", backward), *(None if cap is None else array("q", cap) for cap in caps)]
     addresses = [None if row is None else row.buffer_info()[0] for row in rows]
-    began, num_began = array("q", bytes(24 * len(member))), ctypes.c_int64()
+    began = array("q", bytes(24 * len(member)))
+    num_began = ctypes.c_int64()
     found = began.buffer_info()[0], ctypes.byref(num_began)
     end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *found)
     return None if end < 0 else (end, began[: num_began.value].tolist())

@@ -41,7 +41,8 @@ def add_fixed(values: torch.Tensor, sums: torch.Tensor, exponent: int = 0, *, is
     Returns the largest magnitude, nan if one is NaN; the sums are right only if it is below 128 * 2**-exponent.
     `is_first`: overwrite the sums.
     """
-    n, compiled = values.numel(), load(LOOPS)
+    n = values.numel()
+    compiled = load(LOOPS)
     if compiled is None:
         parts = zip(values.split(BLOCK), sums.split(BLOCK), strict=True)
         return float(torch.stack([in_torch.add_fixed(*part, exponent, is_first=is_first) for part in parts]).max())
@@ -56,7 +57,8 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
     if not sums.is_cpu:
         out.copy_(in_torch.to_float(sums, exponent))
         return
-    n, compiled = len(sums), load(LOOPS)
+    n = len(sums)
+    compiled = load(LOOPS)
     if compiled is None:
         for part, place in zip(sums.split(BLOCK), out.split(BLOCK), strict=True):
             place.copy_(in_torch.to_float(part, exponent))
@@ -67,7 +69,8 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
     """The largest magnitude in each of some float32 tensors; nan if it contains NaN."""
-    found, compiled = np.zeros(len(tensors), np.float32), load(LOOPS)
+    found = np.zeros(len(tensors), np.float32)
+    compiled = load(LOOPS)
     if compiled is None:
         return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
     sizes = np.array([tensor.numel() for tensor in tensors], np.int64)
@@ -105,7 +108,9 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
         parts = zip(starts.split(CHUNKS), pairwise(firsts), strict=False)  # none if there are no chunks
         found = [in_torch.square_sums(values[first:last], part - first) for part, (first, last) in parts]
         return np.concatenate([np.empty(0), *found])
-    n, chunks, found = len(values), len(starts), torch.empty(len(starts), dtype=torch.float64)
+    n = len(values)
+    chunks = len(starts)
+    found = torch.empty(len(starts), dtype=torch.float64)
     compiled.elaswave_square_sums(
         *_numbers(values, n), n, _address(starts, torch.int64, chunks), chunks, found.data_ptr()
     )
@@ -125,7 +130,9 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
 
 
 def _weigh_in_c(first: int, num_bytes: int, pieces: np.ndarray, weights: torch.Tensor) -> int:
-    compiled, found, pieces = load(LOOPS), ctypes.c_uint64(), np.ascontiguousarray(pieces)
+    compiled = load(LOOPS)
+    found = ctypes.c_uint64()
+    pieces = np.ascontiguousarray(pieces)
     assert compiled is not None
     words = _address(weights, torch.int64, weights.numel()), weights.numel()
     if not compiled.elaswave_weigh(first, num_bytes, *words, pieces.ctypes.data, len(pieces), ctypes.byref(found)):
@@ -150,7 +157,8 @@ def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.nd
     if load(LOOPS) is None:
         some = (torch.from_numpy(pieces[owners == number]) for number in range(len(tensors)))
         return sum(weigh(one, own, weights) for one, own in zip(tensors, some, strict=True)) & MASK
-    places, moved = np.array([_address(one, one.dtype, one.numel()) for one in tensors], np.int64), pieces.copy()
+    places = np.array([_address(one, one.dtype, one.numel()) for one in tensors], np.int64)
+    moved = pieces.copy()
     moved[:, 2:] += (places - places.min())[owners, None]
     return _weigh_in_c(int(places.min()), int(moved[:, 3].max(initial=0)), moved, weights)
 
@@ -191,7 +199,8 @@ def adamw(
     if not before[0].is_cpu:
         in_torch.adamw(before, after, stretches, factors)
         return
-    n, compiled = before[0].numel(), load(LOOPS)
+    n = before[0].numel()
+    compiled = load(LOOPS)
     if compiled is None:
         bounds = stretches.tolist()
         if any(not 0 <= first <= last <= n for first, last in bounds):

@@ -108,7 +108,8 @@ class NodeCore:
         self.settle(now)
 
     def _check_suspended(self, now: float) -> None:
-        suspended_s, self._ticked_at = now - self._ticked_at, now
+        suspended_s = now - self._ticked_at
+        self._ticked_at = now
         if suspended_s <= self.timeouts.suspicion_s / 2:
             return
         self._heard_at = now
@@ -235,7 +236,8 @@ class NodeCore:
         known = -1 if self.view is None else self.view.epoch
         match message:
             case msg.NodeWelcome(index=index):
-                self.index, self.started = index, message.started
+                self.index = index
+                self.started = message.started
                 if self.coordinator is None and self.failover.dialling is not None:
                     self._linked = self.failover.dialling
                     self.failover.found_primary()
@@ -365,7 +367,8 @@ class NodeCore:
 
     def claims(self) -> list[tuple[msg.Address, msg.Claim]]:
         """With what to tell the seeds that are no nodes of the job who leads it."""
-        coordinator, own = self.coordinator, self.failover.own
+        coordinator = self.coordinator
+        own = self.failover.own
         return [] if coordinator is None else coordinator.claims(self.failover.seeds, own)
 
     def goodbye(self, now: float) -> None:

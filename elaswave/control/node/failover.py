@@ -74,13 +74,20 @@ class Failover:
         self._since = self._job_possible_at = self.now
 
     def found_primary(self) -> None:
-        self.searching, self.was_settled = False, True
-        self._queue, self.dialling, self._in_round, self._hint = [], None, False, None
+        self.searching = False
+        self.was_settled = True
+        self._queue = []
+        self.dialling = None
+        self._in_round = False
+        self._hint = None
         self._problems = {}
 
     def lost_primary(self, now: float) -> None:
         if not self.searching:
-            self.searching, self._since, self._retry_at, self._retry_s = True, now, now, RETRY_MIN_S
+            self.searching = True
+            self._since = now
+            self._retry_at = now
+            self._retry_s = RETRY_MIN_S
             self._in_round = False
 
     def resumed(self, now: float, duration_s: float) -> None:
@@ -90,7 +97,8 @@ class Failover:
 
     def claimed(self, now: float, address: msg.Address) -> None:
         """A node claims to be the primary at `address`: dial it next."""
-        self._hint, self._retry_at = address, now
+        self._hint = address
+        self._retry_at = now
 
     def redirected(self, hint: msg.Address | None) -> None:
         """The dialled node is alive but not the primary; or it is, and can't admit this node yet."""
@@ -105,7 +113,8 @@ class Failover:
 
     def failed(self, error: ElasWaveError | OSError) -> ElasWaveError | None:
         """No node of this job answered: if another program did, that is a fatal error for a new node."""
-        address, self.dialling = self.dialling, None
+        address = self.dialling
+        self.dialling = None
         if address is None:
             return None
         self._problems[address] = str(error)
@@ -123,7 +132,9 @@ class Failover:
         if not self._in_round:
             if now < self._retry_at:
                 return None
-            self._in_round, self._answered, self._tried = True, False, set()
+            self._in_round = True
+            self._answered = False
+            self._tried = set()
             self._job_possible = False
             self._queue = [self._hint, *self._targets()] if self._hint is not None else self._targets()
             self._hint = None

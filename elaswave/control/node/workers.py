@@ -178,7 +178,8 @@ class NodeWorkers:
         worker = self._workers.get(worker_id)
         if worker is None:
             return
-        worker.heard_at, worker.suspected = now, False
+        worker.heard_at = now
+        worker.suspected = False
         match message:
             case msg.Pulse():
                 if message.waiting or message.points != worker.progress.points:
@@ -263,10 +264,13 @@ class NodeWorkers:
         spare = next(iter(self._idle_spares()), None)
         if self.leaving or self.finished or spare is None:
             return
-        spare.spare, spare.local_rank, spare.heard_at = False, local_rank, max(spare.heard_at, now)
+        spare.spare = False
+        spare.local_rank = local_rank
+        spare.heard_at = max(spare.heard_at, now)
         spare.replaces = self._predecessors.get(local_rank, "")
         if spare.stands_by:  # it still has to join: its start timeout begins now
-            spare.stands_by, spare.connected_at = False, now
+            spare.stands_by = False
+            spare.connected_at = now
         self._activated[local_rank] = spare.worker_id
         self.actions.append(ToWorker(spare.worker_id, msg.Activate(local_rank=local_rank)))
         told = {"pid": spare.pid, "worker_id": spare.worker_id, "local_rank": local_rank}
@@ -365,7 +369,8 @@ class NodeWorkers:
         """Ask a worker, or every worker, to stop for good; one that is fenced is killed if it doesn't."""
         for worker in list(self._workers.values()):
             if turned.worker_id in ("", worker.worker_id) and not worker.over:
-                worker.turned, self.changed = turned.turn, True
+                worker.turned = turned.turn
+                self.changed = True
                 worker.kill_at = now + FENCE_GRACE_S if turned.turn is msg.Turn.FENCED else None
                 self.actions.append(ToWorker(worker.worker_id, turned))
 
@@ -412,7 +417,8 @@ class NodeWorkers:
                 worker.kill_at = None
                 self.actions.append(Kill(worker.pid))
             return
-        joined, still_s = worker.join is not None or worker.stands_by, now - worker.moved_at
+        joined = worker.join is not None or worker.stands_by
+        still_s = now - worker.moved_at
         silent = not joined or now - worker.heard_at >= 2 * self.timeouts.heartbeat_s
         if not silent and not worker.overdue(now):
             return

@@ -13,18 +13,24 @@ from elaswave.control.protocol import messages as msg
 # worker sends versions, such as `torch`, and some inputs of the digest: settings by their dotted keys, and `data set`,
 # `script text`, `argument NAME`, `parameter NAME` and `all parameters`.
 
-DATA, SCRIPT, PARAMETERS = "data set", "script text", "all parameters"
+DATA = "data set"
+SCRIPT = "script text"
+PARAMETERS = "all parameters"
 DEVICE = "device"
 DENORMALS = "denormals"  # told by a worker whose processor can't flush them
 CUT = "and more"  # sent by a worker that has left out names for lack of space
 SHOWN_MAX = 3  # differences named in the error; many have the same cause
-_GROUPS, _RATES, _CLASS = "optimizer.groups.", "optimizer.rates.", "optimizer.class"
+_GROUPS = "optimizer.groups."
+_RATES = "optimizer.rates."
+_CLASS = "optimizer.class"
 _OPTIONS = {"lr": "learning rate", "weight_decay": "weight decay"}
 
 
 def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: bool = True) -> str | None:
     """Why a worker can't train with `reference`, and the remedy; `formed`: that is a member, not the first newcomer."""
-    ours, theirs, there = reference.versions, join.versions, "in the job" if formed else "on the first worker"
+    ours = reference.versions
+    theirs = join.versions
+    there = "in the job" if formed else "on the first worker"
     names = _differing(ours, theirs)
     if DEVICE in names and DEVICE in ours and DEVICE in theirs:
         return (
@@ -180,11 +186,13 @@ class Admission:
         count as alive for a while, and its replacement must not be refused during that time. So a new node is refused
         only after all current nodes have sent a heartbeat since its first request; until then it asks again.
         """
-        listed, node_id = hello.roster.nodes if hello.roster is not None else (), hello.node.node_id
+        listed = hello.roster.nodes if hello.roster is not None else ()
+        node_id = hello.node.node_id
         if hello.roster is not None and tenure.view is not None and hello.roster.lineage != tenure.kept.lineage:
             reason = f"node {node_id} belongs to another job of this name; stop it, or use another --rdzv-id"
             return msg.Turned(turn=msg.Turn.REFUSED, reason=reason)
-        limit, holders = min(tenure.kept.terms.max_nodes, hello.max_nodes), _holders(now, hello, roll)
+        limit = min(tenure.kept.terms.max_nodes, hello.max_nodes)
+        holders = _holders(now, hello, roll)
         if node_id in roll.nodes or any(entry.node_id == node_id for entry in listed) or len(holders) < limit:
             self._asks_since.pop(node_id, None)
             return None
@@ -208,7 +216,9 @@ class Admission:
             ordered = sorted((worker for _, worker in reported), key=lambda worker: not worker.member)
             self._reference = ordered[0].join if ordered else None
         self._checked &= {worker.worker_id for _, worker in reported}  # keeps the set from growing for ever
-        old, out, reasons = {node_id for node_id, worker in reported if worker.member}, list[Send](), dict[str, str]()
+        old = {node_id for node_id, worker in reported if worker.member}
+        out = list[Send]()
+        reasons = dict[str, str]()
         for node_id, worker in reported:
             if worker.member or worker.worker_id in self._checked or self._reference is None:
                 continue
@@ -231,15 +241,18 @@ class Admission:
 
     def turn_away(self, view: View, reported: list[tuple[str, msg.WorkerRecord]]) -> list[Send]:
         """Turn away members of older views that reconnect too late, and workers that join after the last step."""
-        members, out = set(view.worker_ids()), []
+        members = set(view.worker_ids())
+        out = []
         for node_id, worker in reported:
             worker_id = worker.worker_id
             if worker_id in members or worker_id in self.refused or not (worker.member or view.finished):
                 continue
             self.refused.add(worker_id)
-            turn, reason = msg.Turn.DISMISSED, "the job has done its last step"
+            turn = msg.Turn.DISMISSED
+            reason = "the job has done its last step"
             if worker.member:
-                turn, reason = msg.Turn.FENCED, f"view {view.epoch} does not contain worker {worker_id}"
+                turn = msg.Turn.FENCED
+                reason = f"view {view.epoch} does not contain worker {worker_id}"
             out.append(Send(node_id, msg.Turned(turn=turn, reason=reason, worker_id=worker_id)))
         return out
 

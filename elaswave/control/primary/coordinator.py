@@ -72,7 +72,8 @@ class Dues:
         """The setting whose limit the wait for workers exceeds; missing processes and slow ones have one each."""
         if self.short_since is None:
             return None
-        since, self._looked_at = max(self.short_since, self._looked_at), now
+        since = max(self.short_since, self._looked_at)
+        self._looked_at = now
         if not membership.lacks_processes(state):
             self.busy_s += now - since
         if self.busy_s >= self.timeouts.start_timeout_s:
@@ -169,7 +170,9 @@ class Coordinator:
         return self._settled(now, [Send(entry.node_id, welcome), *self._roll.greet(entry.node_id, tenure.view)])
 
     def said(self, now: float, node_id: str, message: msg.Message) -> list[Action]:
-        node, view, out = self._roll.heard(now, node_id), self.tenure.view, list[Action]()
+        node = self._roll.heard(now, node_id)
+        view = self.tenure.view
+        out = list[Action]()
         if node is None:
             return out
         match message:
@@ -269,7 +272,8 @@ class Coordinator:
         return self._dues.with_due_times(now, state, doubtful=self._roll.doubtful(now))
 
     def _publish(self, now: float, state: State, view: View, out: list[Action]) -> bool:
-        old, tenure = state.view, self.tenure
+        old = state.view
+        tenure = self.tenure
         took_witness = False
         if old is None:
             self.witness(f"{tenure.kept.lineage}-0")  # shows after a partition whether both sides see the same storage
@@ -295,7 +299,8 @@ class Coordinator:
         return self.tenure.roster(self.node_id, self._roll.entries())
 
     def _give_up(self, reason: str, limit: str, out: list[Action]) -> None:
-        view, refused = self.tenure.view, len(self._admission.refused)
+        view = self.tenure.view
+        refused = len(self._admission.refused)
         if view is not None:
             reason = f"{len(view.members)} workers are left, and it needs {self.policy.min_workers}"
         if refused:

@@ -64,7 +64,9 @@ class Failures:
         if failed.lasting:
             return failed.error
         if failed.step != self._step or len(self._errors) + len(self._killed) >= WORKERS_MAX:
-            self._step, self._errors, self._killed = failed.step, {}, set()
+            self._step = failed.step
+            self._errors = {}
+            self._killed = set()
         if not failed.error:
             self._killed.add(failed.worker_id)
             return self._all_killed(view)
@@ -97,7 +99,8 @@ class Failures:
 Place = tuple[str, int, int]  # host, index of the node, local rank
 
 FREE = 3  # this many early losses in a row have no consequences
-SHORTEST_S, LONGEST_S = 2.0, 60.0
+SHORTEST_S = 2.0
+LONGEST_S = 60.0
 """The back-off after the next one, which doubles with each further loss, and its limit."""
 
 
@@ -124,7 +127,8 @@ class Quarantine:
         found = changes(state)
         short = found.count(Status.ALIVE) < state.min_workers
         newcomers = {} if short else {w.worker_id: _place_of(node, w) for node, w in found.joiners}
-        known, waiting = self.waiting, self.look(now, newcomers)
+        known = self.waiting
+        waiting = self.look(now, newcomers)
         new = []
         for node, worker in found.joiners:
             if (worker_id := worker.worker_id) in waiting and worker_id not in known:

@@ -409,7 +409,8 @@ def decide_split(found: Changes, take_witness: Callable[[], bool | None]) -> tup
     Returns why this side may not, empty if it may, and whether it has taken the witness. `take_witness` returns True:
     taken now, False: the other side has it, None: there is no witness.
     """
-    alive, unknown = found.count(Status.ALIVE), found.count(Status.UNKNOWN)
+    alive = found.count(Status.ALIVE)
+    unknown = found.count(Status.UNKNOWN)
     if not unknown:
         return "", False
     verdict = quorum(found)

@@ -47,7 +47,8 @@ class Roll:
         self.await_node(now, msg.NodeEntry(node_id=member.node_id, host_id=member.host_id, index=len(self.nodes)))
 
     def register(self, now: float, hello: msg.NodeHello, host: str) -> msg.NodeEntry:
-        known, (own_host, port) = self.nodes.get(hello.node.node_id), hello.node.address
+        known = self.nodes.get(hello.node.node_id)
+        own_host, port = hello.node.address
         index = known.entry.index if known else lowest_free({node.entry.index for node in self.nodes.values()})
         entry = replace(hello.node, address=(own_host or host, port), index=index)
         epoch = hello.view.epoch if hello.view else -1
@@ -64,7 +65,8 @@ class Roll:
     def disconnected(self, now: float, node_id: str) -> None:
         node = self.nodes.get(node_id)
         if node is not None and node.disconnected_at is None:
-            node.disconnected_at, node.patience_s = now, self.timeouts.reconnect_s
+            node.disconnected_at = now
+            node.patience_s = self.timeouts.reconnect_s
 
     def gone(self, node_id: str) -> None:
         if node_id in self.nodes:
@@ -164,7 +166,8 @@ class Roll:
     def hand_out(self, roster: msg.Roster, view: View) -> list[Send]:
         if roster == self._roster:
             return []
-        self._roster, held = roster, nodes_of(view)
+        self._roster = roster
+        held = nodes_of(view)
         return [sent for _, node in self.connected() for sent in self._brief(node, held, roster, view)]
 
     def greet(self, node_id: str, view: View | None) -> list[Send]:
@@ -199,7 +202,8 @@ class Tenure:
     last_epoch: int = 0  # the next view gets a later one
 
     def follow(self, roster: msg.Roster) -> None:
-        term, claims = max(self.kept.term, roster.term + 1), max(self.kept.claims, roster.claims)
+        term = max(self.kept.term, roster.term + 1)
+        claims = max(self.kept.claims, roster.claims)
         self.kept = replace(roster, term=term, claims=claims)
 
     def start_from(self, view: View, place: int) -> bool:
@@ -232,7 +236,8 @@ class Tenure:
             vacancies = tuple(v for v in membership.vacancies_after(state, staying) if v.rank not in filled)
             claims = self.kept.claims + took_witness
             self.kept = replace(self.kept, electorate=electorate, vacancies=vacancies, claims=claims)
-        self.view, self.last_epoch = view, view.epoch
+        self.view = view
+        self.last_epoch = view.epoch
 
     def confirm(self, informed: Collection[str]) -> None:
         if self.view is None:

@@ -66,7 +66,8 @@ def _read(kind: Any, value: Any, path: str) -> Any:
     if origin is not None:
         return {key: _read(parts[1], item, f"{path}.{key}") for key, item in _checked(dict, value, path).items()}
     if is_dataclass(kind):
-        given, hints = _checked(dict, value, path), _hints(kind)
+        given = _checked(dict, value, path)
+        hints = _hints(kind)
         if wrong := sorted(given.keys() ^ hints.keys()):
             raise ProtocolError(f"{path}: missing or unknown field {wrong[0][:40]!r}")
         return kind(**{name: _read(hint, given[name], f"{path}.{name}") for name, hint in hints.items()})

@@ -32,7 +32,9 @@ class Handshake:
     """One side of the handshake: send `hello()` and what `receive` returns, until `done`; `context` must be equal."""
 
     def __init__(self, secret: bytes, *, initiator: bool, context: bytes) -> None:
-        self._secret, self._initiator, self._context = secret, initiator, context
+        self._secret = secret
+        self._initiator = initiator
+        self._context = context
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._peer_nonce: bytes | None = None
         self._buffer = bytearray()
@@ -76,7 +78,8 @@ class Handshake:
 
     def _digest(self, direction: bytes) -> bytes:
         assert self._peer_nonce is not None
-        first, second = self._nonce, self._peer_nonce
+        first = self._nonce
+        second = self._peer_nonce
         if not self._initiator:
             first, second = second, first
         size = len(self._context).to_bytes(4, "big")
@@ -251,9 +254,11 @@ class Tunnel:
     """One side of a TLS connection without its socket: takes received bytes, returns bytes to send."""
 
     def __init__(self, context: ssl.SSLContext, *, initiator: bool, own: bytes) -> None:
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=not initiator)
-        self._initiator, self._own = initiator, own
+        self._initiator = initiator
+        self._own = own
         self._head = b""
         self.up = False
         if initiator:

@@ -357,7 +357,8 @@ def _check(message: Message) -> None:
 
 
 def delta_between(old: View, new: View) -> NewView:
-    before, after = {m.worker_id: m for m in old.members}, {m.worker_id: m for m in new.members}
+    before = {m.worker_id: m for m in old.members}
+    after = {m.worker_id: m for m in new.members}
     moved = {w for w in before.keys() & after.keys() if (before[w], before[w].address) != (after[w], after[w].address)}
     return NewView(
         base_epoch=old.epoch,
@@ -373,7 +374,8 @@ def news_for(known_epoch: int, view: View, delta: NewView | None) -> NewView:
 
 
 def apply_delta(old: View | None, delta: NewView) -> View:
-    view, gone = delta.view, set(delta.gone)
+    view = delta.view
+    gone = set(delta.gone)
     if delta.base_epoch is None:
         return view
     if old is None or delta.base_epoch != old.epoch or view.epoch <= old.epoch:

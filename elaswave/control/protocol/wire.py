@@ -43,7 +43,8 @@ class FrameTags:
     """The authentication tags of the frames in one direction. They cover a counter, which detects replay and loss."""
 
     def __init__(self, key: bytes) -> None:
-        self._key, self._count = key, 0
+        self._key = key
+        self._count = 0
 
     def next(self, body: bytes) -> bytes:
         count = self._count.to_bytes(8, "big")
@@ -58,7 +59,10 @@ class Channel:
     """
 
     def __init__(self, secret: bytes, *, initiator: bool, context: bytes, tunnel: Tunnel | None = None) -> None:
-        self._secret, self._initiator, self._context, self._tunnel = secret, initiator, context, tunnel
+        self._secret = secret
+        self._initiator = initiator
+        self._context = context
+        self._tunnel = tunnel
         self._handshake: Handshake | None = None
         self._own: FrameTags | None = None
         self._peers: FrameTags | None = None
@@ -126,8 +130,10 @@ class Channel:
             if answer is not None:
                 self._put(answer)
         if handshake.done:
-            self._own, self._peers = FrameTags(handshake.key(own=True)), FrameTags(handshake.key(own=False))
-            waiting, self._waiting = self._waiting, []
+            self._own = FrameTags(handshake.key(own=True))
+            self._peers = FrameTags(handshake.key(own=False))
+            waiting = self._waiting
+            self._waiting = []
             for message in waiting:
                 self.send(message)
 
@@ -150,7 +156,8 @@ class Channel:
             end = start + _HEAD_BYTES + size
             if len(self._buffer) < end:
                 break
-            tag, body = bytes(self._buffer[start + _LENGTH_BYTES : start + _HEAD_BYTES]), start + _HEAD_BYTES
+            tag = bytes(self._buffer[start + _LENGTH_BYTES : start + _HEAD_BYTES])
+            body = start + _HEAD_BYTES
             text = bytes(self._buffer[body:end])
             if not hmac.compare_digest(tag, tags.next(text)):
                 raise AuthenticationError("frame authentication failed: it was altered, replayed or out of order")
@@ -173,7 +180,8 @@ class Stream:
 
     def __init__(self, sock: socket.socket, channel: Channel, *, takes_descriptors: bool = False) -> None:
         sock.setblocking(False)
-        self.socket, self.channel = sock, channel
+        self.socket = sock
+        self.channel = channel
         self.descriptors: list[int] = []
         self._takes_descriptors = takes_descriptors
 

@@ -43,7 +43,10 @@ class WorkerDoor:
     """All connections of workers. `address` is abstract (leading @), so that a killed process leaves no file behind."""
 
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
-        self._service, self._core, self._reactor, self._now = service, core, reactor, service.clock.monotonic
+        self._service = service
+        self._core = core
+        self._reactor = reactor
+        self._now = service.clock.monotonic
         self._workers: dict[str, _Worker] = {}
         self._strangers: set[_Worker] = set()
         name = f"elaswave-{secrets.token_hex(12)}"
@@ -192,7 +195,10 @@ class _Link:
 
 class NodeDoor:
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
-        self._service, self._core, self._reactor, self._now = service, core, reactor, service.clock.monotonic
+        self._service = service
+        self._core = core
+        self._reactor = reactor
+        self._now = service.clock.monotonic
         self._listeners: list[socket.socket] = []
         self._peers: dict[int, _Peer] = {}
         self._next_peer = 0

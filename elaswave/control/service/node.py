@@ -94,7 +94,8 @@ class NodeService:
     def __post_init__(self) -> None:
         if not self.seeds:
             raise LaunchError("no seed given: set --rdzv-endpoint to at least one host:port")
-        self.node_id, self.host_id = secrets.token_hex(6), processes.host_id()
+        self.node_id = secrets.token_hex(6)
+        self.host_id = processes.host_id()
         self.address = ("", 0)  # of this node's listener
         self._core: NodeCore | None = None  # None before the start
         self._tick_at = 0.0
@@ -125,7 +126,8 @@ class NodeService:
         self._thread.start()
 
     def _make_core(self, seed_index: int | None) -> NodeCore:
-        now, timeouts = self.clock.monotonic(), self.timeouts
+        now = self.clock.monotonic()
+        timeouts = self.timeouts
         seeds = tuple((seed, int(port)) for seed, port in self.seeds)
         return NodeCore(
             now=now,

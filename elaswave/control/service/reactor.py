@@ -121,7 +121,8 @@ class Reactor:
 
     def receive(self, stream: Stream, handle: Callable[[Message], object]) -> Closed | ProtocolError | None:
         """Handle what has arrived; returns why the connection must be closed, if it must."""
-        messages, error = list[Message](), None
+        messages = list[Message]()
+        error = None
         try:
             for _ in range(READS_MAX):
                 more = stream.receive()
@@ -154,7 +155,8 @@ class Reactor:
 
 CONTEXT = b"node"
 BACKLOG = 1024
-OUTSIDE, OUTSIDE_6 = ("192.0.2.1", 9), ("2001:db8::1", 9)
+OUTSIDE = ("192.0.2.1", 9)
+OUTSIDE_6 = ("2001:db8::1", 9)
 """Documentation addresses (RFC 5737, 3849): no host has them, so the route to them is the default route."""
 _NOT_OURS = frozenset({errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EACCES})
 

@@ -39,7 +39,9 @@ class UniversalCheckpoints(Checkpoints):
 
 def source(job: Member, engine: Any) -> str | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
-    wanted, config, run_folder = job.config.checkpoint.resume, job.config, job.run_folder
+    wanted = job.config.checkpoint.resume
+    config = job.config
+    run_folder = job.run_folder
     if wanted != folders.AUTO:
         return wanted or None
     shapes = {name: shape for name, shape, _ in parameters_of(engine.optimizer)}
@@ -143,7 +145,8 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     step = max(found)
     if len({row[0] for row in gather_rows(group, [step])}) > 1:
         raise ConfigError(KEY, path, "is not the same on all hosts; use storage that they share")
-    (is_native, folder, known), zero = found[step], engine.optimizer
+    is_native, folder, known = found[step]
+    zero = engine.optimizer
     read = _read_native if is_native else _read_universal
     block, numbers = read(folder, zero, layout, group.rank, step)
     give(zero, layout, group.rank, block)
@@ -153,7 +156,8 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
         for name, buffer in engine.module.named_buffers():
             if name in known["module"]:
                 buffer.copy_(known["module"][name])
-    engine.global_steps, engine.global_samples = step, int(known["global_samples"])
+    engine.global_steps = step
+    engine.global_samples = int(known["global_samples"])
     if engine.lr_scheduler is not None and known["lr_scheduler"] is not None:
         engine.lr_scheduler.load_state_dict(known["lr_scheduler"])
     return step
@@ -174,7 +178,8 @@ def _read_universal(
 def _whole_parameters(layout: Layout, parameters: Parameters, size: int) -> Layout:
     """Another partition of the same elements, in about equal parts, which splits no parameter."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
-    total, before = sum(math.prod(shape) for _, shape, _ in parameters), 0
+    total = sum(math.prod(shape) for _, shape, _ in parameters)
+    before = 0
     for _, shape, start in parameters:
         length = math.prod(shape)
         ranges[min(size - 1, (before + length // 2) * size // max(1, total))].append((start, start + length))
@@ -201,13 +206,15 @@ def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) 
         raise ConfigError(KEY, str(folder), why)
     kinds = {MASTER: torch.float32}
     kinds |= {name: value.dtype for name, value in _native_state(parts[0], 0).items() if getattr(value, "shape", ())}
-    target, local = Block(kinds, count(layout.ranges(rank))), 0
+    target = Block(kinds, count(layout.ranges(rank)))
+    local = 0
     for first, last in layout.ranges(rank):
         start = 0  # of the stretch that one rank has written of one group
         for group in _groups(parts[0]):
             for part in parts:
                 weights = part["single_partition_of_fp32_groups"][group]
-                low, high = max(first, start), min(last, start + len(weights))
+                low = max(first, start)
+                high = min(last, start + len(weights))
                 if low < high:
                     at = local + low - first
                     for name, room in target.tensors.items():

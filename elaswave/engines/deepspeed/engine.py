@@ -29,10 +29,14 @@ class Engine:
     """Forwards everything to the current real engine, and is used like that: called, with `backward` and `step`."""
 
     def __init__(self, seed: int, driver: "Training") -> None:
-        self._seed, self._driver = seed, driver
+        self._seed = seed
+        self._driver = driver
         self.real: Any = None
         self._open = ExitStack()
-        self._weight, self._expected, self._scaled, self._stepped = 1.0, 0, 0, 0
+        self._weight = 1.0
+        self._expected = 0
+        self._scaled = 0
+        self._stepped = 0
         self.loss_sum = 0.0
         self._given: list[weakref.ref[torch.Tensor]] = []
 
@@ -53,7 +57,8 @@ class Engine:
         The script may still hold a loss or an output whose graph refers to weights and hooks of the engine; these are
         detached. The model itself may be kept, and used to build the next engine.
         """
-        real, self.real = self.real, None
+        real = self.real
+        self.real = None
         if real is None:
             return
         real._flush_coalesced_reduction_zero12 = lambda optimizer: None
@@ -83,7 +88,9 @@ class Engine:
         """Yield this rank's micro-batches, each with its own random stream; `ranks` is what DeepSpeed averages over."""
         ids = micro_batches or [0]  # an engine needs a gradient: this one gets weight 0
         self._weight = ranks / total if micro_batches else 0.0
-        self._expected, self._scaled, self._stepped = len(ids), 0, 0
+        self._expected = len(ids)
+        self._scaled = 0
+        self._stepped = 0
         self.loss_sum = 0.0
         self._given = [given for given in self._given if given() is not None]
         self._open.enter_context(self.real.coalesce_grad_reduction())
@@ -199,7 +206,8 @@ def disconnect() -> None:
 
 def _make(options: Any, _: Any) -> ElasticProcessGroup:
     assert _mesh is not None
-    size, everyone = options.group_size, _mesh.group(WORLD).size
+    size = options.group_size
+    everyone = _mesh.group(WORLD).size
     if size not in (1, everyone):
         why = f"DeepSpeed asks for a group of {size} of {everyone} ranks; only data parallelism is elastic here"
         raise ConfigError("--deepspeed", size, why)

@@ -33,7 +33,8 @@ def layout_of(zero: Any, num_ranks: int) -> Layout:
     start = 0
     for size, part in zip(sizes, zero.partition_size, strict=True):
         for rank, ranges in enumerate(shards):
-            first, last = min(rank * part, size), min((rank + 1) * part, size)
+            first = min(rank * part, size)
+            last = min((rank + 1) * part, size)
             if first < last:
                 ranges.append((start + first, start + last))
         start += size
@@ -54,7 +55,8 @@ def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[in
 
 def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
     """Name, shape and first element of every parameter, in the flat order of `layout_of`."""
-    found, start = [], 0
+    found = []
+    start = 0
     for group, offsets, shapes in zip(
         zero.round_robin_bit16_groups, zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True
     ):
@@ -128,7 +130,8 @@ def set_numbers(zero: Any, numbers: Sequence[Mapping[str, Any]]) -> None:
 
 def _stretches(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
     """For each parameter group of which a rank owns a part: its number, and its place in the shard."""
-    found, local = [], 0
+    found = []
+    local = 0
     ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
     for start, stop in layout.ranges(rank):
         group = next(number for number, end in enumerate(ends) if start < end)
@@ -239,7 +242,8 @@ def fetch(found: Found, kept: Sequence[Kept], new: Kept, group: Group) -> Slot:
     if found.digest not in (None, total):
         raise CorruptState(f"step {found.version} was committed with digest {found.digest}, but restored with {total}")
     new.own.accept(found.version, {})
-    new.numbers[found.version], new.digests[found.version] = found.numbers, total
+    new.numbers[found.version] = found.numbers
+    new.digests[found.version] = total
     return slot
 
 
@@ -268,7 +272,8 @@ class State:
     """The last two versions of this worker's part of the state, copies of others' parts, and state that all share."""
 
     def __init__(self, engine: Engine, copies: int) -> None:
-        self._engine, self._copies = engine, copies
+        self._engine = engine
+        self._copies = copies
         self.kept: list[Kept] = []  # the newest layout first
         self._buffers: dict[int, list[torch.Tensor]] = {}
 

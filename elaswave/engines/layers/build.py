@@ -52,7 +52,8 @@ class MicroBatches:
     """Chooses the samples of a micro-batch, and loads them."""
 
     def __init__(self, training: Training, dataset: Dataset) -> None:
-        self._training, self._dataset = training, dataset
+        self._training = training
+        self._dataset = dataset
         if not len(dataset):
             raise ConfigError("dataset", type(dataset).__name__, "has no samples; check that it finds its files")
         self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
@@ -72,7 +73,8 @@ class MicroBatches:
         return max(1, *(numel(self._load([index])[1]) for index in some))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
-        size, seed = self._training.micro_batch_size, self._training.seed
+        size = self._training.micro_batch_size
+        seed = self._training.seed
         first = (step - 1) * self._training.train_batch_size + micro_batch * size
         if getattr(self._dataset, "in_order", False):
             return SampleIds(range(first, first + size), seed, first)
@@ -119,7 +121,8 @@ def _same(one: Sequence[int], other: Sequence[int]) -> bool:
 def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum | None = None) -> Stage:
     """The model's stage, holding no layers yet. It reads from `dataset`; its random streams are keyed by sample."""
     train = config.training
-    streams, source = Streams(train.seed), MicroBatches(train, dataset)
+    streams = Streams(train.seed)
+    source = MicroBatches(train, dataset)
     source.batch(source.ids(1, 0))  # raises ConfigError when it cannot be made
     stage = Stage(
         Layers(model, seed=train.seed, loss=loss),
@@ -131,7 +134,8 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
         targets_per_step=train.train_batch_size * source.targets_per_sample,
         checkpointing=train.activation_checkpointing,
     )
-    stage.loss.samples_per_step, stage.loss.load = train.train_batch_size, source.batch
+    stage.loss.samples_per_step = train.train_batch_size
+    stage.loss.load = source.batch
     return stage
 
 
@@ -187,7 +191,10 @@ class Scheduled:
         steps: int,
         without: Collection[str] = (),
     ) -> None:
-        self._make, self._schedule, self._steps, self._without = make, schedule, steps, without
+        self._make = make
+        self._schedule = schedule
+        self._steps = steps
+        self._without = without
         self._begin()
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:
@@ -319,7 +326,9 @@ class Shape:
     def __init__(
         self, optimizer: torch.optim.Optimizer, config: Optimizer, steps: int, *, ends_at_min_lr: bool = False
     ) -> None:
-        self._groups, self._config, self._steps = optimizer.param_groups, config, steps
+        self._groups = optimizer.param_groups
+        self._config = config
+        self._steps = steps
         self._own = [float(group["lr"]) for group in self._groups]
         peak = max(self._own)
         falls = config.schedule is Rates.COSINE
@@ -330,7 +339,8 @@ class Shape:
         self.jump(1)
 
     def jump(self, step: int) -> None:
-        self._step, warmup_steps = step, self._config.warmup_steps
+        self._step = step
+        warmup_steps = self._config.warmup_steps
         for group, own, end in zip(self._groups, self._own, self._ends, strict=True):
             group["lr"] = rate_at(step, self._steps, peak=own, end=end, warmup_steps=warmup_steps)
 

@@ -31,9 +31,12 @@ class ShardCheckpoints(Checkpoints):
 
     def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder, state: ShardedState) -> None:
         super().__init__(config, run_folder)
-        self._recorder, self._state, self._whole_config = recorder, state, config
+        self._recorder = recorder
+        self._state = state
+        self._whole_config = config
         self.stage: Stage | None = None
-        self._writer, self._begun = Writer(recorder), -1
+        self._writer = Writer(recorder)
+        self._begun = -1
         self._copy: Slot | None = None
         self._coming: tuple[Part, Slot, torch.Event] | None = None
         if self._config.every_steps:
@@ -75,7 +78,8 @@ class ShardCheckpoints(Checkpoints):
 
     def write_alone(self, job: Member) -> None:
         """Write this worker's part of the last step before it ends with an error; if all workers do, it is complete."""
-        step, timeout_s = job.step, job.config.elasticity.leave_timeout_s / 2
+        step = job.step
+        timeout_s = job.config.elasticity.leave_timeout_s / 2
         if not self._config.every_steps or step < 1 or self._begun == step or self._state.migration.pending:
             return
         self.settle()
@@ -100,7 +104,8 @@ class ShardCheckpoints(Checkpoints):
         assert self.folder is not None
         assert self.stage is not None
         self._begun = step
-        held, layers = self._state.holding, self.stage.layers
+        held = self._state.holding
+        layers = self.stage.layers
         own, arrived = held.optimizer.committed_slot()
         whole = self.manifest(job, step, combine(held.digests[step]), layers.table.shapes())
         part = Part(

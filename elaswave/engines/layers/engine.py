@@ -49,7 +49,9 @@ class OpenStep:
     """
 
     def __init__(self, clock: Clock) -> None:
-        self._clock, self._plan, self._tasks = clock, NOBODY, tuple[Task, ...]()
+        self._clock = clock
+        self._plan = NOBODY
+        self._tasks = tuple[Task, ...]()
         self._began_s = self.busy_s = 0.0
         self.operations: tuple[Operation, ...] = ()
         self.spent = Passes()
@@ -61,12 +63,14 @@ class OpenStep:
         self, plan: Plan, tasks: tuple[Task, ...], member: int, how: Parallelism, costs: Sequence[float]
     ) -> None:
         if plan is not self._plan or tasks is not self._tasks:
-            self._plan, self._tasks = plan, tasks
+            self._plan = plan
+            self._tasks = tasks
             self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
             self.operations = operations_of(plan, tasks, member, how, costs)
 
     def begin(self, stage: Stage) -> None:
-        self._began_s, self.busy_s = self._clock.monotonic(), 0.0
+        self._began_s = self._clock.monotonic()
+        self.busy_s = 0.0
         self.computing = True
         stage.meter.begin(whole=not self.resumed)
         if not self.resumed:
@@ -82,7 +86,9 @@ class OpenStep:
             self.spent |= passes_of(self._tasks, gone)
 
     def resume(self, spent: Passes, *, keeps_sums: bool) -> None:
-        self.computing, self.resumed, self.spent = False, keeps_sums, spent
+        self.computing = False
+        self.resumed = keeps_sums
+        self.spent = spent
 
     def close(self) -> None:
         self.resume(Passes(), keeps_sums=False)
@@ -155,7 +161,8 @@ class LayersEngine(Engine):
 
     def buckets(self) -> list[tuple[int, Key, Group]]:
         """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
-        member, plan = self.member, self.member.plan
+        member = self.member
+        plan = self.member.plan
         mine = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
         return [
             (number, bucket.units, member.world() if is_all else member.mesh.group(bucket_group(number)))
@@ -208,7 +215,8 @@ class LayersEngine(Engine):
         return plan
 
     def groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
-        me, everyone = plan.index_of(self.member.client.worker_id), len(plan.worker_ids)
+        me = plan.index_of(self.member.client.worker_id)
+        everyone = len(plan.worker_ids)
         return {
             bucket_group(number): GroupSpec(tuple(plan.worker_ids[member] for member in bucket.members))
             for number, bucket in enumerate(plan.buckets)
@@ -262,18 +270,21 @@ class LayersEngine(Engine):
             held.optimizer.land(wait)
 
     def _warn_at_risk(self, restored: Restored) -> None:
-        view, plan = self.member.view, self.member.plan
+        view = self.member.view
+        plan = self.member.plan
         assert view is not None
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
         found = at_risk(plan.domains, restored.held.pool.holders) if wanted else ()
-        before, self._at_risk = self._at_risk, found
+        before = self._at_risk
+        self._at_risk = found
         if found and found != before and restored.held.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in found)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers to hold copies"
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
 
     def _outcome(self, restored: Restored) -> RecoveryFields:
-        view, plan = self.member.view, self.member.plan
+        view = self.member.view
+        plan = self.member.plan
         assert view is not None
         return {
             "recomputed": restored.salvage.recomputed,
@@ -296,7 +307,8 @@ class LayersEngine(Engine):
 
     def adjust(self) -> str | None:
         """Redistribute work if a member became slow or fast; without a recovery if only micro-batches move."""
-        member, before = self.member, self.member.plan
+        member = self.member
+        before = self.member.plan
         plan = self.pacing.better(member)
         if plan is None:
             return None

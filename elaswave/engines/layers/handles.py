@@ -40,7 +40,8 @@ class ModelHandle:
         self, engine: LayersEngine, model: object, dataset: Dataset | Source, *, loss: LossSum | None = None
     ) -> None:
         """See `Job.pipeline`."""
-        member, training = engine.member, engine.member.config.training
+        member = engine.member
+        training = engine.member.config.training
         if member.stay is not None:
             why = "only the first training of a script can have layers; start this one with a command of its own"
             raise ConfigError("job.pipeline", f"training {member.training + 1}", why)
@@ -64,7 +65,9 @@ class ModelHandle:
         Returns its part of the loss; 0 if it doesn't hold the last layer. Raises ConfigError if the script has changed
         weights since the last step, and PeerLost, between passes, if a member was lost.
         """
-        engine, member, step = self._engine, self._engine.member, self._engine.open_step
+        engine = self._engine
+        member = self._engine.member
+        step = self._engine.open_step
         if tuple(micro_batches) != step.micro_batches:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
         self._check_weights()
@@ -76,8 +79,11 @@ class ModelHandle:
         return sum(self.losses.values())
 
     def _check_weights(self) -> None:
-        stage, engine, member = self.stage, self._engine, self._engine.member
-        collected, self._collected = self._collected, None
+        stage = self.stage
+        engine = self._engine
+        member = self._engine.member
+        collected = self._collected
+        self._collected = None
         if member.began:
             stage.layers.listed.forget_initial()
         if not stage.layers.listed.modules:
@@ -115,13 +121,16 @@ class ModelHandle:
         Every worker must call it at the same step, inside `with attempt:`, after `optimizer.step()`. It costs nothing
         if every worker has all weights anyway.
         """
-        engine, member, plan = self._engine, self._engine.member, self._engine.member.plan
+        engine = self._engine
+        member = self._engine.member
+        plan = self._engine.member.plan
         assert plan.worker_ids, "attempts() begins the job"
         everywhere = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
         if everywhere and self.stage.weights.dtype is torch.float32:
             return
         engine.migration.finish()  # a recovery moves parts of the state in the background
-        layout, own = engine.holding.layout, engine.holding.optimizer.state(member.step).tensors[MASTER]
+        layout = engine.holding.layout
+        own = engine.holding.optimizer.state(member.step).tensors[MASTER]
         flat = torch.empty(layout.num_elements, dtype=torch.float32)
         member.world().all_gather(own, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
         self._collected = member.step, flat
@@ -131,7 +140,9 @@ class ModelHandle:
         """Index of a parameter in the table -> its value after the last step."""
         if self._dismissed:
             raise Dismissed(TOO_LATE)
-        stage, step, parameters = self.stage, self._engine.member.step, self.stage.layers.table.parameters
+        stage = self.stage
+        step = self._engine.member.step
+        parameters = self.stage.layers.table.parameters
         if self._collected is not None and self._collected[0] == step:
             flat = self._collected[1]
         elif stage.is_whole(step):
@@ -144,7 +155,8 @@ class ModelHandle:
 
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Copies of all weights, and of the buffers of listed modules, by the names that checkpoints use."""
-        layers, value = self.stage.layers, self._values()
+        layers = self.stage.layers
+        value = self._values()
         weights = {parameter.name: value(index).clone() for index, parameter in enumerate(layers.table.parameters)}
         return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent().items()}
 
@@ -157,7 +169,8 @@ class ModelHandle:
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Every weight once, by the names that checkpoints use; read-only. Raises as `state_dict` does."""
-        replica, table = self._bound(), self.stage.layers.table
+        replica = self._bound()
+        table = self.stage.layers.table
         return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
 
     def parameters(self) -> Iterator[nn.Parameter]:
@@ -204,7 +217,8 @@ class OptimizerHandle:
     ) -> None:
         """See `Job.shard`."""
         self._engine = engine
-        table, config = model.stage.layers.table, engine.member.config
+        table = model.stage.layers.table
+        config = engine.member.config
         if isinstance(make, torch.optim.Optimizer):
             if groups is not None:
                 raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
@@ -249,7 +263,8 @@ class OptimizerHandle:
         return dict(self._settings)
 
     def _told(self) -> dict[str, str]:
-        steps, groups = self._engine.member.config.training.steps, self.rule.groups
+        steps = self._engine.member.config.training.steps
+        groups = self.rule.groups
         found = option_texts(tiny(self.rule.make, groups))
         if groups.chosen:
             for index, number in enumerate(groups.members):
@@ -272,7 +287,8 @@ class OptimizerHandle:
 
 def groups_given(own: torch.optim.Optimizer, model: ModelHandle) -> Groups:
     """The groups of an optimizer made for parameters of the model; raises ConfigError if it has others."""
-    layers, table = model.stage.layers, model.stage.layers.table
+    layers = model.stage.layers
+    table = model.stage.layers.table
     places: dict[int, int] = {}
     for number in range(layers.num_layers):
         given = dict(layers.given(number))

@@ -52,17 +52,20 @@ def proofs(
     Args:
         dtype: of the weights used in computation.
     """
-    found, starts = Digests(read), [start for start, _ in bounds]
+    found = Digests(read)
+    starts = [start for start, _ in bounds]
     found.add("before", ranges, before)
     others = {name: one for name, one in after.items() if name != MASTER or dtype is not one.dtype}
     found.add("after", ranges, others)
-    weights, local = after[MASTER].to(dtype), 0
+    weights = after[MASTER].to(dtype)
+    local = 0
     for start, stop in ranges:
         while start < stop:
             unit = bisect_right(starts, start) - 1
             size = min(stop, bounds[unit][1]) - start
             found.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
-            start, local = start + size, local + size
+            start = start + size
+            local = local + size
     results = found.results()
     units = tuple(results.get(unit, 0) for unit in range(len(bounds)))
     state = results.get("after", 0) if MASTER in others else combine([results.get("after", 0), *units])
@@ -136,17 +139,21 @@ class Holding:
         of the new version. From an accelerator, only the new state follows, behind the next step: commits would wait
         long for gradients that travel through the host.
         """
-        optimizer, dtype, update = self.optimizer, stage.weights.dtype, None
+        optimizer = self.optimizer
+        dtype = stage.weights.dtype
+        update = None
         if self.pool.holders[self.index] and (stage.device == CPU or checks.mode is SnapshotMode.GRADIENT):
             update = as_float(gradient)[None]
             if start is not None:
                 update = torch.cat([update, start[None]])
-        committed, slot = optimizer.committed, optimizer.step(gradient, scale, start)
+        committed = optimizer.committed
+        slot = optimizer.step(gradient, scale, start)
         slot.scalars = {**slot.scalars, **scalars}
         assert committed is not None
         assert slot.version is not None
         before = optimizer.there(committed).tensors if checks.verify else {}
-        after, bounds = optimizer.there(slot.version).tensors, stage.layers.table.unit_bounds
+        after = optimizer.there(slot.version).tensors
+        bounds = stage.layers.table.unit_bounds
         found = proofs(optimizer.ranges, before, after, bounds, dtype, self.pool.read)
         if update is not None:
             self.pool.start_update(slot.version, slot.scalars, update, scale)
@@ -215,7 +222,8 @@ class Chores:
     """A queue of background tasks, done in order."""
 
     def __init__(self, thread: Executor) -> None:
-        self._thread, self._begun = thread, deque[tuple[Future[object], Chore]]()
+        self._thread = thread
+        self._begun = deque[tuple[Future[object], Chore]]()
 
     def add(self, *chores: Chore) -> None:
         self._begun.extend((self._thread.submit(chore), chore) for chore in chores)
@@ -274,11 +282,18 @@ class Migration:
         weight_bytes: int = 0,
     ) -> None:
         self.weight_bytes = weight_bytes
-        self._held, self._version, self._scalars = held, version, scalars
-        self._shards, self._sums, self._extra = shards, sums, extra
-        self.pending, self.digest, self.waited_s = True, 0, 0.0
+        self._held = held
+        self._version = version
+        self._scalars = scalars
+        self._shards = shards
+        self._sums = sums
+        self._extra = extra
+        self.pending = True
+        self.digest = 0
+        self.waited_s = 0.0
         self._begun = self._packed = self._sent = self._taking = self._arrived = False
-        self._chores, self._to_copy = Chores(thread), list[Chore]()
+        self._chores = Chores(thread)
+        self._to_copy = list[Chore]()
         self._touches, self._to_touch = Chores(thread), held.rooms()  # apart, as the shard doesn't wait for them
 
     @property
@@ -349,7 +364,8 @@ class Migration:
     def _start_chores(self) -> None:
         self._chores.add(*self._to_copy)
         self._touches.add(*self._to_touch)
-        self._to_copy, self._to_touch = [], []
+        self._to_copy = []
+        self._to_touch = []
 
     def _pack(self) -> None:
         assert self._shards is not None
@@ -386,7 +402,9 @@ class Migration:
         if self._sums is None:
             return None
         self._sums.finish()
-        found, self._sums, self._extra = self._extra, None, None
+        found = self._extra
+        self._sums = None
+        self._extra = None
         return found
 
 
@@ -396,7 +414,8 @@ def bring_together(
     """Start to transfer gradient sums that members have set aside (by worker id, their units) to the new owners."""
     if not any(aside.values()):
         return None, None
-    gradients, bounds = stage.gradients, stage.layers.table.unit_bounds
+    gradients = stage.gradients
+    bounds = stage.layers.table.unit_bounds
     ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in aside.items()}
     wanted = {worker_id: held.layout.ranges(i) for i, worker_id in enumerate(group.members)}
     own = sorted(gradients.aside)
@@ -467,8 +486,10 @@ class ShardedState:
         It need not be the newest that is complete here: a loss may have kept the proof of that from other members.
         """
         self._before = source
-        self._held, self._migration = held, migration
-        self._digest, self.truth = state_digest, truth
+        self._held = held
+        self._migration = migration
+        self._digest = state_digest
+        self.truth = truth
 
     def commit(self, step: int, reports: Sequence[Finished]) -> int:
         """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
@@ -508,7 +529,8 @@ class ShardedState:
         if combine(digests) != self._digest:
             raise self._damage(step, f"what arrived of step {step} in a new layout is not what was sent")
         self.holding.record(step, digests)
-        self.holding.whole, self.migration.pending = True, False
+        self.holding.whole = True
+        self.migration.pending = False
 
     def _damage(self, step: int, message: str) -> CorruptState:
         """The error to raise on every member: `Damaged` leads to another restore, `CorruptState` ends the job."""

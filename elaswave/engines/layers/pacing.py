@@ -76,7 +76,8 @@ def device_of(backend: DvfsBackend, place: Place) -> int:
 
 
 def _core_of(place: Place) -> int:
-    cores, why = sorted(place.cores), ""
+    cores = sorted(place.cores)
+    why = ""
     if place.threads > 1:
         why = f"a worker computes with {place.threads} threads, and has one core's clock; set training.threads to 1"
     elif place.local_rank >= len(cores):
@@ -92,7 +93,8 @@ class Governor:
     def __init__(self, config: Config, recorder: Recorder) -> None:
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
         self.settled = False  # every device has the requested clock
-        self._config, self._recorder = config, recorder
+        self._config = config
+        self._recorder = recorder
         self._backend: Backend | None = None
         self._device = self._member = self._epoch = self._rounds = 0
         self._offer: list[int] = []
@@ -124,8 +126,12 @@ class Governor:
         """Choose clocks for a plan and request this worker's, in the background."""
         if self._backend is None or len(self._offers) < len(plan.worker_ids):
             return
-        config, offer = self._config, common(self._offers)
-        self._member, self._epoch, self._rounds, self.settled = member, plan.epoch, 0, False
+        config = self._config
+        offer = common(self._offers)
+        self._member = member
+        self._epoch = plan.epoch
+        self._rounds = 0
+        self.settled = False
         self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
 
     def applied_mhz(self) -> int:
@@ -157,7 +163,8 @@ class Governor:
         """Modelled for this worker's step; a simulated device's measured times are those at the nominal clock."""
         if self.chosen is None:
             return {}
-        profile, before_s = self.chosen.request.profile, self.chosen.before[0]
+        profile = self.chosen.request.profile
+        before_s = self.chosen.before[0]
         longer = self.chosen.step_s / before_s if before_s else 1.0
         slower = profile.slowdown(self._mhz)
         load_s, nominal_s = (busy_s, step_s) if self._simulated else (busy_s / slower, step_s / longer)
@@ -179,7 +186,9 @@ class Governor:
             self._backend.reset()
         if self._cores:
             os.sched_setaffinity(0, self._cores)
-        self._backend, self._round, self._cores = None, None, ()
+        self._backend = None
+        self._round = None
+        self._cores = ()
 
     @property
     def _simulated(self) -> bool:
@@ -187,7 +196,9 @@ class Governor:
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
         """Choose and request clocks, in the only thread that uses the backend from now on."""
-        backend, device, member = self._backend, self._device, self._member
+        backend = self._backend
+        device = self._device
+        member = self._member
         assert backend is not None
 
         def ask() -> tuple[Clocks, int]:
@@ -213,7 +224,8 @@ class Pacing(Speeds):
     def begin(self, stage: Stage) -> None:
         """Set the model; only the first call, before the first plan, has an effect."""
         if self._agreed is None:
-            self._stage, self._memory = stage, device.memory(stage.device)[1]
+            self._stage = stage
+            self._memory = device.memory(stage.device)[1]
             self.know(stage.layers.profile())
 
     @property
@@ -262,7 +274,8 @@ class Pacing(Speeds):
         return make_plan(self._config, before, view, profile, self.agreed.slowdowns)
 
     def profile(self) -> Profile:
-        known, stage = self.stage.layers.profile(), self.stage
+        known = self.stage.layers.profile()
+        stage = self.stage
         limit = limit_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
         return replace(known, message=message_of(self.agreed), limit_gib=limit)
 
@@ -271,7 +284,8 @@ class Pacing(Speeds):
         return [*super().known(), self._memory]
 
     def settle(self, job: Member, rows: Sequence[Sequence[int]]) -> bool:
-        before, memories = self.agreed, {memory for *_, memory in rows}
+        before = self.agreed
+        memories = {memory for *_, memory in rows}
         self._memory = min(memories)
         changed = super().settle(job, [row[:-1] for row in rows]) or len(memories) > 1
         if self.agreed is not before:
@@ -284,9 +298,11 @@ class Pacing(Speeds):
             return None
         if self._config.planner.policy is not PolicyName.ELASWAVE:
             return None
-        known, now = self.agreed.considered, slowdowns(self.agreed)
+        known = self.agreed.considered
+        now = slowdowns(self.agreed)
         profile = self.profile()
-        costs, parallel = self.costs, self._config.parallelism
+        costs = self.costs
+        parallel = self._config.parallelism
         found = make_plan(self._config, job.view, job.view, profile, now)
         there = step_time(job.plan, parallel, costs, now)
         worth = step_time(found, parallel, costs, now) < there * WORTH_IT
@@ -299,7 +315,10 @@ class Pacing(Speeds):
 
     def relieved(self, job: Member) -> str | None:
         """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
-        config, costs, view, plan = self._config, self.costs, job.view, job.plan
+        config = self._config
+        costs = self.costs
+        view = job.view
+        plan = job.plan
         if self.standby is None or config.planner.policy is not PolicyName.ELASWAVE or view is None:
             return None
 
@@ -324,7 +343,8 @@ class Pacing(Speeds):
 
     def choose_clocks(self) -> None:
         if self._unclocked is not None:
-            (plan, member), self._unclocked = self._unclocked, None
+            plan, member = self._unclocked
+            self._unclocked = None
             speeds = self.speeds(plan)
             slowdowns = None if speeds is None else [1 / speed for speed in speeds]
             self._governor.begin(plan, member, self.costs, slowdowns)
@@ -335,7 +355,8 @@ def _announce(job: Member, worker_id: str, before: float | None, now: float | No
     rank = job.view.rank_of(worker_id)
     if rank is None:
         return
-    counts, layers = [], []
+    counts = []
+    layers = []
     for plan in (job.plan, found or job.plan):
         member = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[member]))

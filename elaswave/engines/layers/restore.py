@@ -82,7 +82,8 @@ def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int 
 
     if (theirs := export.newest(str(folder))) is not None:
         return _load_universal(engine, held, theirs), None
-    found, engine.checkpoints.origin = folders.read_manifest(folder), folder
+    found = folders.read_manifest(folder)
+    engine.checkpoints.origin = folder
     settle_denormals(engine.member, Denormals(found.setting("training", "denormals")))
     changed = folders.check_manifest(found, engine.member.config, folder)
     if found.corpus != engine.member.corpus:
@@ -108,7 +109,8 @@ def _load_universal(engine: "LayersEngine", held: Holding, folder: Path) -> int:
         raise ConfigError("checkpoint.resume", str(folder), why)
     flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
     settle_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
-    target, spans = held.optimizer.staging(), engine.stage.layers.table.named_spans()
+    target = held.optimizer.staging()
+    spans = engine.stage.layers.table.named_spans()
     export.read_universal_into(folder, list(pieces(spans, held.layout.ranges(held.index), target.tensors)))
     step = int(export.model_states(folder)["global_steps"])
     counted = {
@@ -152,7 +154,8 @@ def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Or
     """
     bad: set[Offer] = set()
     while True:
-        survey, found = take(engine, held.number, bad), set[Offer]()
+        survey = take(engine, held.number, bad)
+        found = set[Offer]()
         decision = choose(survey.offers)
         if calm and survey.calm:
             assert isinstance(decision, Decision)
@@ -192,7 +195,10 @@ def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) ->
         )
     if engine.member.began:
         raise Unrecoverable(f"every worker that held state is gone. {engine.checkpoints.advice()}")
-    version, total, name, layers = 0, None, "the initial weights", engine.stage.layers
+    version = 0
+    total = None
+    name = "the initial weights"
+    layers = engine.stage.layers
     if (folder := source(engine)) is not None:
         version, total = load(engine, held, folder)
         name = f"checkpoint {folder}"
@@ -218,7 +224,8 @@ def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) ->
 
 def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor:
     """Initial values of this worker's shard, float32; layers are built one at a time."""
-    pieces, impressions = list[torch.Tensor](), list[int]()
+    pieces = list[torch.Tensor]()
+    impressions = list[int]()
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
         wanted = intersect(own, [(start, stop)])
         values = layers.initial(unit) if wanted else torch.empty(0, dtype=torch.float32)
@@ -253,7 +260,8 @@ def _origin(engine: "LayersEngine", decision: Decision, survey: Survey) -> Origi
 
 def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
     """Digests of the shards that this worker serves, whose sum over all servers is the digest of the whole state."""
-    bounds, dtype = stage.layers.table.unit_bounds, stage.weights.dtype
+    bounds = stage.layers.table.unit_bounds
+    dtype = stage.weights.dtype
     proofs = [
         prove(origin.parts[shard], bounds, dtype) for shard, server in enumerate(origin.servers) if server == worker_id
     ]
@@ -265,7 +273,8 @@ def layout_of(config: Config, stage: Stage, buckets: Sequence[Bucket], num_shard
     return cut(stage.layers.table.unit_sizes(), num_shards, config.parallelism.zero_layout, buckets=buckets)
 
 
-WEIGHTS_TAG, SUMS_TAG = 0x5A03, 0x5A04
+WEIGHTS_TAG = 0x5A03
+SUMS_TAG = 0x5A04
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -295,8 +304,13 @@ class Restored:
 
 def _make_holding(engine: "LayersEngine") -> Holding:
     assert engine.optimizer is not None
-    member, stage, rule, config = engine.member, engine.stage, engine.optimizer.rule, engine.member.config
-    plan, index, number = member.plan, member.index, engine.state.next_number(member.entered_epoch)
+    member = engine.member
+    stage = engine.stage
+    rule = engine.optimizer.rule
+    config = engine.member.config
+    plan = member.plan
+    index = member.index
+    number = engine.state.next_number(member.entered_epoch)
     buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
     layout = layout_of(config, stage, buckets, len(plan.worker_ids))
     # neighbours repeat the step on the host, so the owner steps there as well
@@ -321,7 +335,9 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
 
     When all is `calm`, no digests are computed here, as the next vote proves the whole state in any case.
     """
-    member, stage, held = engine.member, engine.stage, _make_holding(engine)
+    member = engine.member
+    stage = engine.stage
+    held = _make_holding(engine)
     for known in engine.state.holdings():
         known.catch_up(member.plan.worker_ids)
     survey, origin, truth = agree(engine, held, calm)
@@ -366,7 +382,8 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
     Returns bytes received here, and by worker id the units for which it has gradient sums set aside.
     """
     stage = engine.stage
-    weights, bounds = stage.weights, stage.layers.table.unit_bounds
+    weights = stage.weights
+    bounds = stage.layers.table.unit_bounds
     lacking = weights.lacking(origin.version)
     reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.aside)])
     rows = dict(zip(engine.member.plan.worker_ids, reports, strict=True))
@@ -394,7 +411,8 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
 def _migrate(
     engine: "LayersEngine", held: Holding, origin: Origin, aside: Mapping[str, Sequence[int]], weight_bytes: int
 ) -> Migration:
-    shards, background = None, engine.member.config.elasticity.background_migration
+    shards = None
+    background = engine.member.config.elasticity.background_migration
     if not origin.moved:
         plan = route(origin.layout, held.layout, origin.holders, engine.member.plan.worker_ids)
         target = Part(ranges=held.layout.ranges(held.index), tensors=held.optimizer.staging().tensors)

@@ -48,18 +48,18 @@ def _squared(engine: "LayersEngine") -> bool:
 def _fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
     if engine.member.config.training.numerics is Numerics.FAST:
         return ()
-    largest, exponents = engine.stage.gradients.largest, engine.open_step.scales.of(squared=_squared(engine))
-    bound, num_parameters = (
-        scales.bound_of(engine.member.config.micro_batches),
-        len(engine.stage.layers.table.parameters),
-    )
+    largest = engine.stage.gradients.largest
+    exponents = engine.open_step.scales.of(squared=_squared(engine))
+    bound = scales.bound_of(engine.member.config.micro_batches)
+    num_parameters = len(engine.stage.layers.table.parameters)
     return scales.encode(largest, exponents, bound, num_parameters)
 
 
 def _misfit(engine: "LayersEngine", vote: Vote) -> bool:
     if not vote.fit:
         return False
-    now, squared = engine.open_step.scales, _squared(engine)
+    now = engine.open_step.scales
+    squared = _squared(engine)
     found = scales.decode(vote.fit, now.of(squared=squared), squared=squared)
     return scales.computes_again(*found, now.changes, engine.member.step + 1)
 
@@ -69,14 +69,18 @@ def _compute_again(engine: "LayersEngine") -> None:
 
     If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
     """
-    stage, open_step, squared = engine.stage, engine.open_step, _squared(engine)
-    largest, parameters = stage.gradients.largest, stage.layers.table.parameters
+    stage = engine.stage
+    open_step = engine.open_step
+    squared = _squared(engine)
+    largest = stage.gradients.largest
+    parameters = stage.layers.table.parameters
     row = [scales.top_of(largest.get(index, 0.0)) for index in range(len(parameters))]
     tops = [max(column) for column in zip(*gather_rows(engine.member.world(), row), strict=True)]
     before = open_step.scales
     after = before.changed(tops, scales.bound_of(engine.member.config.micro_batches), squared=squared)
     if engine.member.world().rank == 0:
-        old, new = before.of(squared=squared), after.of(squared=squared)
+        old = before.of(squared=squared)
+        new = after.of(squared=squared)
         changed = [index for index, top in enumerate(tops) if old.get(index, 0) != new.get(index, 0)]
         names = [parameters[index].name for index in changed]
         listed = ", ".join([*names[:NAMED], *([f"{len(names) - NAMED} more"] if len(names) > NAMED else [])])
@@ -103,11 +107,14 @@ def _common_scale(engine: "LayersEngine") -> int:
 
 
 def _scales(engine: "LayersEngine") -> list[tuple[int, int, int]]:
-    exponents, held = engine.open_step.scales.of(squared=_squared(engine)), engine.holding
+    exponents = engine.open_step.scales.of(squared=_squared(engine))
+    held = engine.holding
     if not exponents:
         return []
     bounds = [(one.start, one.stop) for one in engine.stage.layers.table.parameters]
-    found, local, stops = list[tuple[int, int, int]](), 0, [stop for _, stop in bounds]
+    found = list[tuple[int, int, int]]()
+    local = 0
+    stops = [stop for _, stop in bounds]
     for start, stop in intersect(held.layout.ranges(held.index), bounds):
         found.append((local, local + stop - start, exponents.get(bisect_right(stops, start), 0)))
         local += stop - start
@@ -116,8 +123,12 @@ def _scales(engine: "LayersEngine") -> list[tuple[int, int, int]]:
 
 def gather_weights(engine: "LayersEngine", state: Slot, version: int) -> None:
     """Gather the new weights from all members' shards, in place of those that the step was computed with."""
-    held, stage, buckets = engine.holding, engine.stage, engine.buckets()
-    places, weights, master = dict(held.layout.pieces(held.index)), stage.weights, state.tensors[MASTER]
+    held = engine.holding
+    stage = engine.stage
+    buckets = engine.buckets()
+    places = dict(held.layout.pieces(held.index))
+    weights = stage.weights
+    master = state.tensors[MASTER]
     whole = {
         key: master[slice(*places[number][0])]
         for number, key, group in buckets
@@ -141,11 +152,16 @@ def _bring_together(
     engine: "LayersEngine", state: Slot, version: int, whole: Container[Key], via: Via
 ) -> dict[Key, torch.Tensor]:
     """Gather all buckets but those that are `whole` on the host already; returns weights gathered on the device."""
-    held, stage, found = engine.holding, engine.stage, dict[Key, torch.Tensor]()
-    places, optimizer, dtype = dict(held.layout.pieces(held.index)), held.optimizer, stage.weights.dtype
+    held = engine.holding
+    stage = engine.stage
+    found = dict[Key, torch.Tensor]()
+    places = dict(held.layout.pieces(held.index))
+    optimizer = held.optimizer
+    dtype = stage.weights.dtype
     made = optimizer.made(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
-        carrier, spans = via(group), held.layout.spans(number)
+        carrier = via(group)
+        spans = held.layout.spans(number)
         on_host = carrier.device == CPU if group.size > 1 else made is None
         if on_host:
             if key not in whole:
@@ -162,14 +178,20 @@ def _bring_together(
 
 def _gather_here(engine: "LayersEngine", state: Slot, version: int, bucket: tuple[int, Key], carrier: Carrying) -> None:
     """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
-    held, stage, (number, key) = engine.holding, engine.stage, bucket
-    place, weights, spans = dict(held.layout.pieces(held.index))[number], stage.weights, held.layout.spans(number)
+    held = engine.holding
+    stage = engine.stage
+    number, key = bucket
+    place = dict(held.layout.pieces(held.index))[number]
+    weights = stage.weights
+    spans = held.layout.spans(number)
     master = state.tensors[MASTER]
     if stage.device == CPU:
         carrier.all_gather(collect(master, place).to(weights.dtype), weights.flat(key), spans)
         return
-    size, optimizer = block_of(carrier.size), held.optimizer
-    parts, own = blocks(spans, size), blocks([place], size)
+    size = block_of(carrier.size)
+    optimizer = held.optimizer
+    parts = blocks(spans, size)
+    own = blocks([place], size)
     for index, part in enumerate(parts):
         mine = own[index][0] if index < len(own) else []
         if mine and isinstance(optimizer, DeviceOptimizer) and (arrived := optimizer.arrival(state, mine[-1][1])):
@@ -187,7 +209,9 @@ BLOCK = 1 << 18
 
 def commit_step(engine: "LayersEngine") -> None:
     """Finish the step whose micro-batches have been computed; raises PeerLost or Damaged before the commit."""
-    config, step, held = engine.member.config, engine.member.step + 1, engine.holding
+    config = engine.member.config
+    step = engine.member.step + 1
+    held = engine.holding
     gradient, vote = _agree(engine)
     while _misfit(engine, vote):
         _compute_again(engine)
@@ -239,7 +263,8 @@ def commit_step(engine: "LayersEngine") -> None:
 def _agree(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     held = engine.holding
     with engine.member.part(StepPart.REDUCE):
-        work, groups = partial(_add_up, engine, engine.migration.take_sums()), [group for *_, group in engine.buckets()]
+        work = partial(_add_up, engine, engine.migration.take_sums())
+        groups = [group for *_, group in engine.buckets()]
         gradient = engine.member.carrier.carry(engine.member.world(), groups, engine.stage.device, work)
     engine.migration.finish()
     held.pool.finish()
@@ -260,7 +285,10 @@ def _weigh(vote: Vote, clip_norm: float, exponent: int, *, measured: bool) -> tu
 
 def _add_up(engine: "LayersEngine", elsewhere: torch.Tensor | None, via: Via) -> torch.Tensor:
     """This member's shard of the summed gradient, flat: float32, or fixed-point sums if it is the only contributor."""
-    held, gradients, buckets, exponents = engine.holding, engine.stage.gradients, engine.buckets(), _scales(engine)
+    held = engine.holding
+    gradients = engine.stage.gradients
+    buckets = engine.buckets()
+    exponents = _scales(engine)
     on_device = isinstance(held.optimizer, DeviceOptimizer)
     if len(buckets) == 1 and buckets[0][2].size == 1 and elsewhere is None and not exponents:
         only = gradients.sums[buckets[0][1]]  # one owner: the shard is the bucket
@@ -270,7 +298,8 @@ def _add_up(engine: "LayersEngine", elsewhere: torch.Tensor | None, via: Via) ->
     places = dict(held.layout.pieces(held.index))
     for number, key, group in buckets:
         size = BLOCK if engine.stage.device == CPU else block_of(group.size)
-        parts, own = blocks(held.layout.spans(number), size), blocks([places[number]], size)
+        parts = blocks(held.layout.spans(number), size)
+        own = blocks([places[number]], size)
         with via(group).reducing(gradients.sums[key].source, parts) as reduce_next:
             for (place,) in [*own, *[[()]] * (len(parts) - len(own))]:
                 direct = gradients.dtype is out.dtype
@@ -287,8 +316,11 @@ def _add_up(engine: "LayersEngine", elsewhere: torch.Tensor | None, via: Via) ->
 
 
 def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
-    held, stage = engine.holding, engine.stage
-    gradients, weights, checked = stage.gradients, stage.weights, Digests(engine.member.mesh.read)
+    held = engine.holding
+    stage = engine.stage
+    gradients = stage.gradients
+    weights = stage.weights
+    checked = Digests(engine.member.mesh.read)
     units = weights.digest(engine.member.step, checked) if engine.member.config.snapshot.verify_weights else []
     squares = square_sums(gradient, held.layout.ranges(held.index))
     if gradients.arriving:  # an attempt was interrupted before it read these losses
@@ -302,7 +334,9 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
         len(weights.differing(units, engine.state.truth, checked)),
         engine.state.damaged_copies(engine.member.step),
     )
-    spans, fit, rows = gradients.spans(), _fit(engine), max_norm.renormed_rows(stage)
+    spans = gradients.spans()
+    fit = _fit(engine)
+    rows = max_norm.renormed_rows(stage)
     engine.member.recorder.emit(
         Ballot,
         step=engine.member.step + 1,
@@ -310,17 +344,20 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
         losses=sorted(gradients.losses),
         gradients=[(micro_batch, *span) for micro_batch, parts in sorted(spans.items()) for span in parts],
     )
-    counted, digests = (gradients.losses, gradients.counts, spans), {held.index: engine.state.arrived_digest}
+    counted = (gradients.losses, gradients.counts, spans)
+    digests = {held.index: engine.state.arrived_digest}
     total = ballot(*counted, limbs, digests, *sizes, held.layout.num_shards, damages, fit, rows)
     engine.member.world().all_reduce(total)
     return count(total, *sizes, stage.loss.targets_per_step, len(fit), len(rows))
 
 
 def announce(engine: "LayersEngine", step: int, state_digest: int) -> None:
-    pending, pool = engine.pending, engine.holding.pool
+    pending = engine.pending
+    pool = engine.holding.pool
     assert pending is not None
     vote = pending.vote
-    engine.member.step, engine.member.loss = step, vote.loss
+    engine.member.step = step
+    engine.member.loss = vote.loss
     step_s = engine.open_step.age_s()
     if not engine.open_step.resumed:
         engine.member.replacements.stepped(step_s)

@@ -42,7 +42,8 @@ layers without a module."""
 
 def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
     """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
-    given, shapes = layers.listed, [parameter.shape for parameter in layers.table.parameters]
+    given = layers.listed
+    shapes = [parameter.shape for parameter in layers.table.parameters]
     if not members[0][2]:
         given.loaded = {}
     elif not given.loaded:
@@ -175,7 +176,9 @@ def compare(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> No
 
 
 def _same(engine: "LayersEngine", layout: int) -> dict[str, object]:
-    plan, stage, step = engine.member.plan, engine.stage, engine.member.step + 1
+    plan = engine.member.plan
+    stage = engine.stage
+    step = engine.member.step + 1
     samples = [stage.samples(step, micro_batch) for micro_batch in (0, engine.member.config.micro_batches - 1)]
     streams = Streams(engine.member.config.training.seed)
     streams.at(step, samples[0][:1])

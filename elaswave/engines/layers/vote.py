@@ -151,7 +151,10 @@ def ballot(
     np.add.at(layers, ids, stops - starts)
     edges = np.bincount(starts, minlength=num_layers + 1) - np.bincount(stops, minlength=num_layers + 1)
     micro_batches[:] = np.cumsum(edges)[:num_layers]
-    squares[:], hurt[:], fits[:], short[:] = limbs, damages, fit, shortened
+    squares[:] = limbs
+    hurt[:] = damages
+    fits[:] = fit
+    short[:] = shortened
     for shard, digest in digests.items():
         arrived[shard] = signed(unsigned(digest))
     return torch.from_numpy(values)
@@ -215,7 +218,9 @@ PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members that ha
 
 def renormed_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     """Renormalised rows, as this member's part of the vote; empty for models without such embeddings."""
-    limits, found, parameters = sorted(stage.layers.limits), stage.gradients.shortened, stage.layers.table.parameters
+    limits = sorted(stage.layers.limits)
+    found = stage.gradients.shortened
+    parameters = stage.layers.table.parameters
     if not limits:
         return ()
     counts = np.zeros(-(-sum(parameters[index].shape[0] for index in limits) // PER_WORD) * PER_WORD, np.uint16)
@@ -232,8 +237,11 @@ def shortened(stage: Stage, held: "Holding", vote: Vote) -> torch.Tensor | None:
     """This member's shard of the weights with rows renormalised; None if no row was in the whole step."""
     if not any(vote.shortened):
         return None
-    limits, table, ranges = stage.layers.limits, stage.layers.table, held.layout.ranges(held.index)
-    counts, at = np.array(vote.shortened, np.int64).view(np.uint16), 0
+    limits = stage.layers.limits
+    table = stage.layers.table
+    ranges = held.layout.ranges(held.index)
+    counts = np.array(vote.shortened, np.int64).view(np.uint16)
+    at = 0
     master = held.optimizer.state().tensors[MASTER].clone()
     for index in sorted(limits):
         parameter = table.parameters[index]

@@ -50,7 +50,8 @@ class Renormed:
         self.forget()
 
     def forget(self) -> None:
-        self.moved, self.rows = False, torch.zeros(sum(len(one) for one in self._base), dtype=torch.int64)
+        self.moved = False
+        self.rows = torch.zeros(sum(len(one) for one in self._base), dtype=torch.int64)
 
     def _each(self, rows: torch.Tensor) -> Iterable[tuple[Any, torch.Tensor, torch.Tensor]]:
         return zip(self._layers, self._base, rows.split([len(one) for one in self._base]), strict=True)
@@ -90,7 +91,8 @@ class Teachers:
     """
 
     def __init__(self, modules: Iterable[nn.Module], others: Iterable[nn.Parameter]) -> None:
-        left_out, every = set(others), {one: name for module in modules for name, one in module.named_parameters()}
+        left_out = set(others)
+        every = {one: name for module in modules for name, one in module.named_parameters()}
         self._names = {one: name for one, name in every.items() if one not in left_out and not is_cut(one)}
         self._fit = sum(one.nbytes for one in self._names) <= SHARE * sum(one.nbytes for one in left_out)
         self._move: bool | None = None if self._fit else False
@@ -119,7 +121,8 @@ class Teachers:
             return
         if self._move is None and now == self._before and all(map(torch.equal, self._names, self._base)):
             if number >= 0:  # others may be computed by a model in eval() mode
-                self._move, self._base = False, []
+                self._move = False
+                self._base = []
             return
         self._move = True
         if number == 0:
@@ -143,7 +146,8 @@ class Teachers:
             self._set(first)
 
 
-HIGH, LOW = 2.0**20, 2.0**60
+HIGH = 2.0**20
+LOW = 2.0**60
 """Scales of two fixed-point numbers that together hold a float32 between 1e-12 and 1e9 exactly."""
 LARGE = 1 << 16  # for larger buffers only the version is checked, except in a batch norm
 SMALL = "small buffers"  # key of the digest of the others
@@ -199,12 +203,15 @@ class Buffers:
         self._changed: set[int] = set()  # by the first batch of the last pass
         self.moving: list[Place] = []
         self._known: list[torch.Tensor | None] = [None] * len(self._places)
-        self._base, self._versions = list(self._known), [0] * len(self._places)
+        self._base = list(self._known)
+        self._versions = [0] * len(self._places)
         self._large: dict[int, int] = {}  # digests of large buffers that have not changed since
         self.begin()
 
     def _differs(self, index: int) -> bool:
-        now, known, base = _now(self._places[index]), self._known[index], self._base[index]
+        now = _now(self._places[index])
+        known = self._known[index]
+        base = self._base[index]
         if now is None or known is None or base is None or now is not known:
             return now is not known
         if now._version == self._versions[index] and (now.numel() > LARGE or not now.is_cpu):
@@ -256,7 +263,9 @@ class Buffers:
             self.first |= dict(enumerate(self._teachers.first, len(self._places)))
 
     def _put_back(self, index: int) -> None:
-        (owner, name), known, base = self._places[index], self._known[index], self._base[index]
+        owner, name = self._places[index]
+        known = self._known[index]
+        base = self._base[index]
         owner._buffers[name] = known
         if known is not None and base is not None:
             known.copy_(base)
@@ -437,11 +446,13 @@ class Alike:
     """
 
     def __init__(self, loop: "Loop") -> None:
-        self._loop, self._found = loop, Digests()
+        self._loop = loop
+        self._found = Digests()
         self._is_watched = False  # a worker has changed buffers alone before
 
     def begin(self) -> None:
-        loop, self._found = self._loop, Digests(self._loop.crew.read)
+        loop = self._loop
+        self._found = Digests(self._loop.crew.read)
         if len(loop.crew.worker_ids) > 1:
             loop.kept.tell(self._found)
             loop.buffers.tell(self._found)
@@ -451,7 +462,8 @@ class Alike:
 
     def row(self) -> dict[str, Any]:
         """What workers compare; a new worker does not know the digest of its weights in its first step."""
-        loop, results = self._loop, self._found.results()
+        loop = self._loop
+        results = self._found.results()
         trained = bytes(one.requires_grad for one in loop.kept.parameters())
         return {
             "weights": loop.weights,
@@ -464,7 +476,8 @@ class Alike:
     def check(self, rows: Sequence[dict[str, Any]]) -> bool:
         """Check that all workers have the same weights; false if their buffers differ, which `level` mends."""
         self._is_watched = any(one["watched"] for one in rows)
-        weights, others = {one["weights"] for one in rows} - {""}, {str(one["others"]) for one in rows}
+        weights = {one["weights"] for one in rows} - {""}
+        others = {str(one["others"]) for one in rows}
         if len(weights) > 1 or len(others) > 1:
             step = self._loop.member.step
             self._leave_out_new_members(rows)
@@ -478,18 +491,21 @@ class Alike:
 
     def _leave_out_new_members(self, rows: Sequence[dict[str, Any]]) -> None:
         """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
-        crew, oldest = self._loop.crew, min(row["since"] for row in rows)
+        crew = self._loop.crew
+        oldest = min(row["since"] for row in rows)
         states_of_oldest = [(row["weights"], row["others"]) for row in rows if row["since"] == oldest]
         weights, others = states_of_oldest[0]
         if any(state != (weights, others) for state in states_of_oldest):
             return
-        name, own = self._first_difference(), rows[crew.group.rank]
+        name = self._first_difference()
+        own = rows[crew.group.rank]
         if own["others"] != others or own["weights"] not in ("", weights):
             raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
         crew.group.barrier()  # until those that differ are gone
 
     def _first_difference(self) -> str:
-        crew, mine = self._loop.crew, self._loop.kept.tell_each()
+        crew = self._loop.crew
+        mine = self._loop.kept.tell_each()
         first = states.broadcast(crew.group, mine if crew.is_first else None, 0)
         name = next((name for name in {**first, **mine} if first.get(name) != mine.get(name)), "")
         found = next(filter(None, crew.gather("looks for a difference", name)), "0.weights")
@@ -506,7 +522,8 @@ class Alike:
 
     def level(self, place: str = "compares its buffers") -> None:
         """Give all workers the buffers of the main one, if some differ; every worker calls this at the same `place`."""
-        loop, crew = self._loop, self._loop.crew
+        loop = self._loop
+        crew = self._loop.crew
         if len(crew.worker_ids) == 1:
             return
 

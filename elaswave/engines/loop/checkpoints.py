@@ -82,7 +82,8 @@ def _read_whole(folder: Path, number: int, leaf: states.Leaf) -> torch.Tensor:
 
     parts = []
     for partner in range(leaf.partners if leaf.is_divided else 1):
-        found, name = torch.empty(leaf.size, dtype=torch.uint8), str(number * leaf.partners + partner)
+        found = torch.empty(leaf.size, dtype=torch.uint8)
+        name = str(number * leaf.partners + partner)
         read_into(folder, [*pieces([(name, 0, leaf.size)], [(0, leaf.size)], {MASTER: found})])
         parts.append(found.view(leaf.dtype).view(leaf.part))
     return torch.cat(parts, leaf.along or 0) if len(parts) > 1 else parts[0]
@@ -90,7 +91,8 @@ def _read_whole(folder: Path, number: int, leaf: states.Leaf) -> torch.Tensor:
 
 def weights_in(folder: Path) -> dict[str, torch.Tensor]:
     """Weights and buffers of the kept modules, named as in their `state_dict()`; with several, behind their number."""
-    states_left, shapes = iter(read(folder)["kept"]), folders.read_manifest(folder).shapes
+    states_left = iter(read(folder)["kept"])
+    shapes = folders.read_manifest(folder).shapes
     found = list[Mapping[str, Any]]()
     for number in dict.fromkeys(name.partition(".")[0] for name in shapes):
         wanted = {name.partition(".")[2]: shape for name, shape in shapes.items() if name.startswith(f"{number}.")}
@@ -127,8 +129,13 @@ class Checkpoints:
     """
 
     def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
-        self._member, self._kept, self._state = member, kept, state
-        self._writer, self._begun, self.newest, self.tells = Writer(member.recorder), 0, 0, True
+        self._member = member
+        self._kept = kept
+        self._state = state
+        self._writer = Writer(member.recorder)
+        self._begun = 0
+        self.newest = 0
+        self.tells = True
         member.checkpoints.is_later = member.training > 0
         if member.config.checkpoint.folder and member.checkpoints.folder is not None:
             member.checkpoints.folder = folders.of_training(member.checkpoints.folder, member.training)
@@ -193,11 +200,14 @@ class Checkpoints:
         The copy is made on the device, as far as the training never needs that memory, so that the next step neither
         waits for the host's copy nor changes it.
         """
-        member, device = self._member, self._device
+        member = self._member
+        device = self._device
         state = self._state()
         whole = self._manifest(int(digest, 16) if digest else self._kept.digest(member.mesh.read), state)
-        copies, copied = [states.copied(state, self._copier())], mark(device)
-        path, keep = self._path(), member.config.checkpoint.keep
+        copies = [states.copied(state, self._copier())]
+        copied = mark(device)
+        path = self._path()
+        keep = member.config.checkpoint.keep
 
         def work() -> Outcome:
             torch.accelerator.set_device_index(device.index)  # every thread has its own
@@ -213,7 +223,8 @@ class Checkpoints:
 
     def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
         """Copies tensors on their device while it has unused memory, and the others to the host."""
-        member, room = self._member, SHARE * unused(self._device)
+        member = self._member
+        room = SHARE * unused(self._device)
 
         def copy_of(tensor: torch.Tensor) -> torch.Tensor:
             nonlocal room
@@ -252,7 +263,8 @@ class Checkpoints:
 
     def resume(self, script_seed: int) -> Mapping[str, Any] | None:
         """The state that the config tells the run to resume from; `script_seed`: of torch's generator."""
-        member, wanted = self._member, self._member.config.checkpoint.resume
+        member = self._member
+        wanted = self._member.config.checkpoint.resume
         if not wanted:
             if self.tells:
                 member.checkpoints.warn_of_others()
@@ -266,11 +278,13 @@ class Checkpoints:
             found = folders.resolve(wanted, member.run_folder, report_damage)
         if found is None:
             return None
-        state, whole = self._read(found), folders.read_manifest(found)
+        state = self._read(found)
+        whole = folders.read_manifest(found)
         state["per_step"] = whole.setting("training", "train_batch_size")
         for text in changed(member, whole, self._made(script_seed)) if self.tells else ():
             sys.stderr.write(f"elaswave: goes on as stored: {text}\n")
-        self.newest, member.checkpoints.origin = state["step"], found
+        self.newest = state["step"]
+        member.checkpoints.origin = found
         return state
 
     def _read(self, folder: Path) -> dict[str, Any]:

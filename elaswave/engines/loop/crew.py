@@ -64,8 +64,12 @@ class Crew:
     """
 
     def __init__(self, member: Member, loop: "WholeState") -> None:
-        self._member, self._loop, self._life = member, loop, Life(member, loop)
-        self.agreed, self.has_state, self.all_begin = 0, False, False
+        self._member = member
+        self._loop = loop
+        self._life = Life(member, loop)
+        self.agreed = 0
+        self.has_state = False
+        self.all_begin = False
         self.place: Place = (0, 0)  # of the members with the state
         self.worker_ids: tuple[str, ...] = ()  # of the same, in order of rank
         self._heard: dict[str, Handle] = {}
@@ -113,7 +117,8 @@ class Crew:
         return self.has_state and neighbours[:1] == [self.me]
 
     def _of_my_node(self, workers: Sequence[str]) -> list[str]:
-        view, node = self._member.view, self._member.client.node_id
+        view = self._member.view
+        node = self._member.client.node_id
         return [worker for worker in workers if view and (member := view.member(worker)) and member.node_id == node]
 
     @property
@@ -167,7 +172,8 @@ class Crew:
 
     def _first_loop(self) -> int:
         if self.is_first and not self._has_begun:
-            self._has_begun, self.loop = True, self._loop.start()
+            self._has_begun = True
+            self.loop = self._loop.start()
         return self.loop
 
     def share(self, begin: Callable[[], None]) -> None:
@@ -200,7 +206,8 @@ class Crew:
 
     def restore(self, times: dict[str, float]) -> RecoveryFields | None:
         """Continue with the members of a view just entered; returns None on a new member, which lacks the state."""
-        world, own = self._member.world(), {"agreed": self.agreed, "form": self._loop.form}
+        world = self._member.world()
+        own = {"agreed": self.agreed, "form": self._loop.form}
         row = {**own, "has_state": self.has_state, "lasts": self._loop.lasts}
         with self._member.phase(Phase.RESTORE, times):
             rows = gather_json(world, {**row, "batches": sorted(self._loop.shares.done)})
@@ -235,8 +242,10 @@ class Crew:
 
     def _regroup(self, crew: tuple[str, ...]) -> None:
         world = self._member.world()
-        self.worker_ids, self.has_state = crew, self.me in crew
-        self._member.liveness.is_last, HERE.behind = crew == (self.me,), not self.has_state
+        self.worker_ids = crew
+        self.has_state = self.me in crew
+        self._member.liveness.is_last = crew == (self.me,)
+        HERE.behind = not self.has_state
         groups = {WORLD: GroupSpec(world.members)}
         if self.has_state:
             groups |= {CREW: GroupSpec(crew), **self._loop.subgroups(crew)}
@@ -294,7 +303,8 @@ class Crew:
 
     def boundary(self, *, over: bool) -> None:
         """Between two steps: let members leave and join, and go on together; or agree that the training is `over`."""
-        member, of_main = self._member, self._loop.script.of_main
+        member = self._member
+        of_main = self._loop.script.of_main
         while True:
             try:
                 self._loop.recut(is_new=False)
@@ -372,16 +382,20 @@ class Crew:
 
     def _call_new_members(self) -> None:
         if self.is_first:
-            world, word = self._member.world(), torch.zeros(1, dtype=torch.int64)
+            world = self._member.world()
+            word = torch.zeros(1, dtype=torch.int64)
             self._signals = [world.isend(word, peer, MEET_TAG) for peer in self._new_members()]
 
     def _welcome(self, *, can_join: bool) -> None:
         """Give new members the lines that they lack, or the state if they lack none; all members call this."""
-        member, replay, world = self._member, self._loop.replay, self._member.world()
+        member = self._member
+        replay = self._loop.replay
+        world = self._member.world()
         rows = gather_json(world, [replay.journal.count, can_join, replay.has_run or replay.was_resumed, member.began])
         count, _, was_resumed, began = rows[self._source()]
         oldest = min(rows[peer][0] for peer in self._new_members())
-        self._heard, self._expects_news = {}, oldest < count
+        self._heard = {}
+        self._expects_news = oldest < count
         if oldest < count:
             self._pass_lines(oldest)
         joining = [peer for peer in self._new_members() if rows[peer][:2] == [count, True]]
@@ -391,7 +405,8 @@ class Crew:
             self._admit(joining, compares=was_resumed or any(rows[peer][2] for peer in joining), checks_data=began)
 
     def _pass_lines(self, oldest: int) -> None:
-        world, own_journal = self._member.world(), self._loop.replay.journal
+        world = self._member.world()
+        own_journal = self._loop.replay.journal
         data = None
         if self.is_first:
             lines = own_journal.lines_from(oldest, LINES_BYTES_MAX)
@@ -410,7 +425,9 @@ class Crew:
 
     def _admit(self, joining: Sequence[int], *, compares: bool, checks_data: bool) -> None:
         """Give the state to new members that have lived through all steps; `compares`: their scripts' values, too."""
-        world, source, loop = self._member.world(), self._source(), self._loop
+        world = self._member.world()
+        source = self._source()
+        loop = self._loop
         joins = world.rank in joining
         if self.has_state:
             loop.give(source)
@@ -426,7 +443,8 @@ class Crew:
         self._regroup(
             tuple(loop.seated([worker for worker in world.members if worker in (*self.worker_ids, *admitted)]))
         )
-        self.loop, self._patience_s = loop.index, PATIENCE_S
+        self.loop = loop.index
+        self._patience_s = PATIENCE_S
         if joins and self.me not in admitted:
             raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
 
@@ -435,7 +453,8 @@ class Crew:
 
         `can_join`: its script is between two steps, too.
         """
-        mesh, world = self._member.mesh, self._member.world()
+        mesh = self._member.mesh
+        world = self._member.world()
         try:
             word = torch.zeros(1, dtype=torch.int64)
             self._signals = [world.isend(word, world.members.index(worker), READY_TAG) for worker in self.worker_ids]

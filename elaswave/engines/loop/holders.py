@@ -84,8 +84,10 @@ def _try(
 ) -> None:
     """Do a few steps with other parameters, which leave no trace in the optimizer."""
     trial = copy.copy(optimizer)
-    trial.state, trial.param_groups = defaultdict(dict), []
-    trial._optimizer_step_pre_hooks, trial._optimizer_step_post_hooks = OrderedDict(), OrderedDict()
+    trial.state = defaultdict(dict)
+    trial.param_groups = []
+    trial._optimizer_step_pre_hooks = OrderedDict()
+    trial._optimizer_step_post_hooks = OrderedDict()
     trial.param_groups = [{**group, "params": own} for group, own in zip(optimizer.param_groups, groups, strict=True)]
     for group in trial.param_groups:
         if isinstance(group.get("lr"), float):
@@ -106,7 +108,8 @@ def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequ
     found: Table = [() for _ in costs]
     for number in sorted(range(len(costs)), key=lambda one: (-costs[one], one)):
         free = sorted(ids, key=lambda worker: (load[worker], worker))
-        chosen, others = free[:holders], free[holders:]
+        chosen = free[:holders]
+        others = free[holders:]
         if len(chosen) > 1 and len({domain_of[worker] for worker in chosen}) == 1:
             elsewhere = [worker for worker in others if domain_of[worker] != domain_of[chosen[0]]]
             chosen[-1:] = elsewhere[:1] or chosen[-1:]
@@ -128,7 +131,9 @@ class Holders:
     """Which workers hold the state of which parameter of an optimizer; `copies`: besides that of its first holder."""
 
     def __init__(self, crew: "Crew", optimizer: torch.optim.Optimizer, copies: int) -> None:
-        self._crew, self._optimizer, self._holders = crew, optimizer, copies + 1
+        self._crew = crew
+        self._optimizer = optimizer
+        self._holders = copies + 1
         self._table: Table = []
         self._listed: list[nn.Parameter] = []  # those of the table
         self._assigned: tuple[str, ...] = ()
@@ -154,7 +159,8 @@ class Holders:
         return {"table": [list(holders) for holders in self._table], "crew": list(self._assigned)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._table, self._assigned = [tuple(holders) for holders in state["table"]], tuple(state["crew"])
+        self._table = [tuple(holders) for holders in state["table"]]
+        self._assigned = tuple(state["crew"])
         self._listed = self._parameters[: len(self._table)]
 
     def replace(self, ids: tuple[str, ...], staying: tuple[str, ...]) -> Callable[[], None] | None:
@@ -174,7 +180,9 @@ class Holders:
 
     def _adopt(self, table: Table, ids: tuple[str, ...]) -> None:
         """Use a new assignment, and free the state of parameters that others hold."""
-        self._table, self._assigned, self._listed = table, ids, self._parameters
+        self._table = table
+        self._assigned = ids
+        self._listed = self._parameters
         for parameter, holders in zip(self._listed, table, strict=True):
             if self._crew.me not in holders:
                 self._optimizer.state.pop(parameter, None)
@@ -192,7 +200,8 @@ class Holders:
 
     def _extend(self) -> tuple[Table, tuple[str, ...]]:
         """The assignment with parameters that are new in the optimizer, and the members it is for."""
-        rows, ids = self._rows(), self._crew.worker_ids
+        rows = self._rows()
+        ids = self._crew.worker_ids
         new = [parameter for parameter, row in zip(self._parameters, rows, strict=True) if row is None]
         added = iter(self._assign(new, ids))
         return [row or next(added) for row in rows], self._assigned or ids
@@ -208,7 +217,8 @@ class Holders:
 
     def _exchange(self) -> tuple[Table, tuple[str, ...]]:
         """Distribute the new weights; returns the new assignment, and the members it is for."""
-        ids, table = self._crew.worker_ids, self._table
+        ids = self._crew.worker_ids
+        table = self._table
         have = self._who_has(ids)
         self._spread(ids, have)
         if ids != self._assigned:
@@ -234,12 +244,15 @@ class Holders:
     def _spread(self, ids: Sequence[str], have: list[list[int]]) -> None:
         if all(len(ranks) == len(ids) for ranks in have):
             return  # every member has stepped every parameter
-        parameters, group, me = self._parameters, self._crew.group, self._crew.group.rank
+        parameters = self._parameters
+        group = self._crew.group
+        me = self._crew.group.rank
         places = {one.device for one in parameters}
         device = places.pop() if len(places) == 1 else CPU
         for kind in dict.fromkeys(parameter.dtype for parameter in parameters):
             some = [number for number, parameter in enumerate(parameters) if parameter.dtype == kind]
-            bounds, at = dict[int, tuple[int, int]](), 0
+            bounds = dict[int, tuple[int, int]]()
+            at = 0
             for number in some:
                 bounds[number] = at, at + parameters[number].numel()
                 at += parameters[number].numel()
@@ -266,7 +279,8 @@ class Holders:
     @contextmanager
     def whole(self) -> Iterator[None]:
         """In this context the first member has the state of all parameters; every member with the state enters it."""
-        ids, borrows = self._crew.worker_ids, self._crew.is_first
+        ids = self._crew.worker_ids
+        borrows = self._crew.is_first
         have = self._who_has(ids)
         try:
             self._move(ids, have, [ids[:1] for _ in have])

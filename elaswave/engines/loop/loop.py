@@ -98,7 +98,9 @@ class Loop(WholeState):
             self._first = mark["loop"]
         if self.index < 0:
             self.script_seed = torch.initial_seed()
-        member, self.index, self.wanted = self.member, max(self._first, self.index + 1), wanted
+        member = self.member
+        self.index = max(self._first, self.index + 1)
+        self.wanted = wanted
         if member.done:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
@@ -112,7 +114,8 @@ class Loop(WholeState):
         self._own = list(kept_by([*self.kept.modules, loader.dataset]))
         self.generators.find({"modules": self.kept.modules, **script_variables()}, self._own)
         size = self.batches.size(wanted.first)
-        self.epochs, self.place = wanted.begun(member.step, size), mark.get("place") if mark else None
+        self.epochs = wanted.begun(member.step, size)
+        self.place = mark.get("place") if mark else None
         try:
             self._prepare_loop()
             if not (yield from self._catch_up(mark)):
@@ -152,7 +155,8 @@ class Loop(WholeState):
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
-        self._open, self.evaluations = (step, self.member.recorder.clock.monotonic()), 0
+        self._open = (step, self.member.recorder.clock.monotonic())
+        self.evaluations = 0
         return step
 
     def offer(self, step: Step) -> Iterator[Step]:
@@ -172,7 +176,8 @@ class Loop(WholeState):
         """The script's code of a step has ended."""
         if self.replay.is_on:
             assert self._open is not None
-            (step, _), self._open = self._open, None
+            step, _ = self._open
+            self._open = None
             self.replayed.commit(step)
         else:
             self._is_last_by_break = self._left
@@ -180,7 +185,8 @@ class Loop(WholeState):
 
     def _is_open(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
-        wanted, before = self.wanted, self.epochs.last
+        wanted = self.wanted
+        before = self.epochs.last
         assert self.place is not None
         epoch, number = self.place
         while epoch != self.epochs.until:
@@ -189,7 +195,8 @@ class Loop(WholeState):
                 break
             if not size and self.epochs.until is None:
                 raise ConfigError("loader", f"epoch {epoch}", "has no batches; check its sampler")
-            epoch, number = epoch + 1, 0
+            epoch = epoch + 1
+            number = 0
         else:
             size = self.epochs.size
         self.place = epoch, number
@@ -211,7 +218,9 @@ class Loop(WholeState):
 
     def _commit(self) -> None:
         assert self._open is not None
-        member, (step, began_s), self._open = self.member, self._open, None
+        member = self.member
+        step, began_s = self._open
+        self._open = None
         if not step.whole:
             why = "was left before all its batches were computed; run `for batch in step` to its end"
             raise ConfigError("job.steps", f"step {step.number}", why)
@@ -223,7 +232,8 @@ class Loop(WholeState):
         self.kept.check()
         self.unused_gradients.note_commit(step)
         self.hints.after(step)
-        member.step, member.loss = step.number, step.means.get("loss", math.nan)
+        member.step = step.number
+        member.loss = step.means.get("loss", math.nan)
         self.place = step.epoch, step.batches.stop
         member.reach(StepPart.COMMIT)
         keep_freed()
@@ -254,7 +264,8 @@ class Loop(WholeState):
         """The script has come to a loop, which it may have to live through; with the first, the training begins."""
         if self._hooks:
             return
-        member, crew = self.member, self.crew
+        member = self.member
+        crew = self.crew
         self._hooks = [
             register_optimizer_step_pre_hook(self._before_step),
             register_optimizer_step_post_hook(self._after_step),
@@ -293,7 +304,9 @@ class Loop(WholeState):
         unmark_denormals(self.kept.optimizers)
         self.files.catch_up()
         self.restore_script()
-        self.restored, self.is_new, self.stepped = None, False, False
+        self.restored = None
+        self.is_new = False
+        self.stepped = False
         self.together = len(self.kept.things)
         if not self.replayed.has_entered:
             beginning = {"index": self.index, "epoch": self.wanted.epoch, "before": self.before}
@@ -302,7 +315,8 @@ class Loop(WholeState):
 
     def _begin(self, after: int, mark: Mapping[str, Any] | None) -> None:
         """Begin a loop in a worker that has the state; see `_arrive`."""
-        member, crew = self.member, self.crew
+        member = self.member
+        crew = self.crew
         if self.restored is not None:
             self.load(self.restored)
         elif self.is_new or crew.loop < self.index:
@@ -313,7 +327,9 @@ class Loop(WholeState):
                 crew.loop = self.index
                 self.share_new()
             if mark is not None:
-                self.before, member.step, self.seed = mark["before"], mark["step"], mark.get("seed", self.seed)
+                self.before = mark["before"]
+                member.step = mark["step"]
+                self.seed = mark.get("seed", self.seed)
                 self.batches.reseed(self.data_seed)
                 self.batches.resume(mark)
                 if len(mark.get("exponents", ())) == len(self.kept.parameters()):
@@ -342,13 +358,15 @@ class Loop(WholeState):
                 self.commit()
             else:
                 self.replay.tell(Kind.COMMIT)
-            self._open, self._left = None, False
+            self._open = None
+            self._left = False
             if resumes:
                 self.replay.resume()
 
     def end(self, *, early: bool = False) -> None:
         """End the job with all others, or raise LaunchError; `early`: the script has left its last loop too soon."""
-        member, crew = self.member, self.crew
+        member = self.member
+        crew = self.crew
         if not member.is_in_job or self.index < 0 or member.done or member.departed:
             return
         self._left = True
@@ -442,7 +460,8 @@ class Loop(WholeState):
         if not self.member.is_in_job:
             bookmark.resume(loader, position)
             return None
-        moved, loop = self.member.step - position["before"], position["loop"]
+        moved = self.member.step - position["before"]
+        loop = position["loop"]
         steps = {name: position[name] + moved for name in ("before", "step")}
         seed = key_of(position["seed"], loop) if loop else position["seed"]
         bookmark.resume(loader, {**position, **steps, "seed": seed})
@@ -454,10 +473,12 @@ class Loop(WholeState):
 
     def _position(self) -> dict[str, Any]:
         """Position of the script in its data, for its own checkpoints."""
-        number, place = self.member.step, self.place
+        number = self.member.step
+        place = self.place
         if self._open and self._open[0].whole:
             step = self._open[0]
-            number, place = step.number, (step.epoch, step.batches.stop)
+            number = step.number
+            place = (step.epoch, step.batches.stop)
         stream = self.batches.stream and self.batches.stream.known
         position = {"loop": self.index, "before": self.before, "step": number, "place": place}
         return position | {"seed": self.seed, "stream": stream}
@@ -475,7 +496,9 @@ class Steps(Iterator[Step]):
     """The steps of a loop, and with `len()` their number, for schedulers and progress bars."""
 
     def __init__(self, steps: Iterator[Step], loader: Any, wanted: Wanted) -> None:
-        self._steps, self._loader, self.wanted = steps, loader, wanted
+        self._steps = steps
+        self._loader = loader
+        self.wanted = wanted
 
     def __next__(self) -> Step:
         return next(self._steps)
@@ -486,7 +509,8 @@ class Steps(Iterator[Step]):
         Raises:
             TypeError: the data does not tell its length.
         """
-        wanted, is_stream = self.wanted, isinstance(self._loader.dataset, IterableDataset)
+        wanted = self.wanted
+        is_stream = isinstance(self._loader.dataset, IterableDataset)
         if is_stream and wanted.steps is None:
             raise TypeError("iterable data does not tell its length; give job.steps(..., steps=)")
         return wanted.begun(0, None if is_stream else len(self._loader)).last

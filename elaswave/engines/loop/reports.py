@@ -33,14 +33,17 @@ class Reports:
     _epochs: Epochs
 
     def __init__(self, member: "Member", crew: "Crew") -> None:
-        self._member, self._crew = member, crew
+        self._member = member
+        self._crew = crew
         self._loop = self._per_step = self._voted = 0
         self._last = -1
         self._mine: list[int] = []
 
     def describe(self, loop: int, epochs: Epochs, steps: int | None = None) -> None:
         """Update the config: it has the last step of the present loop, or the given number of steps."""
-        member, self._loop, self._epochs = self._member, loop, epochs
+        member = self._member
+        self._loop = loop
+        self._epochs = epochs
         self._last = epochs.last if self._last < 0 else self._last
         self._per_step = self._per_step or epochs.per_step
         last = epochs.last if steps is None else steps
@@ -54,7 +57,8 @@ class Reports:
 
     def ballot(self, step: "Step", mine: list[int]) -> None:
         """Record which batches this worker has put into the sums, before they count."""
-        self._mine, self._voted = mine, self._member.entered_epoch
+        self._mine = mine
+        self._voted = self._member.entered_epoch
         places = [(number, 0, 1) for number in mine]
         fields = self._size(step)
         self._member.recorder.emit(Ballot, step=step.number, epoch=self._voted, losses=mine, gradients=places, **fields)
@@ -100,7 +104,8 @@ class Reports:
         return {"last": epochs.last} if is_new and epochs.last - epochs.before < ENDLESS else {}
 
 
-MLFLOW, WANDB = "mlflow", "wandb"
+MLFLOW = "mlflow"
+WANDB = "wandb"
 VARIABLES = {MLFLOW: "MLFLOW_RUN_ID", WANDB: "WANDB_RUN_ID"}  # from which they take the id of a run
 
 
@@ -173,7 +178,8 @@ class Files:
     def on_main(self, work: Callable[[], Any]) -> Any:
         name = getattr(work, "__qualname__", type(work).__name__)
         self._check_place("job.on_main", name)
-        loop, crew = self._loop, self._loop.crew
+        loop = self._loop
+        crew = self._loop.crew
         if loop.member.done:
             return work() if loop.is_main else None
         if loop.replay.follows:
@@ -187,7 +193,8 @@ class Files:
         raised = list[Exception]()
 
         def attempt() -> tuple[Any, str]:
-            value, why = None, ""
+            value = None
+            why = ""
             if loop.is_main:
                 try:
                     value = work()
@@ -233,11 +240,14 @@ class Files:
     def load(self, state: Mapping[str, Any] | None) -> None:
         """Older checkpoints have no such state."""
         if state is not None:
-            self._written, self._saves, self._run = [*state["written"]], state["saves"], state["run"]
+            self._written = [*state["written"]]
+            self._saves = state["saves"]
+            self._run = state["run"]
 
     def catch_up(self) -> None:
         """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
-        missed, self._missed = self._missed, None
+        missed = self._missed
+        self._missed = None
         if missed is None or self._missed_saves != self._saves:
             return  # its last call isn't the job's last one, so their paths may differ for other reasons
         last = Path(self._written[-1])
@@ -254,7 +264,8 @@ class Files:
             if other in used.parents:
                 self._link(used, own / used.relative_to(other))
         if self._run == str(self._loop.member.run_folder):  # a resumed run writes nothing to the earlier one's folder
-            self._folders[own], self._knows = other, True
+            self._folders[own] = other
+            self._knows = True
 
     def _link(self, used: Path, own: Path) -> bool:
         """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
@@ -286,7 +297,8 @@ class Files:
 
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""
-        due, self._due = self._due, []
+        due = self._due
+        self._due = []
         for path in due:
             self._write(path, self._loop.checkpoints.write, state=True)
 
@@ -296,7 +308,8 @@ class Files:
         Some scripts have a folder for each process, named after its start. All files go to that of the first main
         worker, also when it is lost. Every worker raises an OSError if writing failed.
         """
-        loop, crew = self._loop, self._loop.crew
+        loop = self._loop
+        crew = self._loop.crew
         path = next((to / path.relative_to(own) for own, to in self._folders.items() if own in path.parents), path)
         if loop.member.done:
             if crew.is_first:
@@ -309,7 +322,8 @@ class Files:
             error = None
             rows = crew.gather(f"calls job.save for {path.name}", [str(path), self._knows])
             main = rows[crew.worker_ids.index(loop.main)]
-            used, self._knows = next((one for one in (main, *rows) if one[1]), main)[0], True
+            used = next((one for one in (main, *rows) if one[1]), main)[0]
+            self._knows = True
             at = path if used == str(path) else self._note(path, Path(used))
             with loop.whole() if state else nullcontext():
                 if crew.is_first or (state and not loop.computes_alone):
@@ -336,5 +350,6 @@ class Files:
 def _differing_folders(own: Path, other: Path) -> tuple[Path, Path]:
     """Two different paths without the end that they have in common."""
     while own.name == other.name:
-        own, other = own.parent, other.parent
+        own = own.parent
+        other = other.parent
     return own, other

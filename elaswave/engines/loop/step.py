@@ -45,8 +45,13 @@ class Step(Shared):
 
     def __init__(self, loop: "Loop", number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
         super().__init__(loop)
-        self.number, self.epoch, self.batches, self.ends_epoch = number, epoch, batches, ends_epoch
-        self.passes, self.whole, self._handed_out = 0, False, False
+        self.number = number
+        self.epoch = epoch
+        self.batches = batches
+        self.ends_epoch = ends_epoch
+        self.passes = 0
+        self.whole = False
+        self._handed_out = False
         self.has_finite_gradients = True
 
     @property
@@ -59,7 +64,8 @@ class Step(Shared):
         return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
 
     def __iter__(self) -> Iterator[Any]:
-        loop, caller = self._loop, sys._getframe(1)
+        loop = self._loop
+        caller = sys._getframe(1)
         openings.note_until_batches(is_on=False)
         if loop.replay.is_on:
             yield from loop.replayed.batches(self, caller)
@@ -73,8 +79,11 @@ class Step(Shared):
             loop.kept.discard_gradients()
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
             loop.gradients.proven = False
-        sums, buffers = loop.gradients.open(), loop.buffers
-        self.passes, self.whole, self._handed_out = self.passes + 1, False, False
+        sums = loop.gradients.open()
+        buffers = loop.buffers
+        self.passes = self.passes + 1
+        self.whole = False
+        self._handed_out = False
         loop.script.begin_pass()
         loop.shares.begin(len(self.batches))
         buffers.begin()
@@ -167,7 +176,8 @@ class Step(Shared):
 
     def _close(self, sums: Sums) -> bool:
         """Reduce the results of all workers; false when something is left to compute."""
-        loop, crew = self._loop, self._loop.crew
+        loop = self._loop
+        crew = self._loop.crew
         behind = sums.push(self._via(sums)) if loop.computes_alone else None
         parts = owed(loop.shares.done), sums.owed(), loop.buffers.owed(), loop.gradients.owed(), loop.alike.owed()
         settle([one for part in parts for one in part], loop.member.mesh.read)

@@ -60,7 +60,9 @@ class WholeState(Engine):
 
     def __init__(self, member: Member, kept: Kept | None = None) -> None:
         self.member, self.crew = member, Crew(member, self)
-        self.kept, self.shares, self.trackers = kept or Kept(), Shares(self.crew), Trackers()
+        self.kept = kept or Kept()
+        self.shares = Shares(self.crew)
+        self.trackers = Trackers()
         self.gradients = Gradients(self.kept, member.config.training.numerics)
         self.checkpoints = Checkpoints(member, self.kept, self.stored)
         wanted = member.config.elasticity.script_state
@@ -69,13 +71,17 @@ class WholeState(Engine):
         self.script = Script(wanted, self.lasting[1], self.kept)
         self.inherited: Mapping[str, Any] = {}
         self._holders: list[Holders] = []
-        self.index, self.before, self.together = -1, 0, 0
+        self.index = -1
+        self.before = 0
+        self.together = 0
         self.restored: Mapping[str, Any] | None = None
         self.is_new = False
-        self.seed, self.script_seed = member.config.training.seed, SEEDS
+        self.seed = member.config.training.seed
+        self.script_seed = SEEDS
         self.place: Place | None = None
         self.old_per_step = 0
-        self.main, self.weighed = "", Digests()
+        self.main = ""
+        self.weighed = Digests()
         self.on_stop: Callable[[], str] | None = None
         self._advice = ""
 
@@ -111,7 +117,8 @@ class WholeState(Engine):
 
     def share_new(self) -> None:
         """Copy objects that were kept since the last loop from the first worker to all."""
-        crew, things = self.crew, len(self.kept.things)
+        crew = self.crew
+        things = len(self.kept.things)
         place = f"begins training loop {self.index + 1}, with {things} kept objects and data {self.batches.identity()}"
         if things > self.together:
             self.gradients.proven = False
@@ -189,7 +196,8 @@ class WholeState(Engine):
         """Continue with these members; `reports` has the batches of each by worker id, None for one that is behind."""
         self.shares.redistribute(reports)
         if self.main not in self.crew.worker_ids:
-            before, self.main = self.main, self.crew.worker_ids[0]
+            before = self.main
+            self.main = self.crew.worker_ids[0]
             if before and self.is_main:
                 seal.move_to_ends()
                 self.trackers.take_over()
@@ -257,7 +265,8 @@ class WholeState(Engine):
 
     def restore_script(self) -> None:
         """The script of a resumed run has come to the place of its checkpoint."""
-        inherited, self.inherited = self.inherited, {}
+        inherited = self.inherited
+        self.inherited = {}
         self.script.restore(inherited.get("values"), tells=self.is_main)
         self.script.restore_older(inherited.get("changes"), tells=self.is_main)
 
@@ -282,7 +291,8 @@ class WholeState(Engine):
 
     def _join(self, state: Mapping[str, Any]) -> None:
         self.load(state)
-        self.checkpoints.newest, self.main = state["saved"], state["main"]
+        self.checkpoints.newest = state["saved"]
+        self.main = state["main"]
         for one, holders in zip(self._holders, state["holders"], strict=True):
             one.load_state_dict(holders)
 
@@ -290,21 +300,25 @@ class WholeState(Engine):
         settle_denormals(self.member, Denormals(state.get("denormals", Denormals.KEEP)))
         self.seed, self.script_seed = state.get("seed", (self.member.config.training.seed, self.script_seed))
         self.batches.reseed(self.data_seed)
-        self.place, self.old_per_step = state.get("place"), state.get("per_step", 0)
+        self.place = state.get("place")
+        self.old_per_step = state.get("per_step", 0)
         self.kept.load_beside(state.get("beside"))
         self.kept.load(state["kept"])
         self.gradients.resume(state["exponents"])
         self.batches.resume(state)
         self.trackers.resume(state.get("trackers", {}), logs=self.is_main)
         self.weighed = Digests()
-        self.member.step, self.before, self.together = state["step"], state["before"], len(self.kept.things)
+        self.member.step = state["step"]
+        self.before = state["before"]
+        self.together = len(self.kept.things)
 
     def start(self) -> int:
         """No member has the state, and this is the first one: load a checkpoint, or keep the script's initial state.
 
         Returns the loop that the state belongs to.
         """
-        self.restored, self.is_new = self.checkpoints.resume(self.script_seed), True
+        self.restored = self.checkpoints.resume(self.script_seed)
+        self.is_new = True
         if "seed" not in self.member.config.training.model_fields_set and self.script_seed < SEEDS:
             self.seed = key_of(self.member.config.training.seed, self.script_seed)
             self.batches.reseed(self.data_seed)

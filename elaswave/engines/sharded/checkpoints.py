@@ -56,7 +56,10 @@ class CutCheckpoints(checkpoints.Checkpoints):
         digest: Callable[[], str],
     ) -> None:
         super().__init__(member, kept, dict)
-        self._cut, self._held, self._stored, self._digest = kept, held, stored, digest
+        self._cut = kept
+        self._held = held
+        self._stored = stored
+        self._digest = digest
 
     def _read(self, folder: Path) -> dict[str, Any]:
         return checkpoints.read(folder, whole=False)

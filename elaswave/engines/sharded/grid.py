@@ -48,7 +48,10 @@ class Grid:
 
     def stride(self, axes: str) -> tuple[int, int]:
         """Size of a mesh's dimension along neighbouring axes, and the distance of its ranks."""
-        sizes, chosen, size, distance = (self.replicas, self.shards, self.partners), axes.split(), 1, 1
+        sizes = (self.replicas, self.shards, self.partners)
+        chosen = axes.split()
+        size = 1
+        distance = 1
         for axis, here in zip(reversed(AXES), reversed(sizes), strict=True):
             if axis in chosen:
                 size *= here

@@ -31,10 +31,12 @@ class Rounds(Shares):
         sums: the gradients of the present batch count.
     """
 
-    sums, partners = True, 1
+    sums = True
+    partners = 1
 
     def turns(self) -> Iterator[bool]:
-        own, rounds = self.even(len(self.open)), -(-len(self.open) // (len(self._crew.worker_ids) // self.partners))
+        own = self.even(len(self.open))
+        rounds = -(-len(self.open) // (len(self._crew.worker_ids) // self.partners))
         for number in range(rounds):
             self.sums = number < len(own)
             self.counts = self.sums and self._number() % self.partners == 0
@@ -56,7 +58,8 @@ class CutKept(Kept):
 
     takes_cut = True
     units: Sequence[tuple[Any, Unit]] = ()
-    grid, rank = Grid(), 0
+    grid = Grid()
+    rank = 0
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,7 +116,8 @@ class CutKept(Kept):
             if not is_cut(one):
                 digests.add(name, None, {name: flat(one).float()})
                 continue
-            local, leaf = own_rows(one).reshape(-1), leaf_of(one, self.grid.partners)
+            local = own_rows(one).reshape(-1)
+            leaf = leaf_of(one, self.grid.partners)
             rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
             start = rows * math.prod(leaf.part[1:])
             digests.add(name, ((start, start + len(local)),), {name: local.float()})
@@ -125,7 +129,9 @@ class CutGradients(Gradients):
 
     def __init__(self, loop: "ShardedLoop", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
         super().__init__(loop.kept, loop.member.config.training.numerics)
-        self._loop, self._units, self._before = loop, units, list[int]()
+        self._loop = loop
+        self._units = units
+        self._before = list[int]()
         self.cut: CutSums | None = None
 
     def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
@@ -133,13 +139,17 @@ class CutGradients(Gradients):
         size = sum(not is_cut(one) for one in parameters)
         if self.cut is not None:
             self.cut.close()
-        cut, loop = [parts[id(one)] for one in parameters[size:]], self._loop
+        cut = [parts[id(one)] for one in parameters[size:]]
+        loop = self._loop
         self.cut = CutSums(self._numerics, cut, exponents[size:], loop.carry, loop.weight)
         return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.cut))
 
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""
-        self.proven, self._before, self._first, self._second = proven, [], None, None
+        self.proven = proven
+        self._before = []
+        self._first = None
+        self._second = None
 
     def remember(self) -> None:
         super().remember()

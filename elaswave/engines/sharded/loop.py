@@ -74,8 +74,10 @@ class ShardedLoop(Loop):
         self._next: Held | None = None
         self._crew_of_cut: tuple[str, ...] = ()
         self._wished = self.grid = Grid()
-        self._meshes, self._kinds = torch_fsdp.Meshes(), dict[int | None, Any]()
-        self._copies, self._asked = member.config.snapshot.copies, list[tuple[Any, int | None]]()
+        self._meshes = torch_fsdp.Meshes()
+        self._kinds = dict[int | None, Any]()
+        self._copies = member.config.snapshot.copies
+        self._asked = list[tuple[Any, int | None]]()
         self._within = self._is_restored = self._ends = False
         self._is_stranded = False  # a member was lost in something that can't be repeated
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_held` has the rows of
@@ -160,7 +162,8 @@ class ShardedLoop(Loop):
         """Run an operation that all workers do, each with those along some axes; false if that is in vain."""
 
         def run() -> None:
-            group, every = self.group_along(axes), [self.group_along(one) for one in ("shards", "replicas shards")]
+            group = self.group_along(axes)
+            every = [self.group_along(one) for one in ("shards", "replicas shards")]
             self.member.carrier.carry(self.crew.group, every, device, lambda via: work(via(group)))
 
         self.check_not_ended("its forward")
@@ -253,10 +256,13 @@ class ShardedLoop(Loop):
 
     def _join(self, state: Mapping[str, Any]) -> None:
         """This new worker gets its rows when it begins the next step together with the others."""
-        self.member.step, self.before, self.place = state["step"], state["before"], state["place"]
+        self.member.step = state["step"]
+        self.before = state["before"]
+        self.place = state["place"]
         self.seed, self.script_seed = state["seed"]
         self.batches.reseed(self.data_seed)
-        self.main, self.together = state["main"], len(self.kept.things)
+        self.main = state["main"]
+        self.together = len(self.kept.things)
 
     def _hold(self) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this."""
@@ -269,10 +275,12 @@ class ShardedLoop(Loop):
     def _agree(self, group: Group, rest: Any, own: torch.Tensor, cut_as: Any, cut: int) -> None:
         """Exchange copies of a state. It counts when all have them: then some member passes the barrier."""
         kept_by = holders(self.crew.domains_of(self.crew.worker_ids), self._copies, self.grid)
-        shards, part = copy_to_neighbours(group, own, cut_as, self.grid, kept_by), self.grid.part(group.rank)
+        shards = copy_to_neighbours(group, own, cut_as, self.grid, kept_by)
+        part = self.grid.part(group.rank)
         self._next = Held(step=self.member.step, cut=cut, layout=cut_as, own=part, rest=rest, shards=shards)
         group.barrier()
-        self._held, self._next = self._next, None
+        self._held = self._next
+        self._next = None
 
     def _committed(self) -> Held:
         assert self._held is not None
@@ -287,7 +295,9 @@ class ShardedLoop(Loop):
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, of any number of workers."""
-        folder, leaves, part = self.member.checkpoints.origin, leaves_of(state), self.grid.part(self.crew.group.rank)
+        folder = self.member.checkpoints.origin
+        leaves = leaves_of(state)
+        part = self.grid.part(self.crew.group.rank)
         assert folder is not None
         if not leaves:
             why = "is of a model that wasn't sharded; resume it with that script, or load its weights: elaswave export"
@@ -307,7 +317,8 @@ class ShardedLoop(Loop):
         """The state with which the job begins, as the script has made it on this worker; `cut` is below 0."""
         made = torch_fsdp.grid_of(self._cut.units)
         rest, tensors, leaves = apart(super().state(), made.partners)
-        part, own = made.part(dist.get_rank()), layout(leaves, made)
+        part = made.part(dist.get_rank())
+        own = layout(leaves, made)
         # workers of several agents may have been told different numbers of workers
         kept = {"layout": own, "own": part, "rest": rest, "shards": {part: packed(tensors)}}
         return Held(step=self.member.step, cut=-made.size, **kept)
@@ -353,7 +364,8 @@ class ShardedLoop(Loop):
 
     def _part_from_partners(self) -> None:
         """A worker whose tensor-parallel partner is lost makes room for a new one; the others wait until it is gone."""
-        crew, member = self.crew, self.member
+        crew = self.crew
+        member = self.member
         seated = self.seated(crew.worker_ids)
         if len(seated) == len(crew.worker_ids):
             return
@@ -380,7 +392,8 @@ class ShardedLoop(Loop):
 
     def _wait_for_rows(self) -> None:
         """A worker was lost before the first copies were complete: wait for a new one, which makes the same rows."""
-        member, settings = self.member, self.member.config.elasticity
+        member = self.member
+        settings = self.member.config.elasticity
         assert member.view is not None
         member.course.chosen = wait(member, member.view, settings.wait_for_workers_s + settings.start_timeout_s)
         if member.course.chosen is not None:
@@ -389,7 +402,9 @@ class ShardedLoop(Loop):
     def _recut(self) -> None:
         """Restore the newest state that the members have together, cut for their present number."""
         self._part_from_partners()
-        crew, group, part = self.crew, self.crew.group, self.grid.part(self.crew.group.rank)
+        crew = self.crew
+        group = self.crew.group
+        part = self.grid.part(self.crew.group.rank)
         if self._held is None and self.is_new:
             self._held = self._as_made()
         mine = {one.key: one for one in (self._next, self._held) if one is not None}
@@ -418,8 +433,10 @@ class ShardedLoop(Loop):
             rest = states.broadcast(group, rest, have.index(True))
         leaves = leaves_of(rest)
         partners = self.grid.partners
-        old, new = layout(leaves, Grid(1, len(found.holders) // partners, partners)), layout(leaves, self.grid)
-        own, wanted = torch.empty(new.size(part), dtype=torch.uint8), enumerate(crew.worker_ids)
+        old = layout(leaves, Grid(1, len(found.holders) // partners, partners))
+        new = layout(leaves, self.grid)
+        own = torch.empty(new.size(part), dtype=torch.uint8)
+        wanted = enumerate(crew.worker_ids)
         sources = {
             shard: Part(ranges=old.ranges(shard), tensors={"": one})
             for shard, one in (held.shards if held else {}).items()
@@ -431,7 +448,8 @@ class ShardedLoop(Loop):
             Part(ranges=new.ranges(part), tensors={"": own}),
         )
         moved.start().finish()
-        before, self.member.step = self.member.step, key[0]
+        before = self.member.step
+        self.member.step = key[0]
         try:
             self._agree(group, rest, own, new, max(0, 1 + max(cut for one in rows for _, cut, *_ in one["has"])))
         except PeerLost:
@@ -458,14 +476,17 @@ class ShardedLoop(Loop):
     def _install(self, leaves: tuple[Leaf, ...], rest: Any, old: Sequence[DTensor]) -> None:
         """Put the rows that are held into the objects of the script, in place of `old`, with the rest of the state."""
         assert self._held is not None
-        group, held = self.crew.group, self._held
+        group = self.crew.group
+        held = self._held
         aliases = self._unkept.aliases(old)
         rows_move = bool(self._crew_of_cut) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(self, group.rank, group.size))
         self._meshes.renew(self.grid, group.rank)
         torch_fsdp.recut(self._cut.units)
         self._kinds = torch_fsdp.kinds_of(self._cut.units)
-        self._crew_of_cut, self.gives_up, self.is_lost = self.crew.worker_ids, False, False
+        self._crew_of_cut = self.crew.worker_ids
+        self.gives_up = False
+        self.is_lost = False
         self._sums.restart(proven=held.step > 0)
         self._fill(rest, leaves, held.shards[held.own])
         new = self._apart()[1]
@@ -556,13 +577,15 @@ class ShardedLoop(Loop):
         assert self._open is not None
         step, _ = opened = self._open
         self._cut.reshard()
-        is_left, self._left = self._left, False
+        is_left = self._left
+        self._left = False
         if step.whole and not self.gives_up:
             try:
                 self.alike.commit()
                 digest = self.kept.digest(self.member.mesh.read) if self.compares(step.number) else 0
                 self._digests = self.crew.gather(f"has ended step {step.number}", digest)
-                self.place, self.member.step = (step.epoch, step.batches.stop), step.number
+                self.place = (step.epoch, step.batches.stop)
+                self.member.step = step.number
                 self._hold()
             except PeerLost:
                 self.gives_up = True

@@ -29,7 +29,8 @@ class Alone:
     """
 
     def __init__(self, rank: int, size: int) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor) -> None:
         out.view(self.size, -1).copy_(x.reshape(1, -1).clone())
@@ -67,7 +68,10 @@ class JobGroup(ElasticProcessGroup):
 
     def __init__(self, loop: "ShardedLoop", rank: int, size: int, axes: str | None = ALL) -> None:
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
-        self._loop, self._alone, self._thread, self._axes = loop, Alone(rank, size), threading.get_ident(), axes
+        self._loop = loop
+        self._alone = Alone(rank, size)
+        self._thread = threading.get_ident()
+        self._axes = axes
 
     @property
     def group(self) -> "Group | Alone":  # pyrefly: ignore [bad-override]
@@ -77,7 +81,8 @@ class JobGroup(ElasticProcessGroup):
         """torch calls this for a group of some members, such as those of a mesh's dimension."""
         if self.getRank() not in ranks:
             return None
-        grid, rank = self._loop.grid, self.getRank()
+        grid = self._loop.grid
+        rank = self.getRank()
         axes = next((one for one in ("", *ALONG) if grid.size > rank and grid.along(one, rank) == tuple(ranks)), None)
         return JobGroup(self._loop, ranks.index(rank), len(ranks), axes)
 
@@ -90,7 +95,8 @@ class JobGroup(ElasticProcessGroup):
     def getSize(self) -> int:
         return self._alone.size
 
-    rank, size = getRank, getSize
+    rank = getRank
+    size = getSize
 
     # pyrefly: ignore [bad-override]
     def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:

@@ -30,7 +30,8 @@ TAG = 0x5A07
 
 def apart(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Leaf, ...]]:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
-    found, leaves = list[DTensor](), list[Leaf]()
+    found = list[DTensor]()
+    leaves = list[Leaf]()
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):

@@ -43,7 +43,10 @@ class CutSums(Scaled):
         carry: Callable[[torch.device, Callable[[Crew], None]], object],
         weight: Callable[[], float | None],
     ) -> None:
-        self._parts, self.exponents, self._carry, self._weight = list(parts), list(exponents), carry, weight
+        self._parts = list(parts)
+        self.exponents = list(exponents)
+        self._carry = carry
+        self._weight = weight
         self.parameters: list[nn.Parameter] = [one.sharded_param for one in parts]
         self._index = {id(one): index for index, one in enumerate(self.parameters)}
         self._is_exact = numerics is not Numerics.FAST
@@ -65,8 +68,10 @@ class CutSums(Scaled):
         self.touched[index] |= self._weight() is not None
 
     def begin(self, batches: int = 1) -> None:
-        self.largest, self.touched = [0.0] * len(self._parts), [False] * len(self._parts)
-        self._bound, self._used = bound_of(batches), list[float]()
+        self.largest = [0.0] * len(self._parts)
+        self.touched = [False] * len(self._parts)
+        self._bound = bound_of(batches)
+        self._used = list[float]()
         self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
         self._unread: list[tuple[list[int], torch.Tensor]] = []  # parameters, and their largest gradients on a device
         self.shown.forget()
@@ -115,7 +120,9 @@ class CutSums(Scaled):
             for one, start, width in zip(trained, starts, widths, strict=False)
             if id(one.sharded_param) in self._index
         ]
-        own, weight, sums = rows.float(), self._weight(), list[torch.Tensor]()
+        own = rows.float()
+        weight = self._weight()
+        sums = list[torch.Tensor]()
         if weight is not None:
             self._used.append(weight)
             own = own if weight == 1.0 else own * weight
@@ -133,7 +140,9 @@ class CutSums(Scaled):
 
         `rows`: by number of the shard; with replicas, each is that of several workers.
         """
-        size, kind, own = rows.shape[1], torch.int64 if self._is_exact else torch.float32, crew.rank % len(rows)
+        size = rows.shape[1]
+        kind = torch.int64 if self._is_exact else torch.float32
+        own = crew.rank % len(rows)
         if crew.size == 1:
             return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
         if rows.is_cpu:
@@ -216,8 +225,11 @@ class BothSums:
     """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
 
     def __init__(self, whole: Sums, cut: CutSums) -> None:
-        self._both, self._bound, self.cut = (whole, cut), len(whole.parameters), cut
-        self.parameters, self.device = [*whole.parameters, *cut.parameters], whole.device
+        self._both = (whole, cut)
+        self._bound = len(whole.parameters)
+        self.cut = cut
+        self.parameters = [*whole.parameters, *cut.parameters]
+        self.device = whole.device
 
     exponents = property(lambda self: self._joined("exponents"))
     largest = property(lambda self: self._joined("largest"))
@@ -264,7 +276,8 @@ class Reduce(ReduceScatter):
     """Takes the place of FSDP2's reduction for one unit."""
 
     def __init__(self, unit: Unit, add: Callable[[Unit, torch.Tensor], None]) -> None:
-        self._unit, self._add = unit, add
+        self._unit = unit
+        self._add = add
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)

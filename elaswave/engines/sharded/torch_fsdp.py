@@ -126,14 +126,16 @@ def name_of_module(module: Any) -> str:
 
 def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
     """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
-    own, every = {id(unit) for _, unit in known}, [*gc.get_objects()]
+    own = {id(unit) for _, unit in known}
+    every = [*gc.get_objects()]
     units = (one for one in every if type(one) in (FSDPParamGroup, _AlwaysReduces) and id(one) not in own)
     name = next((name_of_module(one.modules[0]) for one in units), "")
     return name, [one for one in every if type(one) is DeviceMesh]
 
 
 def _check(module: FSDPModule, unit: Unit) -> None:
-    why, partners = "", dist.get_world_size() // unit.mesh_info.mesh.size()
+    why = ""
+    partners = dist.get_world_size() // unit.mesh_info.mesh.size()
     if dist.get_backend(unit.mesh_info.mesh.get_group(0)) != BACKEND:
         why = "is on a process group of its own: leave out init_process_group, as ew.join() takes its place"
     elif not isinstance(unit.mesh_info, FSDPMeshInfo) or unit.mesh_info.is_spmd_mesh:
@@ -221,11 +223,14 @@ class Meshes:
         groups = {axes: cast(dist.ProcessGroup, dist.new_group([*grid.along(axes, rank)])) for axes in ("", *ALONG)}
         ranks = torch.arange(grid.size, dtype=torch.int)
         for mesh, axes in self._known:
-            flat, root, names = mesh._flatten_mapping, mesh._root_mesh, mesh._mesh_dim_names
+            flat = mesh._flatten_mapping
+            root = mesh._root_mesh
+            names = mesh._mesh_dim_names
             own = _MeshLayout([_FlatLayout(*grid.stride(one)) for one in axes])
             inner = {"_layout": own, "_rank_map": ranks, "_root_mesh": root, "_init_backend": False}
             DeviceMesh.__init__(mesh, mesh.device_type, mesh_dim_names=names, **inner)
-            mesh._flatten_mapping, mesh._dim_group_names = flat, [groups[one].group_name for one in axes]
+            mesh._flatten_mapping = flat
+            mesh._dim_group_names = [groups[one].group_name for one in axes]
             mesh._pg_registry = {one.group_name: one for one in groups.values()}
 
 
@@ -252,8 +257,10 @@ def recut(units: Sequence[tuple[Any, Unit]]) -> None:
 def _recut(one: Any, info: FSDPMeshInfo) -> None:
     """Cut one of torch's `FSDPParam`s anew."""
     length, *rest = one._orig_size
-    parts, index = info.shard_mesh_size, info.shard_mesh_rank
-    one.mesh_info, one._sharding_spec = info, _again(one._sharding_spec)
+    parts = info.shard_mesh_size
+    index = info.shard_mesh_rank
+    one.mesh_info = info
+    one._sharding_spec = _again(one._sharding_spec)
     if one.is_dtensor:
         one._unsharded_dtensor_spec = _again(one._unsharded_dtensor_spec)
         if hasattr(one, "_unsharded_param"):
@@ -265,7 +272,8 @@ def _recut(one: Any, info: FSDPMeshInfo) -> None:
         padded = padded.pin_memory()
     one._sharded_param_data = padded.view(-1)
     one.sharded_param._local_tensor = padded.narrow(0, 0, one.sharded_size[0])
-    one.sharded_param._spec, one.sharded_param.grad = one._sharding_spec, None
+    one.sharded_param._spec = one._sharding_spec
+    one.sharded_param.grad = None
     for number, whole in enumerate(one.all_gather_outputs):  # the same memory, so that views of it remain valid
         again = whole.new_empty(0).set_(whole.untyped_storage(), 0, (padded.numel() * parts,), (1,))
         again.untyped_storage().resize_(0)
@@ -294,7 +302,8 @@ def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
 def cut_as(rows: torch.Tensor, leaf: Leaf, kinds: Kinds) -> DTensor:
     """This worker's rows of a tensor."""
     size = torch.Size(leaf.shape)
-    meta, like = TensorMeta(size, torch.empty(size, device="meta").stride(), rows.dtype), kinds[leaf.along]
+    meta = TensorMeta(size, torch.empty(size, device="meta").stride(), rows.dtype)
+    like = kinds[leaf.along]
     return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
 
 
@@ -353,4 +362,5 @@ def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
 def point_to(tensor: Any, other: Any) -> None:
     """Make a sharded tensor another name for the rows of another one."""
     _release(tensor)
-    tensor._local_tensor, tensor._spec = _ROWS.__get__(other).detach(), other._spec
+    tensor._local_tensor = _ROWS.__get__(other).detach()
+    tensor._spec = other._spec

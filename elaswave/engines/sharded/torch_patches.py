@@ -86,7 +86,8 @@ def distribute_alone() -> None:
     def scatter(output: torch.Tensor, scatter_list: Any, mesh: DeviceMesh, mesh_dim: int = 0, **_: Any) -> None:
         output.copy_(scatter_list[mesh.get_local_rank(mesh_dim)])
 
-    placement_types.mesh_scatter, placement_types.mesh_broadcast = cast(Any, scatter), lambda *_, **__: None
+    placement_types.mesh_scatter = cast(Any, scatter)
+    placement_types.mesh_broadcast = lambda *_, **__: None
 
 
 # -- norms and sums ------------------------------------------------------------------------------------------------
@@ -173,8 +174,10 @@ class Gathers(Protocol):
     def has_others(self) -> bool: ...
 
 
-_full_tensor, _whole_state = DTensor.full_tensor, state_dict._maybe_full_or_cpu_state_dict
-_save, _load = state_dict_saver._save_state_dict, state_dict_loader._load_state_dict
+_full_tensor = DTensor.full_tensor
+_whole_state = state_dict._maybe_full_or_cpu_state_dict
+_save = state_dict_saver._save_state_dict
+_load = state_dict_loader._load_state_dict
 
 
 def replace_gathers(gathers: Gathers) -> None:
@@ -211,7 +214,8 @@ def _save_at_once(
     state_dict: Any, *, async_checkpointer_type: Any = None, async_stager: Any = None, **options: Any
 ) -> Any:
     """Takes the place of `async_save`, whose thread or process could not use the job's links."""
-    saved, staged = Future[Any](), Future[None]()
+    saved = Future[Any]()
+    staged = Future[None]()
     saved.set_result(state_dict_saver.save(state_dict, **options))
     staged.set_result(None)
     stages_later = isinstance(async_stager, DefaultStager) and async_stager._config.use_async_staging

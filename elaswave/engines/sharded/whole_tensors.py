@@ -173,7 +173,8 @@ def _power_sums(rows: torch.Tensor, order: float) -> torch.Tensor:
     """For each row, the sum of a power of its elements."""
     if order != 2 or rows.dtype is torch.float64:
         return _row_sums(rows.double().abs().pow(order))
-    values, starts = flat(rows).float(), torch.arange(0, rows.numel(), rows[0].numel())
+    values = flat(rows).float()
+    starts = torch.arange(0, rows.numel(), rows[0].numel())
     return torch.from_numpy(loops.square_sums(values, starts)) if rows.is_cpu else in_torch.square_sums(values, starts)
 
 

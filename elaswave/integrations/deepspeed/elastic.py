@@ -47,17 +47,20 @@ class EngineSpeeds(Speeds):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.know(WHOLE)
-        self._took_s, self._computed = 0.0, 0
+        self._took_s = 0.0
+        self._computed = 0
 
     def computed(self, seconds: float) -> None:
-        self._took_s, self._computed = self._took_s + seconds, self._computed + 1
+        self._took_s = self._took_s + seconds
+        self._computed = self._computed + 1
 
     def report(self, job: Member, step: int) -> list[int]:
         """This worker's report for the commit of a step; empty in most steps."""
         if not self.due(step):
             return []
         took = [round(1e9 * self._took_s), self._computed]
-        self._took_s, self._computed = 0.0, 0
+        self._took_s = 0.0
+        self._computed = 0
         return [*speeds.row(job, step), *took]
 
     def learn(self, job: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
@@ -97,7 +100,8 @@ class Training(Engine):
         client, mesh = connect(config)
         recorder = session.open_recorder(config)
         self.member = Member(config, client, mesh, recorder, session.open_probe(recorder))
-        self.settings, self.build = settings, build
+        self.settings = settings
+        self.build = build
         self.engine = engine.Engine(config.training.seed, self)
         self.state = State(self.engine, config.snapshot.copies)
         self.speeds = EngineSpeeds(config)
@@ -125,7 +129,8 @@ class Training(Engine):
     def offer(self) -> Iterator[int]:
         """Yield this worker's micro-batches of the next step; lost members are detected in between."""
         assert self.batch is not None
-        group, clock = self.member.world(), self.member.recorder.clock
+        group = self.member.world()
+        clock = self.member.recorder.clock
         self._step_began_s = clock.monotonic()
         share = self.batch.share(group.rank, group.size)
         for number in self.engine.offer(self.member.step + 1, share, self.batch.num_micro_batches, group.size):
@@ -147,7 +152,9 @@ class Training(Engine):
     def on_step(self) -> None:
         """Vote, let the engine take the step, commit, copy the new state to neighbours, and save it if that is due."""
         assert self.batch is not None
-        member, group, step = self.member, self.member.world(), self.member.step + 1
+        member = self.member
+        group = self.member.world()
+        step = self.member.step + 1
         assert member.view is not None
         member.mesh.poll()
         self.state.finish()
@@ -164,7 +171,8 @@ class Training(Engine):
         losses = [struct.unpack("<d", struct.pack("<q", row[0]))[0] for row in rows]
         self.engine.reduce_and_update()
         member.reach(StepPart.COMMIT)
-        loss, samples = sum(losses) / self.batch.num_micro_batches, step * self.batch.train_batch_size
+        loss = sum(losses) / self.batch.num_micro_batches
+        samples = step * self.batch.train_batch_size
         self.commit(step, loss, self.state.keep(step, loss, samples, member.view, group))
         self.state.ship(step)
         member.agreed_epoch = min(row[1] for row in rows)
@@ -178,7 +186,8 @@ class Training(Engine):
         member.reach(StepPart.SNAPSHOT)
 
     def commit(self, step: int, loss: float, digest: int) -> None:
-        self.member.step, self.member.loss = step, loss
+        self.member.step = step
+        self.member.loss = loss
         self.member.mark_begun()
         epoch, share = self._voted
         self.member.recorder.emit(
@@ -194,7 +203,8 @@ class Training(Engine):
 
     def save(self, timeout_s: float | None = None) -> None:
         """Save the current state, unless that was done. A full disk doesn't end the training. Every member calls it."""
-        settings, folder = self.member.config.checkpoint, self.checkpoints.folder
+        settings = self.member.config.checkpoint
+        folder = self.checkpoints.folder
         if not settings.every_steps or folder is None or self.member.step == self.saved:
             return
         written = checkpoints.write(
@@ -250,7 +260,9 @@ class Training(Engine):
 
     def _restore(self) -> None:
         """Restore the newest state, of the members or a checkpoint; if there is none, the engine starts as built."""
-        member, group, newcomer = self.member, self.member.world(), not self.state.kept
+        member = self.member
+        group = self.member.world()
+        newcomer = not self.state.kept
         assert member.view is not None
         try:
             found = self.state.restore(member.view, group, began=member.began)
@@ -260,7 +272,8 @@ class Training(Engine):
             member.began = True
             if not newcomer and found.step == member.step + 1:  # a loss came between the step and its commit
                 self.commit(found.step, found.loss, found.digest)
-            member.step, member.loss = found.step, found.loss
+            member.step = found.step
+            member.loss = found.loss
         elif (path := checkpoints.source(member, self.engine.real)) is not None:
             member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
             self.saved = member.step
@@ -336,7 +349,9 @@ class Job(Handle):
     """
 
     def __init__(self, training: Training) -> None:
-        self._training, self.member, self.engine = training, training.member, training.engine
+        self._training = training
+        self.member = training.member
+        self.engine = training.engine
 
     @property
     def batch(self) -> Batch | None:

@@ -27,7 +27,8 @@ class Pipeline:
     """
 
     def __init__(self, layers: Sequence[Any], loss_fn: LossOfMean) -> None:
-        self._layers, self._loss = list(layers), loss_fn
+        self._layers = list(layers)
+        self._loss = loss_fn
 
     def layers(self) -> list[nn.Module | LayerSpec]:
         """The layers in order, with dropout keyed by sample. Modules stay modules, as each worker has made its own."""
@@ -56,7 +57,9 @@ class Called(nn.Module):
     def __init__(self, inner: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
         super().__init__()
         self._inner, self._call = (inner,), call  # a tuple, so that it does not count as a part of this module
-        self._parameters, self._buffers, self._modules = inner._parameters, inner._buffers, inner._modules
+        self._parameters = inner._parameters
+        self._buffers = inner._buffers
+        self._modules = inner._modules
 
     def forward(self, x: Any) -> Any:
         return self._call(self._inner[0], x)

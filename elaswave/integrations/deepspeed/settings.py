@@ -141,8 +141,10 @@ def batch_of(settings: Mapping[str, Any], num_ranks: int) -> Batch:
 
 
 def solve(elastic: Mapping[str, Any]) -> Batch:
-    most, sizes = elastic.get("max_train_batch_size", 2000), elastic.get("micro_batch_sizes", [2, 4, 6])
-    fewest, many = elastic.get("min_gpus", 1), elastic.get("max_gpus", 10000)
+    most = elastic.get("max_train_batch_size", 2000)
+    sizes = elastic.get("micro_batch_sizes", [2, 4, 6])
+    fewest = elastic.get("min_gpus", 1)
+    many = elastic.get("max_gpus", 10000)
     for name, value in (("max_train_batch_size", most), ("min_gpus", fewest), ("max_gpus", many)):
         if not isinstance(value, int) or not 0 <= value <= ELASTIC_MAX:
             raise ConfigError(f"elasticity.{name}", value, f"use a number up to {ELASTIC_MAX}")
@@ -237,7 +239,8 @@ def _zero(block: Mapping[str, Any]) -> Words:
 
 
 def _optimizer(block: Mapping[str, Any]) -> Words:
-    kind, given = str(block.get("type", "")), dict(block.get("params", {}))
+    kind = str(block.get("type", ""))
+    given = dict(block.get("params", {}))
     plain = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
     if plain in ("adam", "adamw"):
         if plain == "adam" and not given.get("adam_w_mode", True):
@@ -314,8 +317,10 @@ def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) ->
     import_deepspeed()
     from deepspeed.runtime import config as theirs
 
-    real, logger = theirs.dist, logging.getLogger("DeepSpeed")
-    level, size = logger.level, 0
+    real = theirs.dist
+    logger = logging.getLogger("DeepSpeed")
+    level = logger.level
+    size = 0
     logger.setLevel(logging.ERROR)
     known = {name: value for name, value in settings.items() if name != "elasticity"}
     try:

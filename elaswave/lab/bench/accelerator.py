@@ -62,7 +62,8 @@ class Checks:
     """What was found so far; a part that fails leaves the others alone."""
 
     def __init__(self, folder: Path, workers: int) -> None:
-        self._folder, self._deadline = folder, Deadline(ALL_S)
+        self._folder = folder
+        self._deadline = Deadline(ALL_S)
         found: list[str] = self._part("devices")["found"]  # this process must not use any itself
         if not found:
             raise ConfigError("accelerator", "none", "torch finds none on this machine; see `elaswave doctor`")
@@ -95,7 +96,8 @@ class Checks:
     # -- in one process ----------------------------------------------------------------------------------------
 
     def _alone(self, part: str) -> None:
-        contenders, targets = self.result.contenders, self.result.targets
+        contenders = self.result.contenders
+        targets = self.result.targets
         if part == "step":
             for name in CONTENDERS:
                 contenders[name] = _metrics(self._part("step", name)["found"])
@@ -122,7 +124,8 @@ class Checks:
         return json.loads(self._run(["-m", MODULE, *words]).splitlines()[-1])
 
     def _run(self, words: Sequence[str], cwd: Path | None = None, **environment: str) -> str:
-        variables, timeout_s = {**os.environ, **environment}, min(PART_S, self._deadline.left_s())
+        variables = {**os.environ, **environment}
+        timeout_s = min(PART_S, self._deadline.left_s())
         try:
             done = subprocess.run(
                 [sys.executable, *words],

@@ -40,7 +40,9 @@ from elaswave.state.numerics.threads import pin_threads
 
 TIMES = 5
 SLOW_S = 0.01  # a device that takes longer for a product of two matrices of width 1024 gets small sizes
-PLAIN, LOOP, LAYERS = "torch alone", "a loop of one's own", "layers"
+PLAIN = "torch alone"
+LOOP = "a loop of one's own"
+LAYERS = "layers"
 CONTENDERS = (PLAIN, LOOP, LAYERS)
 HIDDEN = "overlap of copying and reducing, 1 = the shorter is hidden"
 UNALIGNED = "4 bytes further on"
@@ -89,7 +91,8 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
             equal = torch.equal(work(flat[:size]), work(moved[shift : size + shift]))
             found[f"{name} has the same bits with weights {told}"] = equal
     values = torch.randn(1 << 18, generator=generator) * torch.logspace(-12, 1.5, 1 << 18)
-    here, there = torch.zeros(1 << 18, dtype=torch.int64), torch.zeros(1 << 18, dtype=torch.int64, device=device)
+    here = torch.zeros(1 << 18, dtype=torch.int64)
+    there = torch.zeros(1 << 18, dtype=torch.int64, device=device)
     for number in range(4):
         loops.add_fixed(values * (number - 2.3), here)
         in_torch.add_fixed((values * (number - 2.3)).to(device), there)
@@ -122,14 +125,17 @@ def _trained(device: torch.device, *, small: bool) -> list[bytes]:
 def copies(device: torch.device, *, small: bool) -> dict[str, float]:
     """How fast bytes leave and arrive, and whether they do so behind the computing."""
     size = 1 << 20 if small else 1 << 28
-    far, near, plain = torch.ones(size, device=device), torch.empty(size, pin_memory=True), torch.empty(size)
+    far = torch.ones(size, device=device)
+    near = torch.empty(size, pin_memory=True)
+    plain = torch.empty(size)
     gigabytes = 4 * size / 1e9
     found = {
         "to pinned memory, GB/s": gigabytes / seconds(lambda: near.copy_(far, non_blocking=True)),
         "from pinned memory, GB/s": gigabytes / seconds(lambda: far.copy_(near, non_blocking=True)),
         "to plain memory, GB/s": gigabytes / seconds(lambda: plain.copy_(far)),
     }
-    side, width = torch.Stream(device), 256 if small else 8192
+    side = torch.Stream(device)
+    width = 256 if small else 8192
     matrix = torch.randn(width, width, device=device, dtype=torch.bfloat16)
     torch.accelerator.synchronize()
 
@@ -150,7 +156,9 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
 class Twins:
     """The host's part of a reduction by two members with the same numbers, as far as one process can do it."""
 
-    rank, size, device = 0, 2, devices.CPU
+    rank = 0
+    size = 2
+    device = devices.CPU
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans) -> None:
         ((start, stop),) = spans[self.rank]
@@ -160,8 +168,10 @@ class Twins:
 def _over_links(device: torch.device, size: int) -> dict[str, float]:
     with ew.join(config_for(small=True, steps=1)) as job:
         ways = torch_group.Ways(device, job.member.mesh)
-        twins, sums = Twins(), torch.ones(size, dtype=torch.int64, device=device)
-        group, part = torch_group.DeviceGroup(cast(Group, twins), ways), sums.new_empty(size // 2)
+        twins = Twins()
+        sums = torch.ones(size, dtype=torch.int64, device=device)
+        group = torch_group.DeviceGroup(cast(Group, twins), ways)
+        part = sums.new_empty(size // 2)
         block = min(size, 2 * torch_group.TRANSFER_BLOCK)
         near, total = (devices.pinned(one, torch.int64, device=device) for one in (block, block // 2))
 
@@ -188,7 +198,8 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
     count = 3 if small else 8
     config = config_for(small=small, steps=count + 1)
     steps = _plain(config, device) if contender == PLAIN else _joined(config, {LOOP: _loop, LAYERS: _layers}[contender])
-    taken, waits = [], None
+    taken = []
+    waits = None
     for number in range(count):
         began = time.perf_counter()
         with _waits(device) as waited:
@@ -283,7 +294,9 @@ class Reader(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.read, self.attend, self.tell = nn.Conv2d(3, 64, 4, stride=4), nn.Linear(64, 192), nn.Linear(64, 10)
+        self.read = nn.Conv2d(3, 64, 4, stride=4)
+        self.attend = nn.Linear(64, 192)
+        self.tell = nn.Linear(64, 10)
 
     def forward(self, pictures: torch.Tensor, sizes: torch.Tensor) -> torch.Tensor:
         x = self.read(pictures).flatten(2).transpose(1, 2)
@@ -298,7 +311,8 @@ def _script(config: Config) -> Iterator[Job]:
     matrix = torch.ones(64, 64, device=devices.choose(devices.AUTO, int(os.environ.get("LOCAL_RANK", "0"))))
     (matrix @ matrix).sum().item()
     torch.manual_seed(0)
-    model, pictures = Reader(), torch.randn(32, 3, 32, 32)
+    model = Reader()
+    pictures = torch.randn(32, 3, 32, 32)
     data = TensorDataset(pictures, torch.randint(1, 65, (32,)), torch.randint(10, (32,)))
     with ew.join(config) as job:
         model.to(job.device)
@@ -347,7 +361,8 @@ def job(kind: str, workers: int, collectives: str) -> None:
 
     def after(job: Job) -> None:
         """Let lost workers be replaced, and process groups form, before such a short job is over."""
-        client, deadline = job.member.client, Deadline(REPLACED_S)
+        client = job.member.client
+        deadline = Deadline(REPLACED_S)
         if HERE.replays:
             return
         while len(client.newest.members) < workers:
@@ -355,7 +370,8 @@ def job(kind: str, workers: int, collectives: str) -> None:
         if workers > 1 and job.member.carrier.used is Collectives.LINKS:
             time.sleep(FORMS_S)
 
-    config, began_on_host = config_for(small=True, steps=STEPS, collectives=collectives), HERE.is_on_host
+    config = config_for(small=True, steps=STEPS, collectives=collectives)
+    began_on_host = HERE.is_on_host
     if kind == "trainer":
         _trainer(workers, after)
     elif kind == "script":
@@ -366,7 +382,8 @@ def job(kind: str, workers: int, collectives: str) -> None:
             for _ in (_layers if kind == "layers" else _loop)(config, one):
                 after(one)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
-    serial, used = devices.serial(device), ""
+    serial = devices.serial(device)
+    used = ""
     if serial and shutil.which("nvidia-smi"):  # a line for each process on each GPU, where the driver tells
         command = ["nvidia-smi", "--query-compute-apps=gpu_uuid", "--format=csv,noheader"]
         used = subprocess.run(command, capture_output=True, text=True, check=False).stdout

@@ -23,7 +23,8 @@ from elaswave.lab.continual import binary
 from elaswave.lab.continual.binary import FieldAdam, beta_at, preactivation
 from elaswave.lab.continual.tasks import Stream, Task
 
-BATCH, EPOCHS = 64, 12
+BATCH = 64
+EPOCHS = 12
 HIDDEN = (200, 200)
 NOISE_SEED = 1000
 GREY = 0.3  # about the mean of the digits' pixels; binarised nets see what is above it as positive
@@ -46,8 +47,11 @@ class Binarised:
     metaplasticity: float = 0.0
 
 
-VARIATIONAL, ANNEALED, FREE = "variational", "variational, no divergence", "variational, no divergence or annealing"
-BINARISED, METAPLASTIC = "binarised", "binarised, metaplastic"
+VARIATIONAL = "variational"
+ANNEALED = "variational, no divergence"
+FREE = "variational, no divergence or annealing"
+BINARISED = "binarised"
+METAPLASTIC = "binarised, metaplastic"
 SETTINGS: Mapping[str, Fields | Binarised] = {
     VARIATIONAL: Fields(lr=0.01),
     ANNEALED: Fields(lr=0.01, divergence=False),
@@ -72,7 +76,8 @@ class FieldNets:
     def __init__(self, setting: Fields, seeds: Sequence[int], widths: Sequence[int], steps: int, **prior: Any) -> None:
         """`prior`: options of `FieldAdam` for another divergence than that from the step before."""
         self._fields = _drawn(seeds, widths, torch.randn)
-        self._anneal_steps, self._step = steps if setting.annealed else 0, 0
+        self._anneal_steps = steps if setting.annealed else 0
+        self._step = 0
         self._noise = [torch.Generator().manual_seed(NOISE_SEED + seed) for seed in seeds]
         strength = 1 / BATCH if setting.divergence else 0.0
         options: dict[str, Any] = {"strength": strength, "anneal_steps": self._anneal_steps, **prior}
@@ -103,7 +108,8 @@ class BinarisedNets:
 
     def __init__(self, setting: Binarised, seeds: Sequence[int], widths: Sequence[int]) -> None:
         drawn = _drawn(seeds, widths, torch.rand)
-        self._setting, self._weights = setting, [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]
+        self._setting = setting
+        self._weights = [nn.Parameter((weight.detach() - 0.5) / 10) for weight in drawn]
         self._optimizer = MetaplasticAdam(self._weights, setting.lr, setting.metaplasticity)
 
     def learn(self, x: Tensor, y: Tensor) -> None:
@@ -168,8 +174,10 @@ def _straight_through(soft: Tensor, hard: Tensor) -> Tensor:
 # (https://arxiv.org/abs/2212.02846). All runs of one size of the second task are trained at once, in lanes.
 
 FIRST_ALPHA = 2.0
-LR, WEIGHT_DECAY = 1e-2, 5e-4
-APART_MAX, PROTECTED_MIN = 0.04, 0.04
+LR = 1e-2
+WEIGHT_DECAY = 5e-4
+APART_MAX = 0.04
+PROTECTED_MIN = 0.04
 BETA = 20.0  # inverse temperature at which the paper solves its equations
 THEORY = {
     (-0.5, 0.25): (0.2102, 0.6142, 0.2414, 0.6002),
@@ -206,11 +214,13 @@ def run(
     start = torch.randn((scale.runs, scale.width), generator=generator)
     x, y = _patterns(teacher, FIRST_ALPHA, generator)
     learned = _learn(start, torch.zeros_like(start), x, y, 1.0, scale.first_steps)
-    found, cells = {}, list(cells)
+    found = {}
+    cells = list(cells)
     for alpha in sorted({alpha for _, alpha in cells}):
         chosen = [similarity for similarity, other in cells if other == alpha]
         seconds = torch.cat([_like(teacher, similarity, generator) for similarity in chosen])
-        firsts, prior = teacher.repeat(len(chosen), 1), learned.repeat(len(chosen), 1)
+        firsts = teacher.repeat(len(chosen), 1)
+        prior = learned.repeat(len(chosen), 1)
         x, y = _patterns(seconds, alpha, generator)
         held, free = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
         errors = [binary.generalisation_error(*pair) for pair in ((held, firsts), (free, firsts), (held, seconds))]
@@ -238,7 +248,8 @@ def part_on_teachers(seed: int, scale: Scale) -> Part:
         return max(abs(of[error] - of[f"{error}_in_{theory}"]) for of in means for error in errors)
 
     protected = min(of["first_error_without_divergence"] - of["first_error"] for of in means)
-    name, published = "two teachers", "theory_as_published"
+    name = "two teachers"
+    published = "theory_as_published"
     cells = {f"{name}: alike by {like:g}, {alpha:g} patterns per weight": of for (like, alpha), of in found.items()}
     return Part(
         bench=name,

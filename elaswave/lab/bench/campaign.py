@@ -31,7 +31,8 @@ from elaswave.run.monitor.runs import read_history
 HOLD_AT = StepPart.BACKWARD
 """Every member passes it in every step, looks at its messages behind it, and only then tells whether it has seen a new
 view, and whether it leaves."""
-PARTS, PHASES = tuple(StepPart), tuple(Phase)
+PARTS = tuple(StepPart)
+PHASES = tuple(Phase)
 GUESTS_MAX = 2
 EXTRA_MAX = 2  # workers that may come in addition to those that the job began with
 STOP_SHARE = 0.22
@@ -88,7 +89,10 @@ def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: i
 
 class _Author:
     def __init__(self, chance: random.Random, seed: int, workers: int, steps: int, wanted: int, copies: int) -> None:
-        self.chance, self.seed, self.wanted, self.copies = chance, seed, wanted, copies
+        self.chance = chance
+        self.seed = seed
+        self.wanted = wanted
+        self.copies = copies
         self.plan = Schedule(workers=workers, guests=min(GUESTS_MAX, workers - 2), steps=steps)
         self.step = self.struck = self.leaving_until = 0
         self.here = set(range(workers))
@@ -111,8 +115,10 @@ class _Author:
         return self.step > self.plan.steps - 2
 
     def write(self) -> None:
-        recovering, self.recovering = self.recovering, False
-        before, draw = len(self.here), self.chance.random()
+        recovering = self.recovering
+        self.recovering = False
+        before = len(self.here)
+        draw = self.chance.random()
         may_leave = self.hosted & self.here and before > 2 and self.step > self.leaving_until
         # only when no rank waits for its worker, which the newcomer could get in its stead
         may_join = not (self.missing or self.coming) and before < self.plan.workers + EXTRA_MAX
@@ -221,17 +227,21 @@ class Conductor:
 
     def __init__(self, job: MiniJob, schedule: Schedule) -> None:
         self._job = job
-        self._starts, self._leaves = list(schedule.starts), list(schedule.leaves)
+        self._starts = list(schedule.starts)
+        self._leaves = list(schedule.leaves)
         # by the number of a fault, the step in which it holds workers until all that is to happen outside by then has
         self._holds = {n: one.step for n, one in enumerate(schedule.faults) if isinstance(one, kinds.Hold)}
         self._follower = Follower(job.folder)
         self._step = 0
         self._victims: dict[int, int] = {}
-        self._struck, self._committed, self._late = set[int](), set[int](), set[int]()
+        self._struck = set[int]()
+        self._committed = set[int]()
+        self._late = set[int]()
         self._ranks: dict[int, int] = {}
         self._vacant: dict[int, int] = {}
         self._owed: dict[int, int] = {}
-        self.tally, self.points = Counter[str](), Counter[str]()
+        self.tally = Counter[str]()
+        self.points = Counter[str]()
 
     def run(self, timeout_s: float) -> None:
         """Start the job and see it through; raises BenchError when it was not done in time, or a worker failed."""
@@ -359,7 +369,8 @@ class Case:
     def __str__(self) -> str:
         if self.grid.loop:
             return f"{self.grid}, {self.model}, {self.config.elasticity.transport}"
-        parallel, snapshot = self.config.parallelism, self.config.snapshot
+        parallel = self.config.parallelism
+        snapshot = self.config.snapshot
         words = [str(self.grid), self.model, str(self.config.training.precision), f"ZeRO {parallel.zero_layout}"]
         words += [str(parallel.schedule)] if parallel.stages > 1 else []
         words += [f"{parallel.virtual_stages} chunks per stage"] if parallel.virtual_stages > 1 else []
@@ -454,7 +465,8 @@ def play(starter: Starter, folder: Path, case: Case, reference: History, timeout
         suspicion_s=SUSPICION_S,
         **_program(case, case.config, folder),
     )
-    conductor, failure = Conductor(job, schedule), ""
+    conductor = Conductor(job, schedule)
+    failure = ""
     try:
         conductor.run(timeout_s)
     except BenchError as error:

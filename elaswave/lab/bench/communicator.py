@@ -44,7 +44,8 @@ def run(arguments: argparse.Namespace) -> Result:
     for size in arguments.ranks:
         if size not in GRIDS:
             raise ConfigError("--ranks", size, f"use some of {', '.join(map(str, GRIDS))}")
-    sizes, repetitions = sorted(set(arguments.ranks)), arguments.repetitions
+    sizes = sorted(set(arguments.ranks))
+    repetitions = arguments.repetitions
     timeout_s = TIMEOUT_S + 30.0 * repetitions
     result = Result(
         bench="communicator",
@@ -104,7 +105,10 @@ SIZES = {"4 KiB": 4 << 10, "1 MiB": 1 << 20, "64 MiB": 64 << 20}
 CALLS = {"4 KiB": 50, "1 MiB": 10, "64 MiB": 1}
 """Calls per timed lap, so that a lap is long beside the clock and the wake-up of the ranks."""
 OPERATIONS = ("all_reduce", "reduce_scatter", "all_gather", "P2P")
-GLOO, IN_PLACE, SHM, TCP = "gloo", "in place", "shared memory", "TCP"
+GLOO = "gloo"
+IN_PLACE = "in place"
+SHM = "shared memory"
+TCP = "TCP"
 TRANSPORTS = {IN_PLACE: Transport.AUTO, SHM: Transport.SHM, TCP: Transport.TCP}
 """In place is what a job does by itself: large tensors are read where they are, unless the kernel forbids it."""
 CONTENDERS = (GLOO, *TRANSPORTS)
@@ -134,7 +138,8 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
         for size in SIZES:
             for name in CONTENDERS:
                 laps = list(zip(*(rank[f"{operation} {size} {name}"] for rank in involved), strict=True))
-                own, what = measured[name], f"{operation} {size}"
+                own = measured[name]
+                what = f"{operation} {size}"
                 own[f"{what}, ms"] = [1e3 * max(wall for wall, _ in lap) / ways for lap in laps]
                 own[f"{what}, cpu_ms"] = [1e3 * sum(cpu for _, cpu in lap) / ways for lap in laps]
     return measured
@@ -157,7 +162,8 @@ def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[st
 
     laps: dict[str, list[list[float]]] = {}
     for size, size_bytes in SIZES.items():
-        whole, part = torch.ones(size_bytes // 4), torch.ones(size_bytes // 4 // me.size)
+        whole = torch.ones(size_bytes // 4)
+        part = torch.ones(size_bytes // 4 // me.size)
         for operation in OPERATIONS:
             calls = {name: _call(group, operation, whole, part, me.rank) for name, group in groups.items()}
             for repetition in range(-1, repetitions):  # the first one is not counted
@@ -193,7 +199,9 @@ VICTIM_BYTES = 1 << 30
 RUN_ID = "bench-freed"
 FREED_TIMEOUT_S = 30.0
 SETTLE_S = 0.05  # from the moment all survivors are about to wait until the kill: all of them are blocked by then
-MUTEX, EOF, PIDFD = "freed by the control plane", "socket end of file", "pidfd"
+MUTEX = "freed by the control plane"
+EOF = "socket end of file"
+PIDFD = "pidfd"
 
 
 def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
@@ -268,7 +276,8 @@ def _killer(me: Rank) -> dict[str, float]:
         time.sleep(max(0.0, me.meet() + SETTLE_S - time.monotonic()))
         pidfd = os.pidfd_open(victim.ident or 0)
         names: dict[Any, str] = {pidfd: "pidfd", near: "eof"}
-        found, deadline = {"killed": time.monotonic()}, Deadline(FREED_TIMEOUT_S)
+        found = {"killed": time.monotonic()}
+        deadline = Deadline(FREED_TIMEOUT_S)
         victim.kill()
         while names and not deadline.passed():
             for ready in wait(list(names), deadline.left_s()):

@@ -27,7 +27,9 @@ from elaswave.lab.bench.workload import Workload
 from elaswave.run.monitor.history import History
 
 ELASWAVE = "elaswave"
-RUNS, FAULTS, IN_RECOVERY = 20, 200, 30
+RUNS = 20
+FAULTS = 200
+IN_RECOVERY = 30
 FAULTS_PER_RUN = 12  # that a schedule asks for; some find nobody at the point they are for
 MORE_RUNS = 2  # as many times the runs that were asked for are done at most, until there have been enough faults
 DEVIATION_RUNS = 4
@@ -71,7 +73,8 @@ def _result(arguments: argparse.Namespace, played: Sequence[Played], others: Mea
             **others,
         }
     )
-    points, ours = sum((one.points for one in played), Counter[str]()), contenders[ELASWAVE]
+    points = sum((one.points for one in played), Counter[str]())
+    ours = contenders[ELASWAVE]
     return Result(
         bench="consistency",
         config={
@@ -94,7 +97,8 @@ def _result(arguments: argparse.Namespace, played: Sequence[Played], others: Mea
 
 
 def campaign(folder: Path, arguments: argparse.Namespace, played: list[Played]) -> None:
-    runs, references = arguments.runs, dict[object, History]()
+    runs = arguments.runs
+    references = dict[object, History]()
 
     def enough() -> bool:
         hurt = sum(one.tally["faults"] for one in played)
@@ -187,12 +191,16 @@ class Emulation(Workload):
 
     def __init__(self, config: Config, behaviour: Behaviour, full: int) -> None:
         super().__init__(config)
-        self._behaviour, self._full, self._parameters = behaviour, full, list(self.model.parameters())
-        self._optimizer, self._ranked = self.optimizer(self.model), RankStreams(config.training.seed)
+        self._behaviour = behaviour
+        self._full = full
+        self._parameters = list(self.model.parameters())
+        self._optimizer = self.optimizer(self.model)
+        self._ranked = RankStreams(config.training.seed)
 
     def run(self, replicas: Sequence[int]) -> list[float]:
         """The loss of each step, when so many replicas have a part in it."""
-        losses, micro_batches = [], range(self.config.micro_batches)
+        losses = []
+        micro_batches = range(self.config.micro_batches)
         for step, count in enumerate(replicas, start=1):
             self._ranked.resize(count)
             with torch.no_grad():

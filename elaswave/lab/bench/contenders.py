@@ -25,11 +25,14 @@ class ElasWaveJob(LoggedJob):
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         super().__init__(config, workers, word)
-        self._rendezvous, self._nodes = list[str](), 1
-        self._epochs, self._spares = dict[int, int](), 0
+        self._rendezvous = list[str]()
+        self._nodes = 1
+        self._epochs = dict[int, int]()
+        self._spares = 0
 
     def start(self, processes: Processes, blow: Blow) -> None:
-        half, self._nodes = self._workers // 2, 2 if blow in jobs.OF_NODES else 1
+        half = self._workers // 2
+        self._nodes = 2 if blow in jobs.OF_NODES else 1
         counts = [half, self._workers - half] if self._nodes > 1 else [self._workers]
         self._rendezvous = jobs.rendezvous(free_port(), "bench", f"{self._nodes}:{self._nodes + 1}")
         self._follow(processes.folder / "runs" / "latest")
@@ -44,7 +47,8 @@ class ElasWaveJob(LoggedJob):
     def _take(self, event: Raw) -> None:
         self._spares += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
-            is_same, self._epochs[event["rank"]] = self._epochs.get(event["rank"]) == event["epoch"], event["epoch"]
+            is_same = self._epochs.get(event["rank"]) == event["epoch"]
+            self._epochs[event["rank"]] = event["epoch"]
             # what survivors had computed of the step that was hit is kept: it goes on with the new view
             super()._take(event if is_same else {**event, "step_s": 0.0})
 
@@ -73,7 +77,8 @@ class ElasWaveJob(LoggedJob):
 # Each restart needs a store of its own (TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1): with torch's default and gloo, restarted
 # workers find addresses of dead ones (pytorch/pytorch#135712).
 
-HANG_S, COLLECTIVE_S = 10, 120
+HANG_S = 10
+COLLECTIVE_S = 120
 """Timeout of the process group, where a worker hangs, and else. Only by it do survivors learn of that; torch's default
 is 30 minutes."""
 SAVED_EVERY = 10
@@ -170,7 +175,8 @@ class UniversalJob(RestartJob):
             self._told["universal"] = True
             self._start_node(processes, 1, fewer)
             self._stage = 2
-        commits, slots = self.commits(), list(range(fewer))
+        commits = self.commits()
+        slots = list(range(fewer))
         found = jobs.new_steps(commits, struck.t, slots)
         if self._stage < 2 or found is None:
             return None
@@ -220,10 +226,17 @@ class TorchftJob(LoggedJob):
         self._start_group(processes, self._workers)
 
 
-ELASWAVE, TORCHFT, TORCHFT_TUNED, RESTART = "elaswave", "torchft default", "torchft tuned", "torchrun restart"
-LOOP, SHARDED, FSDP = "elaswave loop", "elaswave sharded", "fsdp restart"
+ELASWAVE = "elaswave"
+TORCHFT = "torchft default"
+TORCHFT_TUNED = "torchft tuned"
+RESTART = "torchrun restart"
+LOOP = "elaswave loop"
+SHARDED = "elaswave sharded"
+FSDP = "fsdp restart"
 UNEDITED = "elaswave unedited"
-DEEPSPEED, UNIVERSAL, KEPT = "deepspeed restart", "deepspeed universal", "deepspeed kept"
+DEEPSPEED = "deepspeed restart"
+UNIVERSAL = "deepspeed universal"
+KEPT = "deepspeed kept"
 FIXED_SIZE = "its checkpoints are for as many workers as wrote them"
 
 

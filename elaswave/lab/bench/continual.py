@@ -49,20 +49,24 @@ def judged(
     **config: Any,
 ) -> tuple[Part, dict[str, float]]:
     """What all contenders have done on one stream, and by how many points the champion is ahead of each."""
-    told, intervals = {of: asdict(setting) for of, setting in settings.items()}, {}
+    told = {of: asdict(setting) for of, setting in settings.items()}
+    intervals = {}
     part = Part(bench=name, about=about, config={"settings": told, "intervals": intervals, **config})
     by_seed = [dict(zip(runs, each, strict=True)) for each in zip(*runs.values(), strict=True)]
     found = gathered([{of: scores(run.matrix, run.untrained) for of, run in each.items()} for each in by_seed])
-    leads, ahead = {}, f"{champion.partition(',')[0].lower()}_ahead"
+    leads = {}
+    ahead = f"{champion.partition(',')[0].lower()}_ahead"
     for contender, figures in found.items():
-        own, lead = interval(figures["accuracy"]), paired(found[champion]["accuracy"], figures["accuracy"])
+        own = interval(figures["accuracy"])
+        lead = paired(found[champion]["accuracy"], figures["accuracy"])
         intervals[contender] = {"mean": own.mean, "half_width": own.half_width}
         intervals[contender] |= {ahead: lead.mean, f"{ahead}_half_width": lead.half_width}
         if isinstance(setting := settings[contender], perceptrons.Setting):
             figures["state_multiple"] = [perceptrons.state_multiple(setting, len(runs[contender][0].matrix))]
         more = "" if contender == champion else f"; {champion} ahead by {lead}"
         part.notes.append(f"{name}: {contender}: accuracy {own}{more}")
-        part.accuracies[contender], leads[contender] = own, 100 * lead.mean
+        part.accuracies[contender] = own
+        leads[contender] = 100 * lead.mean
         part.matrices[contender] = np.mean([run.matrix for run in runs[contender]], 0).tolist()
     part.contenders |= summary({f"{name}: {contender}": figures for contender, figures in found.items()})
     return part, leads
@@ -107,8 +111,10 @@ def _cell(value: float, *, ahead: bool) -> Text:
 
 FIRST_SEED = 100
 SEEDS_MIN = 3  # for an interval
-TWO_DOMAINS, PERMUTED = "two domains", "permuted digits"
-GEM, GEM_PARTS = "gem", ("gem, permuted", "gem, rotated")
+TWO_DOMAINS = "two domains"
+PERMUTED = "permuted digits"
+GEM = "gem"
+GEM_PARTS = ("gem, permuted", "gem, rotated")
 GOALS = {TWO_DOMAINS: (0.80, {perceptrons.SGD: 6}), PERMUTED: (0.65, {perceptrons.SGD: 10, perceptrons.ADAM: 8})}
 """Least accuracy of CLASSP, and by how many points it should be ahead of others."""
 Make = Callable[[argparse.Namespace], Part]

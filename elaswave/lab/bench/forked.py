@@ -53,7 +53,9 @@ def _run(parent: int, body: Callable[..., object], *arguments: object) -> None:
 
 class Rank:
     def __init__(self, rank: int, size: int, link: Connection) -> None:
-        self.rank, self.size, self._link = rank, size, link
+        self.rank = rank
+        self.size = size
+        self._link = link
 
     def exchange(self, value: Any = None) -> list[Any]:
         """Everybody's value, in order of rank; everybody must call it. Returns at the same instant for all."""
@@ -88,7 +90,9 @@ def run_ranks(
     BenchError when a rank failed, died, or was not done in time; the others have been killed.
     """
     links: list[Connection] = []
-    deadline, done, met = Deadline(timeout_s), dict[int, Any](), dict[int, Any]()
+    deadline = Deadline(timeout_s)
+    done = dict[int, Any]()
+    met = dict[int, Any]()
     with ExitStack() as ranks:
         for rank in range(size):
             near, far = FORK.Pipe()
@@ -220,9 +224,11 @@ def _compute(me: Rank, start: Callable[[], Trainer], turn: int, turns: int, step
 
 def _block(trainer: Trainer, steps: int) -> Lap:
     trainer.steps(WARM_UP_STEPS)  # caches hold the memory of the job before
-    start, cpu_s = time.monotonic(), time.process_time()
+    start = time.monotonic()
+    cpu_s = time.process_time()
     trainer.steps(steps)
-    elapsed_s, cpu_s = time.monotonic() - start, time.process_time() - cpu_s
+    elapsed_s = time.monotonic() - start
+    cpu_s = time.process_time() - cpu_s
     return {"step_ms": 1e3 * elapsed_s / steps, "cpu_per_worker_ms": 1e3 * cpu_s / steps, **trainer.figures()}
 
 

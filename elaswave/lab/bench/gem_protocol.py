@@ -64,8 +64,12 @@ class BinaryWeights:
 
 
 Method = Setting | BatchEwc | Gem | BinaryWeights
-ONLINE, ELASTIC, GEM = "online training", "EWC", "GEM"
-CLASSP, ONLINE_EWC, BINARY = "CLASSP", "online EWC", "binary weights"
+ONLINE = "online training"
+ELASTIC = "EWC"
+GEM = "GEM"
+CLASSP = "CLASSP"
+ONLINE_EWC = "online EWC"
+BINARY = "binary weights"
 TUNED = {CLASSP: ("lr", "eps"), ONLINE_EWC: ("lr", "strength"), BINARY: ("lr", "strength")}
 """The contenders without published settings, and which of their numbers were chosen on `TUNING_SEEDS`."""
 

@@ -112,7 +112,8 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
             _train(starter, run, more if times > 1 else {}, [STEPS // 2] if lost else [])
             yield prefix + name, _recovery(run) if lost else _step(run)
     for prefix, times in sizes:
-        text, run = folder / f"{times}.txt", folder / f"data-{times}"
+        text = folder / f"{times}.txt"
+        run = folder / f"data-{times}"
         line = "".join(f"{number * number} is the square of {number}\n" for number in range(2000))
         text.write_text((line * (times * TEXT_BYTES // len(line) + 1))[: times * TEXT_BYTES])
         _train(starter, run, {"data": {"source": "text", "path": str(text)}, "training": {"steps": 2}}, [])
@@ -120,7 +121,8 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
         yield f"{prefix}the first step, by data", {key: sum(row[key] for row in first) for key in ("cpu_s", "mib")}
         text.unlink()
     for prefix, times in sizes:  # only the number of events matters
-        steps, run = times * MANY_STEPS, folder / f"steps-{times}"
+        steps = times * MANY_STEPS
+        run = folder / f"steps-{times}"
         small = {
             "model": {"layers": 1, "width": 16, "heads": 2, "sequence_length": 8},
             "training": {"train_batch_size": 3, "micro_batch_size": 1, "steps": steps},

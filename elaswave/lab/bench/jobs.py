@@ -52,7 +52,8 @@ class Struck:
 
 def victims(blow: Blow, workers: int, repetition: int) -> tuple[int, ...]:
     """Slots that are hurt: another one each time, never the first alone."""
-    half, one = workers // 2, 1 + repetition % (workers - 1)
+    half = workers // 2
+    one = 1 + repetition % (workers - 1)
     hurt: Mapping[Blow, Sequence[int]] = {
         Blow.TWO: sorted((one, one % (workers - 1) + 1)),
         Blow.NODE: range(half, workers),
@@ -140,7 +141,8 @@ def outcome(
     since_t: float | None = None,
 ) -> Outcome:
     """`since_t`: when it began to cost something, if not with the blow."""
-    healthy_s, since_t = healthy_step_s(commits, struck_t, survivors), struck_t if since_t is None else since_t
+    healthy_s = healthy_step_s(commits, struck_t, survivors)
+    since_t = struck_t if since_t is None else since_t
     own = [commit for commit in commits if commit.slot == found.slot and commit.t <= found.t]
     last = next((commit for commit in reversed(own) if commit.t <= since_t), None)
     return Outcome(
@@ -304,7 +306,9 @@ class LoggedJob:
     returns: tuple[Blow, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
-        self._config, self._workers, self._word = config, workers, word
+        self._config = config
+        self._workers = workers
+        self._word = word
         self._told: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
         self._commits: list[Commit] = []
 
@@ -320,7 +324,8 @@ class LoggedJob:
         processes.start(name, "torch.distributed.run", arguments, {**told, **train.FOR_DEEPSPEED, **variables})
 
     def _follow(self, folder: Path) -> None:
-        self.folder, self._follower = folder, Follower(folder)
+        self.folder = folder
+        self._follower = Follower(folder)
 
     def ready(self) -> bool:
         return True
@@ -361,7 +366,8 @@ class LoggedJob:
 
     def outcome(self, processes: Processes, struck: Struck) -> Outcome | None:
         """What it has cost, once survivors have gone on and those who were lost are back; None before."""
-        commits, survivors = self.commits(), self.survivors(struck)
+        commits = self.commits()
+        survivors = self.survivors(struck)
         if struck.blow is Blow.JOIN:
             return joined(commits, struck.t, self._workers)
         found = next_commits(commits, struck.t, survivors)

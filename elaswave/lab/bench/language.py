@@ -21,11 +21,22 @@ from elaswave.lab.bench.continual import Part
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary
 from elaswave.lab.continual.ewc import mean_squares
 
-ROWS, VOCABULARY, LENGTH = 256, 32, 32
-CHAIN_TOKENS, SHARPNESS = 20, 2.5
-ITEMS, KINDS, ASK, IS, FIRST_NUMBER, MOST = 10, 5, 20, 21, 22, 9
+ROWS = 256
+VOCABULARY = 32
+LENGTH = 32
+CHAIN_TOKENS = 20
+SHARPNESS = 2.5
+ITEMS = 10
+KINDS = 5
+ASK = 20
+IS = 21
+FIRST_NUMBER = 22
+MOST = 9
 TARGETS = ("attend", "project", "widen", "narrow")
-EWC_STRENGTH, EWC_LR, LORA_LR, WARM_UP = 300.0, 5e-3, 5e-4, 0.04
+EWC_STRENGTH = 300.0
+EWC_LR = 5e-3
+LORA_LR = 5e-4
+WARM_UP = 0.04
 """Chosen on seeds 100 to 102; judged are others. The rate rises over the first share of steps, and then falls linearly
 to zero. Adapters that are held back need a high one: at a lower, or a constant one, some seeds leave the new source
 half learned, whatever the strength. Free ones fall apart at it, so they are shown at a rate of their own too."""
@@ -71,7 +82,8 @@ class Sources:
         items = torch.randint(0, KINDS, (count, ITEMS), generator=self.generator)
         asked = torch.randint(0, KINDS, (count, 1), generator=self.generator)
         number = (items == asked).sum(1, keepdim=True).clamp(max=MOST)
-        ask, is_ = torch.full((count, 1), ASK), torch.full((count, 1), IS)
+        ask = torch.full((count, 1), ASK)
+        is_ = torch.full((count, 1), IS)
         tokens = torch.cat([items, ask, asked, is_, FIRST_NUMBER + number], 1)
         weights = torch.zeros(tokens.shape)
         weights[:, -1] = 1
@@ -115,11 +127,13 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
 
     def learned(lr: float, strength: float | None = None) -> dict[str, float]:
         """By adapters that are held back with this strength, which may be 0; by all weights without one."""
-        model, held = copy.deepcopy(base), None
+        model = copy.deepcopy(base)
+        held = None
         if strength is not None:
             adapters = adapt(model, TARGETS, scale.rank, scale.alpha, generator=torch.Generator().manual_seed(seed))
             held = partial(penalty, adapters, fisher, strength) if strength else None
-        steps, batch = scale.adaptation_steps, scale.adaptation_batch
+        steps = scale.adaptation_steps
+        batch = scale.adaptation_batch
         _train(model, Sources(seed).new, steps, batch, lr, held, falling=strength is not None)
         return _judge(model, tests)
 

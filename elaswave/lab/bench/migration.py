@@ -53,7 +53,8 @@ WIDTHS = (256, 384)
 GOAL = 0.8
 SEQUENCE_LENGTH = 8
 SETTLED_STEPS = 3
-START_TIMEOUT_S, VISIT_TIMEOUT_S = 180.0, 300.0
+START_TIMEOUT_S = 180.0
+VISIT_TIMEOUT_S = 300.0
 
 SHARED = (
     "what all of them do before they compute, such as to agree and to plan, takes longer than with cores of their own; "
@@ -104,7 +105,8 @@ def run(arguments: argparse.Namespace) -> Result:
         compare(ranks)
         moves = {name: [rank["moves"][name] for rank in ranks if name in rank["moves"]] for name in CONTENDERS}
         measured = {name: figures(workers) for name, workers in moves.items()}
-        found, label = ratios_of(measured), f"width {width}: "
+        found = ratios_of(measured)
+        label = f"width {width}: "
         result.contenders |= {label + name: metrics for name, metrics in summary(measured).items()}
         result.ratios |= {label + name: values for name, values in found.items()}
         result.targets += [replace(target, name=label + target.name) for target in targets_of(found, data_parallel)]
@@ -148,10 +150,13 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
         """What healthy steps of the same layout take, (moves,), from values of all steps around each move."""
         return np.array([np.median(values[move % LAYOUTS :: LAYOUTS, 2:]) for move in range(len(values))])
 
-    committed, waited_at_end_s = of("committed").max(0), of("waited_at_end_s").max(0)
+    committed = of("committed").max(0)
+    waited_at_end_s = of("waited_at_end_s").max(0)
     steps_s = np.diff(committed)  # (moves, steps) from one commit to the next; a layer moves in the first
     until_s = of("first_forward").max(0) - committed[:, :-1]  # until the last worker computes
-    until_computing_s, healthy_s, state = until_s[:, 0] - usual(until_s), usual(steps_s), of("state_bytes")
+    until_computing_s = until_s[:, 0] - usual(until_s)
+    healthy_s = usual(steps_s)
+    state = of("state_bytes")
     found = {
         "stall_ms": 1e3 * (until_computing_s + waited_at_end_s),
         "until_computing_ms": 1e3 * until_computing_s,
@@ -205,8 +210,11 @@ def config_of(arguments: argparse.Namespace, kind: ZeroLayout, *, background: bo
 def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
     """What every worker of both jobs found, and behind them what one worker does to whom nothing happens."""
     import_compiler()
-    kinds, workers, moves = list(ZeroLayout), arguments.workers, len(CONTENDERS) * arguments.repetitions
-    timeout_s, turns = START_TIMEOUT_S + (1 + moves) * VISIT_TIMEOUT_S, count(1)
+    kinds = list(ZeroLayout)
+    workers = arguments.workers
+    moves = len(CONTENDERS) * arguments.repetitions
+    timeout_s = START_TIMEOUT_S + (1 + moves) * VISIT_TIMEOUT_S
+    turns = count(1)
     with ExitStack() as nodes:
         timeouts = Timeouts.from_settings(config_of(arguments, kinds[0]).elasticity)
         environments = [nodes.enter_context(local_node(f"bench-migration-{kind}", workers, timeouts)) for kind in kinds]
@@ -252,14 +260,18 @@ class _Training:
         return [there, self._move(there["committed"][-1], shifted=False)]
 
     def _move(self, before: float, *, shifted: bool) -> Move:
-        engine, stage, number = self.engine, self.model.stage, self.job.step + 1
-        held, half = stage.held, stage.layers.num_layers // STAGES
+        engine = self.engine
+        stage = self.model.stage
+        number = self.job.step + 1
+        held = stage.held
+        half = stage.layers.num_layers // STAGES
         # all layers cost the same, or as much as gives the second of two stages one more
         stage.layers.weigh([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
         engine.life.rearrange("other costs of layers")
         if stage.held == held:
             raise BenchError("no layer has moved")
-        resumed, waited_s = time.monotonic(), engine.migration.waited_s
+        resumed = time.monotonic()
+        waited_s = engine.migration.waited_s
         committed = [before, *(self.step() for _ in range(1 + SETTLED_STEPS))]
         return {
             "committed": committed,

@@ -79,8 +79,12 @@ class MiniJob:
         script: Sequence[str] = (),  # and its arguments, which every worker runs instead
         variables: Mapping[str, str] | None = None,  # of the workers
     ) -> None:
-        self._starter, self.folder, self._replace = starter, folder, replace
-        self._workers, self._guests, self._suspicion_s = workers, guests, suspicion_s
+        self._starter = starter
+        self.folder = folder
+        self._replace = replace
+        self._workers = workers
+        self._guests = guests
+        self._suspicion_s = suspicion_s
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "config.toml").write_text(config)
         configured = ["-m", module, "--config", str(folder / "config.toml"), "--run.progress", "false", *overrides]
@@ -101,7 +105,8 @@ class MiniJob:
         self._num_nodes += 1
         times = {"suspicion_s": self._suspicion_s, "grace_s": 0.05, "wait_for_workers_s": 30, "start_timeout_s": 60}
         recorder = Recorder((JsonlSink(self.folder, node_id=f"mini{self._num_nodes}"),))
-        timeouts, least = Timeouts(heartbeat_s=0.1, **times), 1 + self._guests
+        timeouts = Timeouts(heartbeat_s=0.1, **times)
+        least = 1 + self._guests
         return _node(self.folder.name, workers, timeouts, recorder, seed=seed, min_nodes=least, folder=self.folder)
 
     def start(self) -> None:
@@ -113,7 +118,8 @@ class MiniJob:
             self.add_node()
 
     def add_node(self) -> int:
-        local_rank, self._free_local_rank = self._free_local_rank, self._free_local_rank + 1
+        local_rank = self._free_local_rank
+        self._free_local_rank = self._free_local_rank + 1
         self._nodes[local_rank] = self._make_node(self.service.address, 1)
         self._nodes[local_rank].start()
         return self.spawn(local_rank)

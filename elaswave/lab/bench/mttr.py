@@ -94,7 +94,8 @@ class Row:
         return f"{self.contender}, {self.blow}, {self.workers} workers, repetition {self.repetition}"
 
     def cells(self) -> list[str]:
-        start, one = [self.contender, str(self.blow), str(self.workers), str(self.repetition)], self.outcome
+        start = [self.contender, str(self.blow), str(self.workers), str(self.repetition)]
+        one = self.outcome
         if one is None:
             return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", ""]
         figures = (one.mttr_s, one.healthy_step_s, one.stall_s, one.cost_s, one.back_s)
@@ -119,7 +120,8 @@ def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     for what, contenders in grouped(rows).items():
         lines = []
         for name, own in contenders.items():
-            metrics, recovered = figures(own), sum(row.outcome is not None for row in own)
+            metrics = figures(own)
+            recovered = sum(row.outcome is not None for row in own)
             told = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", *SEGMENTS)]
             lines.append([name, f"{recovered} of {len(own)}", *(f"{of.median:.3f}" if of else "" for of in told)])
         header = ["medians", "recovered", "MTTR s", "stall s", "cost s", "back s", *SEGMENTS]
@@ -147,7 +149,8 @@ def _table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
 # of one machine, so beyond what was measured the figures are too high rather than too low.
 
 IMAGINED = (64, 128, 256)
-FAULTS, STEPS_APART = 5, 6
+FAULTS = 5
+STEPS_APART = 6
 REPAIRS = 3
 TIMEOUT_S = 240.0
 GROWTH_EXPLAINED = (
@@ -292,7 +295,8 @@ def _rounds(config: Config, arguments: argparse.Namespace, blow: Blow, workers: 
         for name in names[first:] + names[:first]:
             raw = folder / "raw" / f"{name.replace(' ', '-')}-{blow}-{workers}-{repetition}"
             HERE.tell(f"{blow}, {workers} workers, repetition {repetition + 1} of {arguments.repetitions}: {name}")
-            outcome, cannot = None, CONTENDERS[name].cannot.get(blow, "")
+            outcome = None
+            cannot = CONTENDERS[name].cannot.get(blow, "")
             why = cannot
             if not cannot:
                 try:

@@ -25,14 +25,22 @@ from elaswave.lab.bench.result import Measured, Metrics, Result, Spread, Target,
 from elaswave.lab.bench.train import FOR_DEEPSPEED
 from elaswave.state.numerics.threads import flush
 
-EXACT, FAST, BARE = "elaswave exact", "elaswave fast", ", no copies"
-DDP, ZERO, DEEPSPEED, ONE_F_ONE_B = "torch DDP", "torch DDP + ZeRO optimizer", "deepspeed ZeRO-1", "torch 1F1B"
-DDP_LOOP, FSDP_MODEL = "torch DDP, loop", "sharded transformer"
+EXACT = "elaswave exact"
+FAST = "elaswave fast"
+BARE = ", no copies"
+DDP = "torch DDP"
+ZERO = "torch DDP + ZeRO optimizer"
+DEEPSPEED = "deepspeed ZeRO-1"
+ONE_F_ONE_B = "torch 1F1B"
+DDP_LOOP = "torch DDP, loop"
+FSDP_MODEL = "sharded transformer"
 LOOPS = {"ResNet": DDP_LOOP, "transformer": DDP_LOOP, FSDP_MODEL: "torch FSDP2"}
 """What is trained by loops of one's own, and by which rival."""
-GOALS, DDP_GOALS = {EXACT: 1.1, FAST: 1.0}, {EXACT: 1.05, FAST: 0.97}
+GOALS = {EXACT: 1.1, FAST: 1.0}
+DDP_GOALS = {EXACT: 1.05, FAST: 0.97}
 """Most that a step may take, in steps of the best rival and of DDP as it comes, by how the names of ours begin."""
-TUNED, FORMERLY = "tuned ", "flushing "
+TUNED = "tuned "
+FORMERLY = "flushing "
 """Before the name of a rival with ElasWave's settings of a process; and what was there before."""
 KINDS: Mapping[str, tuple[str, Sequence[str]]] = {
     "data parallel": ("", (DDP,)),
@@ -108,7 +116,8 @@ def run(arguments: argparse.Namespace) -> Result:
     for name in {*absent} & {*(arguments.contenders or ())}:
         raise ConfigError("--contenders", name, "is not installed: pip install -e .[bench], or name the others")
     usual = IN_PARTS if arguments.parts else [name for name in CONTENDERS if name not in absent]
-    names, size = arguments.contenders or usual, {"workers": arguments.workers, "steps": arguments.steps}
+    names = arguments.contenders or usual
+    size = {"workers": arguments.workers, "steps": arguments.steps}
     contenders = {name: contender(name, base, arguments.workers, in_parts=arguments.parts) for name in names}
     result = partial(_result, arguments, base, () if arguments.contenders else absent)
     return result(take_turns(contenders, **size, repetitions=arguments.repetitions, result=result))
@@ -158,7 +167,9 @@ def workload(path: str | None) -> Config:
 
 def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Contender:
     """Everything that `take_turns` must know; raises ConfigError if the config cannot be trained in this way."""
-    plain, model, is_ours = name.removeprefix(TUNED), _model_of(name), name.startswith((EXACT, FAST))
+    plain = name.removeprefix(TUNED)
+    model = _model_of(name)
+    is_ours = name.startswith((EXACT, FAST))
     values = base.model_dump(mode="json")
     values["training"]["numerics"] = "exact" if name.startswith(EXACT) else "fast"
     if name.endswith(BARE):
@@ -193,7 +204,9 @@ class _Watched:
 
     def __init__(self, trainer: Trainer, idle_bytes: int) -> None:
         trainer.steps(1)
-        self._trainer, self._idle_bytes, self._done = trainer, idle_bytes, 0
+        self._trainer = trainer
+        self._idle_bytes = idle_bytes
+        self._done = 0
         self._first_loss = trainer.figures()["loss"]
         trainers.HERE.take(1)
 
@@ -203,7 +216,8 @@ class _Watched:
         self._trainer.steps(count)
 
     def figures(self) -> dict[str, float | None]:
-        parts, self._done = trainers.HERE.take(self._done), 0
+        parts = trainers.HERE.take(self._done)
+        self._done = 0
         told = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts
         peak_mib = (trainers.peak_bytes() - self._idle_bytes) / 2**20
         return {"peak_mib": peak_mib, **told, "first_loss": self._first_loss}
@@ -238,7 +252,8 @@ def targets_of(measured: Measured, ratios: Mapping[str, Spread]) -> list[Target]
     for kind, rivals in RIVALS.items():
         present = [name for name in rivals if name in measured]
         for ours in (name for name in OURS[kind] if name in measured and present):
-            fastest, exactness = best(measured, present, "step_ms"), EXACT if ours.startswith(EXACT) else FAST
+            fastest = best(measured, present, "step_ms")
+            exactness = EXACT if ours.startswith(EXACT) else FAST
             goals = {fastest: GOALS} | {name: DDP_GOALS for name in present if name in PLAIN_DDP}
             for rival, most in goals.items():
                 ratio = f"{ours} / {rival}, step_ms"

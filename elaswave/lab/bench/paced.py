@@ -25,7 +25,8 @@ class Blocks:
     """
 
     def __init__(self, layers: int, width: int, layer_s: float) -> None:
-        self._layers, self._make = layers, partial(Block, width, layer_s)
+        self._layers = layers
+        self._make = partial(Block, width, layer_s)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence, width) -> the same."""
@@ -78,7 +79,8 @@ class Block(nn.Module):
 
 class _Clock:
     def __init__(self, layer_s: float) -> None:
-        self._layer_s, self._began_s = layer_s, 0.0
+        self._layer_s = layer_s
+        self._began_s = 0.0
 
     def begin(self) -> None:
         self._began_s = time.monotonic()
@@ -109,7 +111,8 @@ class _Border(torch.autograd.Function):
 
 # What `elaswave bench soak` trains: layers that mostly sleep, so that eight workers share two cores; the same awake.
 
-WIDTH, SEQUENCE_LENGTH = 64, 8
+WIDTH = 64
+SEQUENCE_LENGTH = 8
 
 
 class Sleepy(Blocks):

@@ -16,7 +16,8 @@ from elaswave.lab.continual.classp import CLASSP
 from elaswave.lab.continual.ewc import EWC, mean_squares
 from elaswave.lab.continual.tasks import STREAMS, Stream, Task, scores
 
-EXACT, BATCH_MEAN = "exact", "batch_mean"
+EXACT = "exact"
+BATCH_MEAN = "batch_mean"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,9 +55,15 @@ def state_multiple(setting: Setting, tasks: int) -> int:
     return own + (2 if setting.online else 2 * (tasks - 1))
 
 
-SGD, ADAM, ADAGRAD = "SGD", "Adam", "AdaGrad"
-CLASSP_1, CLASSP_2, CLASSP_FREE = "CLASSP, p = 1", "CLASSP, p = 2", "CLASSP, p = 1, threshold 0"
-EWC_SEPARATE, EWC_ADAM, EWC_ONLINE = "EWC, separate", "EWC, separate, Adam", "EWC, online"
+SGD = "SGD"
+ADAM = "Adam"
+ADAGRAD = "AdaGrad"
+CLASSP_1 = "CLASSP, p = 1"
+CLASSP_2 = "CLASSP, p = 2"
+CLASSP_FREE = "CLASSP, p = 1, threshold 0"
+EWC_SEPARATE = "EWC, separate"
+EWC_ADAM = "EWC, separate, Adam"
+EWC_ONLINE = "EWC, online"
 EWC_BATCH = "EWC, separate, batch-mean Fisher"
 FORGETFUL = "CLASSP, sums lost at each switch"
 
@@ -150,7 +157,8 @@ def follow(
     """
     made = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
     tasks = [_stacked(at) for at in zip(*(made[seed] for seed in seeds), strict=True)]
-    learner, orders = make(tasks), [np.random.default_rng([4, seed]) for seed in seeds]
+    learner = make(tasks)
+    orders = [np.random.default_rng([4, seed]) for seed in seeds]
     untrained = [_accuracies(learner, task) for task in tasks]
     rows = []
     for number, task in enumerate(tasks):
@@ -202,7 +210,8 @@ def train(stream: Stream, setting: Setting, seeds: Sequence[int]) -> list[Run]:
 
 class Perceptrons:
     def __init__(self, setting: Setting, weights: dict[str, nn.Parameter], first_task_steps: int) -> None:
-        self._setting, self._weights = setting, weights
+        self._setting = setting
+        self._weights = weights
         self._optimizer = make_optimizer(setting, weights.values(), first_task_steps)
         self._springs = None if setting.strength is None else EWC(setting.strength, online=setting.online)
 
@@ -299,7 +308,8 @@ def _exact(weights: Mapping[str, Tensor], x: Tensor) -> dict[str, Tensor]:
 # Chooses settings on seeds that are not judged on: many are tried on a few, and the best of them on more, since the
 # best of many on few seeds is partly the luckiest.
 
-TUNING_SEEDS, FINAL_SEEDS = range(4), range(4, 20)
+TUNING_SEEDS = range(4)
+FINAL_SEEDS = range(4, 20)
 RATES = (0.3, 0.55, 1.0, 1.8, 3.3)  # every setting is tried with its learning rate multiplied by each
 FINALISTS = 4
 

@@ -22,7 +22,9 @@ COST_SPREAD = 0.1  # costs of layers differ by so much in both directions
 CLOCKS = ClockOptions(range_mhz=tuple(range(500, 1201, 10)), profile=ClockProfile(nominal_mhz=1000))
 GOALS_MS = {100_000: 10.0, 1_000_000: 50.0}
 BALANCE_GOAL = 0.95
-WHOLE, FLUID, DROP = "whole cuts", "fluid cuts", "drop replicas"
+WHOLE = "whole cuts"
+FLUID = "fluid cuts"
+DROP = "drop replicas"
 OBJECTS_MAX = 96  # workers up to which `make_plan`, with an object for every leg, is measured too
 
 
@@ -75,9 +77,11 @@ def run(arguments: argparse.Namespace) -> Result:
     for repetition in range(-1, arguments.repetitions):  # the first one is not counted: modules and caches are cold
         HERE.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
         for name, what, call in [(name, what, call) for name, each in calls.items() for what, call in each.items()]:
-            start, cpu_s = time.perf_counter(), time.process_time()
+            start = time.perf_counter()
+            cpu_s = time.process_time()
             call()
-            wall_s, cpu_s = time.perf_counter() - start, time.process_time() - cpu_s
+            wall_s = time.perf_counter() - start
+            cpu_s = time.process_time() - cpu_s
             if repetition >= 0:
                 times[name].setdefault(f"{what}_ms", []).append(1e3 * wall_s)
                 times[name].setdefault(f"{what}_cpu_ms", []).append(1e3 * cpu_s)
@@ -85,9 +89,11 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, float]], measured: Measured) -> Result:
-    contenders, targets = summary(complete(measured)), []
+    contenders = summary(complete(measured))
+    targets = []
     for grid in GRIDS:
-        shares, metrics = balances[str(grid)], contenders[str(grid)]
+        shares = balances[str(grid)]
+        metrics = contenders[str(grid)]
         metrics |= {f"share_of_bound, {policy}": spread([share]) for policy, share in shares.items()}
         if grid.ranks in GOALS_MS:
             targets.append(at_most(f"whole plan, {grid}, ms", metrics["plan_ms"].median, GOALS_MS[grid.ranks]))
@@ -119,7 +125,9 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
 
 def balance(grid: Grid) -> dict[str, float]:
     """Policy -> work per live worker over that of the busiest one."""
-    alive, profile, micro_batches = grid.alive(), grid.profile(), grid.num_micro_batches
+    alive = grid.alive()
+    profile = grid.profile()
+    micro_batches = grid.num_micro_batches
     ideal = bound(profile.costs, int(alive.sum()), micro_batches)
     counts = np.array([alive[stage :: grid.stages].sum() for stage in range(grid.stages)], np.int64)
     whole = plan_at_scale(alive, grid.stages, profile, micro_batches, use_fluid=False)
@@ -129,7 +137,9 @@ def balance(grid: Grid) -> dict[str, float]:
 
 
 def _calls(grid: Grid) -> dict[str, Callable[[], object]]:
-    alive, profile, micro_batches = grid.alive(), grid.profile(), grid.num_micro_batches
+    alive = grid.alive()
+    profile = grid.profile()
+    micro_batches = grid.num_micro_batches
     counts = [int(alive[stage :: grid.stages].sum()) for stage in range(grid.stages)]
     whole_plan = partial(plan_at_scale, alive, grid.stages, profile, micro_batches, dvfs=CLOCKS)
     calls: dict[str, Callable[[], object]] = {
@@ -139,7 +149,8 @@ def _calls(grid: Grid) -> dict[str, Callable[[], object]]:
         "legs_of_a_micro_batch": partial(whole_plan().legs, micro_batches * 2 // 3),
     }
     if grid.ranks <= OBJECTS_MAX:
-        replicas, dead = grid.ranks // grid.stages, np.flatnonzero(~alive).tolist()
+        replicas = grid.ranks // grid.stages
+        dead = np.flatnonzero(~alive).tolist()
         full = pipeline.Grid(replicas=replicas, stages=grid.stages, layers=grid.layers, micro_batches=micro_batches)
         calls["make_plan"] = partial(make_plan, full.config(Schedule.SPLIT), None, full.view(dead), profile)
     return calls

@@ -20,7 +20,9 @@ from elaswave.lab.simulator.workload import Workload
 # differ. Bamboo, Varuna and Unicron are left out: they publish ratios without a set-up that could be simulated.
 
 LOST = (7,)  # a node of the paper's grid; every other one gives the same
-LLAMA_DAYS, LLAMA_DEVICES, LLAMA_INTERRUPTIONS = 54, 16384, 419
+LLAMA_DAYS = 54
+LLAMA_DEVICES = 16384
+LLAMA_INTERRUPTIONS = 419
 LLAMA_MTBF_H = LLAMA_DEVICES * LLAMA_DAYS * 24 / LLAMA_INTERRUPTIONS  # hours between failures of one device
 TENSOR_PARALLEL = 8
 
@@ -39,7 +41,8 @@ class Published:
 
 def whole_cuts_over(rival: str) -> float:
     """Throughput of whole cuts under 1F1B, which is ElasWave as far as it is known, over a rival's."""
-    config, profile = PAPER.config(Schedule.ONE_F_ONE_B, fluid=False), PAPER.profile()
+    config = PAPER.config(Schedule.ONE_F_ONE_B, fluid=False)
+    profile = PAPER.profile()
     plan = POLICIES["elaswave"].make_plan(config, PAPER.view(), PAPER.view(LOST, epoch=2), profile)
     found = compare(PAPER, LOST, Schedule.ONE_F_ONE_B, policies={rival: POLICIES[rival]})
     return throughput(plan, config, profile) / found[rival].throughput
@@ -70,19 +73,23 @@ def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
 
 def effective_time(policy: str, devices: int, days: float, **costs: Any) -> float:
     """Share of the time in which something was done that counts, in pipelines that fail as often as Llama 3's."""
-    workers, hours = devices // TENSOR_PARALLEL, 24 * days
+    workers = devices // TENSOR_PARALLEL
+    hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
     work = Workload(profile=grid.profile(), stages=16, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B)
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
     drawn = failures(cluster, hours, np.random.default_rng(0))
     pays = {policy: replace(COSTS[policy], **costs)}
     account = live(cluster, Job(work=work, step_s=10.0), drawn, hours, Timeouts(), pays)[policy]
-    moving, gained = max(0.0, 1 - account.stopped_s / (hours * HOUR_S)), account.done_s + account.again_s
+    moving = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
+    gained = account.done_s + account.again_s
     return moving * account.done_s / gained if gained else 0.0
 
 
-ELASWAVE, LLAMA = "https://arxiv.org/abs/2510.00606", "https://arxiv.org/abs/2407.21783"
-RECYCLE, FT_HSDP = "https://arxiv.org/abs/2405.14009", "https://arxiv.org/abs/2602.00277"
+ELASWAVE = "https://arxiv.org/abs/2510.00606"
+LLAMA = "https://arxiv.org/abs/2407.21783"
+RECYCLE = "https://arxiv.org/abs/2405.14009"
+FT_HSDP = "https://arxiv.org/abs/2602.00277"
 TORCHFT = "https://pytorch.org/blog/fault-tolerant-llama-training-with-2000-synthetic-failures-every-15-seconds-and-no-checkpoints-on-crusoe-l40s/"
 
 FIGURES = (

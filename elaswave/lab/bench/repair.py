@@ -29,9 +29,12 @@ from elaswave.links.mesh import Mesh
 
 GRIDS = {4: (4, 1), 8: (4, 2), 16: (4, 4), 32: (8, 4)}
 """Ranks -> (data-parallel size, pipeline stages); rank = pipeline * stages + stage."""
-EDIT, EDIT_TCP = "edit", "edit over TCP"
-PARTIAL, PARTIAL_BARE = "partial rebuild (new_group)", "partial rebuild (bare ProcessGroupGloo)"
-FULL, FULL_LAZY = "full rebuild", "full rebuild (TORCH_GLOO_LAZY_INIT=1)"
+EDIT = "edit"
+EDIT_TCP = "edit over TCP"
+PARTIAL = "partial rebuild (new_group)"
+PARTIAL_BARE = "partial rebuild (bare ProcessGroupGloo)"
+FULL = "full rebuild"
+FULL_LAZY = "full rebuild (TORCH_GLOO_LAZY_INIT=1)"
 CONTENDERS = (EDIT, EDIT_TCP, PARTIAL, PARTIAL_BARE, FULL, FULL_LAZY)
 LAZY = "TORCH_GLOO_LAZY_INIT"
 ELEMENTS = 1024
@@ -52,7 +55,8 @@ def groups_of(size: int) -> Groups:
 
 def build_groups(store: Store, prefix: str, rank: int, alive: Sequence[int], groups: Groups) -> dict[str, ProcessGroup]:
     """Initialize torch.distributed among `alive` and create all groups; returns this rank's of more than one member."""
-    position, timeout = {member: index for index, member in enumerate(alive)}, timedelta(seconds=TIMEOUT_S)
+    position = {member: index for index, member in enumerate(alive)}
+    timeout = timedelta(seconds=TIMEOUT_S)
     where = {"store": PrefixStore(prefix, store), "rank": position[rank], "world_size": len(alive)}
     dist.init_process_group("gloo", timeout=timeout, **where)
     made = {name: dist.new_group([position[one] for one in of if one in position]) for name, of in groups.items()}
@@ -84,7 +88,9 @@ class Contestant:
 
     def __init__(self, me: Rank, port: int) -> None:
         torch.set_num_threads(1)
-        self.me, self.lost, self.groups = me, me.size - 1, groups_of(me.size)
+        self.me = me
+        self.lost = me.size - 1
+        self.groups = groups_of(me.size)
         self.survivors = {name: [one for one in of if one != self.lost] for name, of in self.groups.items()}
         self.repaired = {name: of for name, of in self.survivors.items() if self.lost in self.groups[name]}
         self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
@@ -121,7 +127,8 @@ class Contestant:
         for group in mine:
             if group in self.repaired:
                 all_reduce(group, tensors[group])
-        repaired_s, cpu_s = time.monotonic() - start, time.process_time() - cpu_s
+        repaired_s = time.monotonic() - start
+        cpu_s = time.process_time() - cpu_s
         start = self._meet_later()
         for group in mine:
             if group not in self.repaired:
@@ -140,7 +147,8 @@ class Contestant:
     def _rebuilt(self, name: str) -> None:
         """Repair a world of torch's that has been used and still contains the lost rank."""
         os.environ[LAZY] = str(int(name == FULL_LAZY))  # gloo reads it when it makes a device
-        rank, everyone = self.me.rank, range(self.me.size)
+        rank = self.me.rank
+        everyone = range(self.me.size)
         first, second = (f"attempt-{next(self._numbers)}" for _ in range(2))
         groups: dict[str, Any] = {**build_groups(self.store, first, rank, everyone, self.groups)}
         for group in self.order:
@@ -202,14 +210,16 @@ def mesh(me: Rank, transport: Transport) -> Mesh:
 
 def world(me: Rank, transport: Transport) -> Mesh:
     """The same with a group of all ranks, `world`."""
-    made, ids = mesh(me, transport), tuple(map(worker_id, range(me.size)))
+    made = mesh(me, transport)
+    ids = tuple(map(worker_id, range(me.size)))
     made.edit(1, dict(zip(ids, me.exchange(made.address), strict=True)), {"world": GroupSpec(ids)})
     return made
 
 
 def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
     """Contender -> metric -> one value per repetition, milliseconds; the slowest survivor's."""
-    port, found = free_port(), {}
+    port = free_port()
+    found = {}
     survivors = run_ranks(size, lambda me: Contestant(me, port).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
         repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)

@@ -143,7 +143,8 @@ def as_table(result: Result) -> RenderableType:
         rows = [(name, str(values)) for name, values in result.ratios.items()]
         parts.append(_table("ratios of paired repetitions", ("ratio", "value"), rows))
     if result.targets:
-        met, shown = {True: "yes", False: "[bold]no[/bold]"}, {HOLDS: lambda value: ""}
+        met = {True: "yes", False: "[bold]no[/bold]"}
+        shown = {HOLDS: lambda value: ""}
         rows = [
             (t.name, "-" if t.value is None else shown.get(t.goal, _digits)(t.value), t.goal, met[t.met])
             for t in result.targets
@@ -209,7 +210,8 @@ class Progress:
         self.so_far: Callable[[], Result] | None = None
 
     def begin(self, out: TextIO) -> None:
-        self._out, self.so_far = out, None
+        self._out = out
+        self.so_far = None
         self._begun_s = self._clock.monotonic()
         self._paid_s = self._begun_s - LINES * EVERY_S
 

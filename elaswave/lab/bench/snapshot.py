@@ -62,7 +62,8 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
 
 class Sender(OwnTrainer):
     def figures(self) -> dict[str, float | None]:
-        held, settings = layers_of(self.job).holding, self.job.member.config.snapshot
+        held = layers_of(self.job).holding
+        settings = self.job.member.config.snapshot
         state_bytes = held.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
         sent_bytes = state_bytes + 4 * held.optimizer.num_elements  # and the gradient
         return {"sent_per_worker_mib": sent_bytes * min(settings.copies, held.layout.num_shards - 1) / 2**20}
@@ -74,5 +75,6 @@ def contenders(base: Config) -> dict[str, Config]:
     for mode in SnapshotMode:
         settings |= {f"{mode}, 1 copy": {"copies": 1, "mode": mode}, f"{mode}, 2 copies": {"copies": 2, "mode": mode}}
     values = base.model_dump(mode="json")
-    values["training"]["steps"], values["elasticity"]["spares"] = 1_000_000, 0
+    values["training"]["steps"] = 1_000_000
+    values["elasticity"]["spares"] = 0
     return {name: from_mapping({**values, "snapshot": values["snapshot"] | own}) for name, own in settings.items()}

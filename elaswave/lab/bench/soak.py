@@ -35,7 +35,8 @@ from elaswave.run.monitor.history import history_build
 from elaswave.run.monitor.recoveries import Recovery, recoveries
 from elaswave.run.monitor.state import RunState
 
-NODES, WORKERS = 2, 4
+NODES = 2
+WORKERS = 4
 STEPS = 10_000_000
 LEASE_S = 2.0
 RECOVERY_S = 0.2  # about what one takes; in this time a second worker may be lost
@@ -46,11 +47,15 @@ SAMPLE_S = 2.0
 SETTLED = 60
 """Recoveries after which a process has met every size of buffer that it needs, and the interpreter's own caches, which
 keep names of attributes and tuples for later, are nearly full."""
-RECOVERIES, KIB_PER_RECOVERY = 300, 4.0
+RECOVERIES = 300
+KIB_PER_RECOVERY = 4.0
 REFERENCE_TIMEOUT_S = 600.0
 
 
-AGAIN, FREEZE, LEAVE, PAUSE = "kill again", "freeze", "leave", "pause node"
+AGAIN = "kill again"
+FREEZE = "freeze"
+LEAVE = "leave"
+PAUSE = "pause node"
 HAVOC = {
     "kill": (50, 1, signal.SIGKILL),
     "kill two": (15, 2, signal.SIGKILL),  # at once
@@ -110,11 +115,13 @@ _ELASTICITY |= {"heartbeat_s": 0.1, "suspicion_s": LEASE_S}
 
 def _soak(job: "SoakJob", arguments: argparse.Namespace, chance: random.Random, counts: dict[str, int]) -> int:
     """Hurt the job until the time is up, and count what is done; returns the pid of the worker that was spared."""
-    seconds, spared = 60 * arguments.minutes, job.members[max(job.members)]
+    seconds = 60 * arguments.minutes
+    spared = job.members[max(job.members)]
     deadline = Deadline(seconds)
     while not deadline.passed():
         pause = Deadline(arguments.every)
-        last_act, home = deadline.left_s() < LAST_ACT * seconds, job.node_of(spared)
+        last_act = deadline.left_s() < LAST_ACT * seconds
+        home = job.node_of(spared)
         ranks = sorted(rank for rank, pid in job.members.items() if last_act or pid != spared)
         what = chance.choices(list(HAVOC), [weight for weight, _, _ in HAVOC.values()])[0]
         victims = chance.sample(ranks, HAVOC[what][1])
@@ -143,16 +150,21 @@ class SoakJob:
     """
 
     def __init__(self, folder: Path, started: Processes, words: Sequence[str], variables: Mapping[str, str]) -> None:
-        self._words, self._variables = words, variables
-        self.folder, self._started, self._port = folder, started, launch_settings.free_port()
+        self._words = words
+        self._variables = variables
+        self.folder = folder
+        self._started = started
+        self._port = launch_settings.free_port()
         self.node_of = started.starter_of
         self.nodes: list[str] = []
         self._numbers = iter(range(10**6))
-        self._follower, self._state = Follower(folder), RunState()
+        self._follower = Follower(folder)
+        self._state = RunState()
         self._recorder = Recorder((JsonlSink(folder, node_id="soak"),), {"pid": os.getpid()})
         self._commits: dict[int, list[float]] = {}
         self._view_t = self._sample_at = 0.0
-        self._seen, self._epochs = set[int](), set[int]()
+        self._seen = set[int]()
+        self._epochs = set[int]()
         self.digests: dict[int, str] = {}
         self.mismatches: set[int] = set()
         self.events: list[Mapping[str, Any]] = []
@@ -250,7 +262,8 @@ class SoakJob:
 
     def strike(self, what: str, ranks: Sequence[int], node: str, chance: random.Random) -> None:
         """Do it to these workers, or to a whole node, and wait until the job is whole again."""
-        since, members = SYSTEM.wall(), self.members
+        since = SYSTEM.wall()
+        members = self.members
         victims = {rank: members[rank] for rank in ranks}
         if not ranks:
             victims = {rank: pid for rank, pid in members.items() if self.node_of(pid) == node}
@@ -314,7 +327,8 @@ def _result(
     oldest: dict[str, dict[str, float]] = {}
     for _, each in groupby(sorted(job.samples, key=itemgetter("pid")), itemgetter("pid")):
         samples = list(each)
-        grown, role = growth(samples, SETTLED), f"oldest {samples[0]['role']}"
+        grown = growth(samples, SETTLED)
+        role = f"oldest {samples[0]['role']}"
         if grown and grown["recoveries_lived_through"] >= oldest.get(role, grown)["recoveries_lived_through"]:
             oldest[role] = grown
     for name, of in oldest.items():

@@ -25,7 +25,9 @@ from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios
 from elaswave.lab.continual.ewc import EWC, mean_squares
 from elaswave.lab.continual.tasks import scikit_learn
 
-SIDE, PIXELS, DIGITS = 8, 64, 10
+SIDE = 8
+PIXELS = 64
+DIGITS = 10
 RESTYLED: Mapping[str, Callable[[Tensor], Tensor]] = {
     "plain": lambda images: images,
     "inverted": lambda images: 1 - images,
@@ -34,7 +36,8 @@ RESTYLED: Mapping[str, Callable[[Tensor], Tensor]] = {
 }
 STYLES = tuple(RESTYLED)
 ANY = "digit"  # the word for whatever digit it is
-WIDTH, NOISE = 64, 16
+WIDTH = 64
+NOISE = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,7 +73,8 @@ class SmallEncoders(nn.Module):
             *(nn.Conv2d(1, 16, 3, padding=1), nn.ReLU(), nn.Conv2d(16, 32, 3, 2, 1), nn.ReLU(), nn.Flatten()),
             *(nn.Linear(512, 128), nn.ReLU(), nn.Linear(128, WIDTH)),
         )
-        self.style, self.digit = nn.Embedding(len(STYLES) + 1, 32), nn.Embedding(DIGITS + 1, 32)
+        self.style = nn.Embedding(len(STYLES) + 1, 32)
+        self.digit = nn.Embedding(DIGITS + 1, 32)
         self.text = nn.Sequential(nn.Linear(64, 128), nn.ReLU(), nn.Linear(128, WIDTH))
 
     def images(self, images: Tensor) -> Tensor:
@@ -169,7 +173,8 @@ def relation_loss(source: Tensor, adapted: Tensor) -> Tensor:
 
 NUDGE = 1e-3
 """An adapted generator begins a little beside its source: where they are equal, no direction has a gradient."""
-CLIP_NORM, FISHER_SAMPLES = 1.0, 200
+CLIP_NORM = 1.0
+FISHER_SAMPLES = 200
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -204,7 +209,9 @@ class Restyling:
         generator: torch.Generator,
     ) -> None:
         """`generator` draws latents at which it is measured how much each weight matters."""
-        self._source, self._encoders, self._objective = source, encoders, objective
+        self._source = source
+        self._encoders = encoders
+        self._objective = objective
         self._texts, self._springs = wording.changes, EWC(2 * objective.elastic)  # the paper's penalty has no half
         if objective.elastic:
             latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
@@ -279,7 +286,10 @@ def make_world(seed: int, scale: Scale) -> World:
     generator = torch.Generator().manual_seed(seed)
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        encoders, source, style_judge, digit_judge = SmallEncoders(), SmallGenerator(), _judge(4), _judge(DIGITS)
+        encoders = SmallEncoders()
+        source = SmallGenerator()
+        style_judge = _judge(4)
+        digit_judge = _judge(DIGITS)
         critic = _judge(1, hidden=2)
     pictures = Pictures()
     _learn_words(encoders, pictures, scale.encoder_steps, generator)
@@ -301,7 +311,8 @@ def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
     try:
         tensors = load_file(path)
         with torch.random.fork_rng(devices=[]):
-            encoders, source = SmallEncoders(), SmallGenerator()
+            encoders = SmallEncoders()
+            source = SmallGenerator()
         before, changes, loss = (tensors.pop(f"wording.{name}") for name in ("before", "changes", "loss"))
         nn.ModuleDict({"encoders": encoders, "source": source}).requires_grad_(False).load_state_dict(tensors)
     except (OSError, SafetensorError, RuntimeError, KeyError) as error:
@@ -359,11 +370,13 @@ def _judge(classes: int, hidden: int = 1) -> nn.Module:
 
 # A generator of plain digits learns to make thick ones from words alone: the parts of its objective, one by one.
 
-STEPS, JUDGED = 400, 1000
+STEPS = 400
+JUDGED = 1000
 STYLE = "thick"
 VARIATIONS = 6
 
-DIRECTION, FULL = "direction alone", "moments, springs and relations"
+DIRECTION = "direction alone"
+FULL = "moments, springs and relations"
 LITERAL = "moments as printed"
 OBJECTIVES: Mapping[str, Objective] = {
     DIRECTION: Objective(moments=False, elastic=0.0, relation=0.0),
@@ -382,7 +395,8 @@ def run(
 
     Returns objective, or "source" -> how its images look; and what the loss of the text's variations came to.
     """
-    world, generator = make_world(seed, scale), torch.Generator().manual_seed(seed)
+    world = make_world(seed, scale)
+    generator = torch.Generator().manual_seed(seed)
     wording = find_wording(world.encoders, f"{STYLES[0]} {ANY}", f"{STYLE} {ANY}", generator, count=VARIATIONS)
     if keep:
         save(world, wording, keep)

@@ -21,7 +21,8 @@ if TYPE_CHECKING:  # needs torch
 SEED = 0
 OURS = "elaswave"
 RIVALS = ("oobleck", "recycle", "restart", "torchft")
-BOUND_GOAL, PAPER_BOUND_GOAL = 0.95, 0.97
+BOUND_GOAL = 0.95
+PAPER_BOUND_GOAL = 0.97
 PAPER_GOALS = {"torchft": 1.7, "recycle": 1.5}  # at the paper's grid: throughput over that of a rival
 LARGE_RANKS = 1000  # grids from here on are simulated for a single draw of lost ranks
 
@@ -143,7 +144,8 @@ def emulation_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Ta
 def targets_of(case: Case, result: Result) -> Iterator[Target]:
     """What is promised of one case: near the bound in every draw, and no rival ahead in any."""
     paper = case.grid == PAPER
-    goal, share = PAPER_BOUND_GOAL if paper else BOUND_GOAL, result.contenders[f"{OURS}, {case}"]["share_of_bound"]
+    goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL
+    share = result.contenders[f"{OURS}, {case}"]["share_of_bound"]
     yield at_least(f"share of the bound, {case}", share.min, goal)
     for rival in RIVALS:
         ratio = f"{OURS} / {rival}, {case}"

@@ -30,7 +30,8 @@ from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
 from elaswave.run.events import StepPart
 
-WIDTH, SEQUENCE = 16, 4
+WIDTH = 16
+SEQUENCE = 4
 """Of the smallest layers that are whole: what is computed does not matter here, who computes it does."""
 STAMP_BYTES = 8
 TIMEOUT_S = 300.0
@@ -88,7 +89,8 @@ def emulate(
         return found
 
     survivors = max((len(plan.worker_ids) for _, _, plan in jobs.values()), default=0)
-    ranks, found = run_ranks(survivors, body, TIMEOUT_S), {}
+    ranks = run_ranks(survivors, body, TIMEOUT_S)
+    found = {}
     for name, (policy, config, plan) in jobs.items():
         losses = {number: loss for rank in ranks for number, loss in rank[name]["losses"].items()}
         tries = zip(*(rank[name]["tries"] for rank in ranks), strict=True)
@@ -107,7 +109,8 @@ def _tries(
 ) -> dict[str, Any]:
     """Losses that this member has found; and per try the time of a step of all members, and this one's overshoot."""
     policy, config, plan = job
-    stage, mine = _stage(grid, config), [bucket for bucket in plan.buckets if me.rank in bucket.members]
+    stage = _stage(grid, config)
+    mine = [bucket for bucket in plan.buckets if me.rank in bucket.members]
     stage.hold(plan.layers[me.rank], [bucket.units for bucket in mine], 0)
     for unit in stage.weights.buckets.units:
         stage.weights.put(unit, stage.layers.initial(unit), 0)
@@ -117,7 +120,8 @@ def _tries(
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
     for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # links are opened in the first
-        group, ends = TimedGroup(real, machine.message, profile.costs, pace_s, me.meet()), list[float]()
+        group = TimedGroup(real, machine.message, profile.costs, pace_s, me.meet())
+        ends = list[float]()
         group.begin(operations)
         for step in range(1, (REPEATS if policy.staggered else 1) + 1):
             if ends:
@@ -142,7 +146,10 @@ class TimedGroup:
 
     def __init__(self, group: Group, message: float, costs: Sequence[float], unit_s: float, zero_s: float) -> None:
         self.planned = self.taken = self._now = 0.0
-        self._group, self._message, self._unit_s, self._zero_s = group, message, unit_s, zero_s
+        self._group = group
+        self._message = message
+        self._unit_s = unit_s
+        self._zero_s = zero_s
         self._total = list(accumulate(costs, initial=0.0))
         self._stops: dict[tuple[int, int], int] = {}
 
@@ -151,7 +158,8 @@ class TimedGroup:
 
     @contextmanager
     def span(self, part: StepPart, *, micro_batch: int, layer: int, **rest: int) -> Iterator[None]:
-        begin, amount = self.clock(), self._total[self._stops[micro_batch, layer]] - self._total[layer]
+        begin = self.clock()
+        amount = self._total[self._stops[micro_batch, layer]] - self._total[layer]
         yield
         self.until(begin + amount)
         self.planned += amount
@@ -171,7 +179,8 @@ class TimedGroup:
     def gather(self, value: float, members: Iterable[int], me: int) -> float:
         """The largest value of these members, who all ask each other."""
         others = sorted(set(members) - {me})
-        mine, room = torch.tensor([value], dtype=torch.float64), torch.empty(len(others), 1, dtype=torch.float64)
+        mine = torch.tensor([value], dtype=torch.float64)
+        room = torch.empty(len(others), 1, dtype=torch.float64)
         handles = [self._group.irecv(one, other, SHARE_TAG) for one, other in zip(room, others, strict=True)]
         handles += [self._group.isend(mine, other, SHARE_TAG) for other in others]
         self._group.wait(handles)
@@ -204,4 +213,7 @@ class _Stamped(Handle):
 
     def __init__(self, tensor: torch.Tensor, room: torch.Tensor, inner: Handle) -> None:
         super().__init__(inner.peer)
-        self.tensor, self.room, self.inner, self.done = tensor, room, inner, True
+        self.tensor = tensor
+        self.room = room
+        self.inner = inner
+        self.done = True

@@ -55,10 +55,13 @@ class Worker:
         from elaswave.lab.bench.workload import Workload
         from elaswave.run.event_files import JsonlSink
 
-        self.told, self.workload, self.folder = told, Workload(from_mapping(told["config"])), Path(told["folder"])
+        self.told = told
+        self.workload = Workload(from_mapping(told["config"]))
+        self.folder = Path(told["folder"])
         self.rank = int(told.get("rank", os.environ.get("RANK", "0")))
         self.micro_batches = self.workload.share(self.rank, int(told.get("world", os.environ.get("WORLD_SIZE", "1"))))
-        self.timeout, self.every_steps = timedelta(milliseconds=told.get("timeout_ms", 0)), told.get("every_steps", 1)
+        self.timeout = timedelta(milliseconds=told.get("timeout_ms", 0))
+        self.every_steps = told.get("every_steps", 1)
         self._sink = JsonlSink(self.folder, node_id=f"slot-{self.rank}")
 
     def log(self, step: int, begun: float) -> None:
@@ -82,7 +85,8 @@ def deepspeed(worker: Worker) -> None:
     from elaswave.lab.bench.trainers import deepspeed_engine, import_deepspeed
 
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
-    folder, universal = worker.folder / CHECKPOINTS, worker.told.get("universal", False)
+    folder = worker.folder / CHECKPOINTS
+    universal = worker.told.get("universal", False)
     engine = deepspeed_engine(worker.workload, len(worker.micro_batches), universal=universal)
     if (folder / ("latest_universal" if universal else "latest")).exists():
         engine.load_checkpoint(str(folder))
@@ -97,7 +101,8 @@ def engine(worker: Worker) -> None:
     from elaswave.integrations.deepspeed import elastic
     from elaswave.lab.bench.trainers import import_deepspeed, settings
 
-    workload, config = worker.workload, worker.workload.config
+    workload = worker.workload
+    config = worker.workload.config
 
     def build(given: dict[str, Any]) -> Any:
         model = workload.new_model()
@@ -121,7 +126,8 @@ def loop(worker: Worker, *, sharded: bool = False) -> None:
 
     import elaswave as ew
 
-    workload, config = worker.workload, worker.workload.config
+    workload = worker.workload
+    config = worker.workload.config
     numbers = DataLoader(TensorDataset(torch.arange(config.micro_batches)))  # of the micro-batches of a step
 
     with ew.join(config) as job:
@@ -143,7 +149,9 @@ def restart(worker: Worker) -> None:
 
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = DistributedDataParallel(worker.workload.model)
-    optimizer, done, path = worker.workload.optimizer(model), 0, worker.folder / "checkpoint.pt"
+    optimizer = worker.workload.optimizer(model)
+    done = 0
+    path = worker.folder / "checkpoint.pt"
     if path.exists():
         done, weights, moments = torch.load(path, weights_only=True)
         model.module.load_state_dict(weights)
@@ -169,7 +177,8 @@ def fsdp(worker: Worker) -> None:
 
     dist.init_process_group("gloo", timeout=worker.timeout)
     model = worker.workload.shard()
-    optimizer, folder = worker.workload.optimizer(model, fused=True), worker.folder / CHECKPOINTS
+    optimizer = worker.workload.optimizer(model, fused=True)
+    folder = worker.folder / CHECKPOINTS
     done = max((int(path.parent.name) for path in folder.glob("*/.metadata")), default=0)  # written last
     if done:
         weights, moments = get_state_dict(model, optimizer)
@@ -227,7 +236,8 @@ def lighthouse() -> None:
     """Serve torchft's groups until killed; the address goes into a file, whole or not at all."""
     from torchft.coordination import LighthouseServer
 
-    path, settings = Path(sys.argv[2]), json.loads(sys.argv[3])
+    path = Path(sys.argv[2])
+    settings = json.loads(sys.argv[3])
     server = LighthouseServer(bind="[::]:0", min_replicas=1, **settings)
     aside = path.with_suffix(f".{os.getpid()}")
     aside.write_text(server.address())

@@ -64,7 +64,8 @@ OF_STAGES = {
 _SYSCALLS = {"x86_64": 298, "aarch64": 241}
 """Numbers of perf_event_open; see https://man7.org/linux/man-pages/man2/perf_event_open.2.html"""
 _ATTRIBUTES = struct.Struct("=IIQQQQQIIQ")  # of an event, as in the first release of that call
-_INHERITED, _ONLY_USER = 1 << 1, 1 << 5 | 1 << 6
+_INHERITED = 1 << 1
+_ONLY_USER = 1 << 5 | 1 << 6
 
 
 def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
@@ -83,7 +84,9 @@ class Parts:
     def __init__(self) -> None:
         self._count: Callable[[], int] = lambda: 0
         self._taken = dict.fromkeys(PARTS, 0)
-        self._part, self._at, self._unit = REST, 0, ""
+        self._part = REST
+        self._at = 0
+        self._unit = ""
 
     def begin(self) -> None:
         """Count from now on; call it before this process has threads that compute."""
@@ -99,7 +102,8 @@ class Parts:
     def enter(self, part: str) -> None:
         now = self._count()
         self._taken[self._part] += now - self._at
-        self._part, self._at = part, now
+        self._part = part
+        self._at = now
 
     def follow(self, member: Any) -> None:
         if not self._unit:
@@ -214,7 +218,8 @@ class Block(nn.Module):
 class Words(nn.Module):
     def __init__(self, words: int, width: int, layers: int, length: int) -> None:
         super().__init__()
-        self.words, self.places = nn.Embedding(words, width), nn.Parameter(torch.zeros(length, width))
+        self.words = nn.Embedding(words, width)
+        self.places = nn.Parameter(torch.zeros(length, width))
         options = {"activation": "gelu", "batch_first": True, "norm_first": True}
         layer = nn.TransformerEncoderLayer(width, width // 64, 4 * width, 0.0, **options)
         self.layers = nn.TransformerEncoder(layer, layers, enable_nested_tensor=False)
@@ -228,7 +233,8 @@ class Words(nn.Module):
 
 def _resnet() -> tuple[nn.Module, TensorDataset, int]:
     """The layout of ResNet-18 for images of 32 x 32, with half as many channels."""
-    parts, channels = [nn.Conv2d(3, 32, 3, 1, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU()], 32
+    parts = [nn.Conv2d(3, 32, 3, 1, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU()]
+    channels = 32
     for wanted, stride in ((32, 1), (64, 2), (128, 2), (256, 2)):
         parts += [Block(channels, wanted, stride), Block(wanted, wanted, 1)]
         channels = wanted
@@ -237,7 +243,8 @@ def _resnet() -> tuple[nn.Module, TensorDataset, int]:
 
 
 def _transformer() -> tuple[nn.Module, TensorDataset, int]:
-    model, texts = Words(512, 256, 6, 128), torch.randint(0, 512, (256, 129))
+    model = Words(512, 256, 6, 128)
+    texts = torch.randint(0, 512, (256, 129))
     return model, TensorDataset(texts[:, :-1], texts[:, 1:]), 4
 
 
@@ -260,7 +267,8 @@ class Steps:
     """Takes steps of a generator that goes on for ever."""
 
     def __init__(self, taken: Iterator[Told]) -> None:
-        self._taken, self._last = taken, Told()
+        self._taken = taken
+        self._last = Told()
 
     def steps(self, count: int) -> None:
         for _ in range(count):
@@ -296,7 +304,8 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Tol
 
 
 def elastic_loop(name: str, config: Config, workers: int) -> Iterator[Told]:
-    job, exact = session.join(config), config.training.numerics is Numerics.EXACT
+    job = session.join(config)
+    exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
     model, loader, optimizer = _made(name, fused=not (exact and WORKLOADS[name] is _sharded))
     job.keep(model, optimizer)
@@ -333,7 +342,8 @@ def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iter
     connect(rank, world)
     workload = Workload(config)
     model = DistributedDataParallel(workload.model, gradient_as_bucket_view=True)
-    parameters, micro_batches = list(model.parameters()), workload.share(rank, world)
+    parameters = list(model.parameters())
+    micro_batches = workload.share(rank, world)
     zero = partial(ZeroRedundancyOptimizer, optimizer_class=torch.optim.AdamW, parameters_as_bucket_view=True)
     kind: Callable[..., torch.optim.Optimizer] = zero if sharded else torch.optim.AdamW
     optimizer = kind(parameters, **workload.adamw, fused=True)
@@ -417,7 +427,9 @@ class StageLayers(nn.Module):
 
 def pipelining(config: Config, rank: int, world: int) -> Iterator[Told]:
     connect(rank, world)
-    workload, is_first, is_last = Workload(config), rank == 0, rank == world - 1
+    workload = Workload(config)
+    is_first = rank == 0
+    is_last = rank == world - 1
     layers = list(workload.model.stack)
     # equally many in each stage, or one more in the earlier ones, since the last layer is light
     start, stop = (-(-len(layers) * stage // world) for stage in (rank, rank + 1))
@@ -428,11 +440,13 @@ def pipelining(config: Config, rank: int, world: int) -> Iterator[Told]:
             raise BenchError("torch.distributed.pipelining has no weights that stages share; use a model without")
         layer.to("meta")
     optimizer = workload.optimizer(own, fused=True)
-    size, batch_size = config.model, config.training.micro_batch_size
+    size = config.model
+    batch_size = config.training.micro_batch_size
     tokens = torch.empty(batch_size, size.sequence_length, dtype=torch.int64)
     between = torch.empty(batch_size, size.sequence_length, size.width, requires_grad=True)
     logits = torch.empty(batch_size, size.sequence_length, size.vocabulary, requires_grad=True)
-    given, made = tokens if is_first else between, logits if is_last else between
+    given = tokens if is_first else between
+    made = logits if is_last else between
     targets_per_step = config.training.train_batch_size * size.sequence_length
     schedule = Schedule1F1B(
         PipelineStage(own, rank, world, torch.device("cpu"), input_args=given, output_args=made),

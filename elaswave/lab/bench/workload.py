@@ -52,7 +52,8 @@ class Workload:
 
     def __init__(self, config: Config, device: torch.device = CPU) -> None:
         torch.set_num_threads(config.training.threads)
-        self.config, self._device = config, device
+        self.config = config
+        self._device = device
         self._source = MicroBatches(config.training, build_dataset(config))
         self._streams = Streams(config.training.seed)
         self.model = self.new_model()
@@ -99,7 +100,8 @@ class Workload:
         """
         total = torch.zeros(())
         for number, micro_batch in enumerate(micro_batches, 1):
-            is_last, is_sharded = number == len(micro_batches), isinstance(parallel, FSDPModule)
+            is_last = number == len(micro_batches)
+            is_sharded = isinstance(parallel, FSDPModule)
             if is_sharded:
                 parallel.set_requires_gradient_sync(is_last)
             with nullcontext() if is_last or is_sharded else parallel.no_sync():

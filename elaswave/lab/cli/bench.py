@@ -57,7 +57,8 @@ def run(argv: Sequence[str]) -> int:
 
     bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
     options = _options(args.bench, bench.add_arguments, args.rest)
-    on, stopped_by = machine(), None
+    on = machine()
+    stopped_by = None
     HERE.begin(sys.stderr)
     before = {number: signal.signal(number, _stop) for number in STOPPING}
     try:

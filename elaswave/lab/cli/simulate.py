@@ -70,7 +70,8 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _study(arguments: argparse.Namespace, config: Config, profile: Profile, cluster: Cluster) -> Study:
-    stages, schedule = config.parallelism.stages, config.parallelism.schedule
+    stages = config.parallelism.stages
+    schedule = config.parallelism.schedule
     kept = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
 
     def job(where: Cluster) -> Job:

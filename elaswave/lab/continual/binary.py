@@ -99,7 +99,9 @@ class FieldAdam(ByParameter):
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
-        first, second, prior = state["exp_avg"], state["exp_avg_sq"], state["prior"]
+        first = state["exp_avg"]
+        second = state["exp_avg_sq"]
+        prior = state["prior"]
         if group["strength"] and (step > 1 or not group["by_step"]):
             slope = divergence_slope(weight, prior, beta_at(step, group["anneal_steps"]))
             gradient = gradient.add(slope, alpha=group["strength"])

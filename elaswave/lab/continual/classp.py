@@ -42,7 +42,9 @@ class CLASSP(ByParameter):
         super().__init__(params, {**defaults, "weight_decay": weight_decay})
 
     def update(self, weight: Tensor, gradient: Tensor, state: State, group: Options, step: int) -> None:
-        is_first_task, power, total = step <= group["first_task_steps"], group["power"], state["grad_sum"]
+        is_first_task = step <= group["first_task_steps"]
+        power = group["power"]
+        total = state["grad_sum"]
         if group["weight_decay"]:
             gradient = gradient.add(weight, alpha=group["weight_decay"])
         later = group["later_threshold"]

@@ -18,7 +18,8 @@ class EWC:
 
     def __init__(self, strength: float, *, online: bool = False) -> None:
         """`online`: hold weights where the last task left them; otherwise every task pulls to where it has been."""
-        self.strength, self._online = strength, online
+        self.strength = strength
+        self._online = online
         self.springs: dict[str, tuple[Tensor, Tensor]] = {}  # importance and anchor of each weight
 
     @torch.no_grad()
@@ -58,7 +59,8 @@ def mean_squares(weights: Mapping[str, Tensor], losses: Iterable[Tensor]) -> dic
     With the losses of single samples that is the Fisher information's diagonal, https://arxiv.org/abs/1612.00796; with
     those of batches, as some libraries have it, gradients cancel before they are squared.
     """
-    total, count = {name: torch.zeros_like(weight) for name, weight in weights.items()}, 0
+    total = {name: torch.zeros_like(weight) for name, weight in weights.items()}
+    count = 0
     for loss in losses:
         count += 1
         for name, slope in zip(total, torch.autograd.grad(loss, list(weights.values())), strict=True):
@@ -121,7 +123,8 @@ class ByParameter(torch.optim.Optimizer):
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    state, weight = self.state[parameter], _wide(parameter)
+                    state = self.state[parameter]
+                    weight = _wide(parameter)
                     state["step"] += 1
                     self.update(weight, parameter.grad.to(weight), state, group, int(state["step"]))
                     if weight is not parameter:

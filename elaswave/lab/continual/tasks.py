@@ -33,7 +33,8 @@ _CHARACTERS = 100_000
 
 @functools.cache
 def domain_text(domain: str) -> str:
-    library, parts = Path(sysconfig.get_path("stdlib")), list[str]()
+    library = Path(sysconfig.get_path("stdlib"))
+    parts = list[str]()
     for path in (path for pattern in DOMAINS[domain] for path in sorted(library.glob(pattern))):
         text = path.read_text(encoding="utf-8", errors="replace")
         parts.append(plain(text if domain == "tables" else _part(ast.parse(text), domain)))
@@ -68,7 +69,8 @@ def windows(domain: str, count: int, generator: np.random.Generator) -> tuple[Te
 
 
 TEST_SAMPLES = 597
-TEXT_TRAIN, TEXT_TEST = 2000, 1000
+TEXT_TRAIN = 2000
+TEXT_TEST = 1000
 CLASSES = 10
 
 
@@ -91,7 +93,8 @@ def scikit_learn(module: str) -> Any:
 
 
 def permuted_digits(seed: int, tasks: int = 5) -> list[Task]:
-    base, generator = _digits(seed), np.random.default_rng([1, seed])
+    base = _digits(seed)
+    generator = np.random.default_rng([1, seed])
     orders = [torch.arange(base.train_x.shape[1])]
     orders += [torch.from_numpy(generator.permutation(base.train_x.shape[1])) for _ in range(tasks - 1)]
     return [
@@ -102,11 +105,13 @@ def permuted_digits(seed: int, tasks: int = 5) -> list[Task]:
 
 def split_digits(seed: int, *, by_domain: bool = False) -> list[Task]:
     """Two digits per task, in a drawn order; which of all ten is asked, or whether it is the second of the two."""
-    base, tasks = _digits(seed), []
+    base = _digits(seed)
+    tasks = []
     for first, second in np.random.default_rng([3, seed]).permutation(CLASSES).reshape(-1, 2).tolist():
         parts = {}
         for name in ("train", "test"):
-            x, y = getattr(base, f"{name}_x"), getattr(base, f"{name}_y")
+            x = getattr(base, f"{name}_x")
+            y = getattr(base, f"{name}_y")
             kept = (y == first) | (y == second)
             parts |= {f"{name}_x": x[kept], f"{name}_y": (y[kept] == second).long() if by_domain else y[kept]}
         tasks.append(Task(**parts))
@@ -187,7 +192,8 @@ def scores(matrix: Matrix, untrained: Sequence[float]) -> dict[str, float]:
     tasks = len(matrix)
     if not tasks or any(len(row) != tasks for row in matrix) or len(untrained) != tasks:
         raise ValueError(f"matrix: {[len(row) for row in matrix]} and {len(untrained)} untrained; give tasks x tasks")
-    last, earlier = matrix[-1], range(tasks - 1)
+    last = matrix[-1]
+    earlier = range(tasks - 1)
     return {
         "accuracy": fmean(last),
         # mean change of earlier tasks since each was learned; negative where they are forgotten

@@ -89,7 +89,8 @@ def failures(cluster: Cluster, hours: float, chance: np.random.Generator) -> tup
             size = cluster.per_node * cluster.nodes_per_rack if kind is Kind.RACK_DOWN else 1
             ranks = range(place * size, min((place + 1) * size, cluster.ranks))
             hangs = kind is Kind.DOWN and chance.random() < cluster.hang_share
-            at_s, lasts_s = float(at) * hours * HOUR_S, chance.exponential(lasts_h) * HOUR_S
+            at_s = float(at) * hours * HOUR_S
+            lasts_s = chance.exponential(lasts_h) * HOUR_S
             found.append(Failure(at_s=at_s, kind=Kind.HANGS if hangs else kind, ranks=ranks, lasts_s=lasts_s))
     return tuple(sorted(found, key=lambda failure: (failure.at_s, failure.kind, failure.ranks.start)))
 
@@ -115,7 +116,8 @@ class World:
     """All nodes, as the primary sees them, and the newest view."""
 
     def __init__(self, cluster: Cluster, min_workers: int) -> None:
-        self._cluster, size = cluster, cluster.per_node
+        self._cluster = cluster
+        size = cluster.per_node
         self._born = [0] * cluster.ranks
         nodes = [range(first, min(first + size, cluster.ranks)) for first in range(0, cluster.ranks, size)]
         self._nodes = {
@@ -131,9 +133,11 @@ class World:
 
     def lose(self, ranks: Collection[int], kind: Kind, now_s: float) -> View:
         for number in {self._cluster.node_of(rank) for rank in ranks}:
-            name, down = f"node {number}", kind is Kind.RACK_DOWN
+            name = f"node {number}"
+            down = kind is Kind.RACK_DOWN
             gone = {self._name(rank) for rank in ranks if self._cluster.node_of(rank) == number}
-            node, report = self._nodes[name], self._nodes[name].report
+            node = self._nodes[name]
+            report = self._nodes[name].report
             left = tuple(worker for worker in report.workers if worker.worker_id not in gone)
             report = replace(report, workers=left, fates={} if down else dict.fromkeys(gone, Fate.LOST))
             self._nodes[name] = replace(node, standing=Standing.UNKNOWN if down else node.standing, report=report)
@@ -143,7 +147,8 @@ class World:
         for rank in ranks:
             self._born[rank] += 1
             name = f"node {self._cluster.node_of(rank)}"
-            node, report = self._nodes[name], self._nodes[name].report
+            node = self._nodes[name]
+            report = self._nodes[name].report
             report = replace(report, workers=(*report.workers, self._record(rank)))
             self._nodes[name] = replace(node, standing=Standing.LIVE, report=report)
         return self._next(now_s)
@@ -191,14 +196,18 @@ def moments(
 ) -> Iterator[Moment]:
     """The changes, with the views of the production membership; what comes back after the end is left out."""
     world = World(cluster, min_workers)
-    everyone, slow_until = np.arange(cluster.ranks), np.zeros(cluster.ranks)
+    everyone = np.arange(cluster.ranks)
+    slow_until = np.zeros(cluster.ranks)
     queue = [(failure.at_s, 1, order, failure) for order, failure in enumerate(happenings)]
     heapq.heapify(queue)
-    alive, order = np.ones(cluster.ranks, bool), len(happenings)
+    alive = np.ones(cluster.ranks, bool)
+    order = len(happenings)
     ends: dict[int, tuple[int, ...]] = {}
     while queue and queue[0][0] < hours * HOUR_S:
         at_s, begins, number, failure = heapq.heappop(queue)
-        lost, noticed_s, state_lost = 0, 0.0, False
+        lost = 0
+        noticed_s = 0.0
+        state_lost = False
         if not begins:
             if failure.kind is not Kind.SLOW:
                 alive = np.isin(everyone, world.join(ends.pop(number), at_s).ranks())
@@ -209,7 +218,8 @@ def moments(
             if failure.kind is Kind.SLOW:
                 slow_until[list(hit)] = at_s + failure.lasts_s
             else:
-                noticed_s, lost = detected_s(failure.kind, timeouts), len(hit)
+                noticed_s = detected_s(failure.kind, timeouts)
+                lost = len(hit)
                 state_lost = _state_lost(cluster, copies, alive, hit)
                 slow_until[list(hit)] = 0.0
                 alive = np.isin(everyone, world.lose(hit, failure.kind, at_s + noticed_s).ranks())

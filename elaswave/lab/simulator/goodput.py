@@ -106,16 +106,20 @@ def live(
     reached: Callable[[float], None] = lambda hours: None,
 ) -> dict[str, Account]:
     """Let all policies live through the same failures, ascending; `reached` is told the hours simulated so far."""
-    everyone, nobody = np.ones(cluster.ranks, bool), np.zeros(cluster.ranks, bool)
+    everyone = np.ones(cluster.ranks, bool)
+    nobody = np.zeros(cluster.ranks, bool)
     periods = Periods(job.work)
     unit_s = job.step_s / periods.of(OURS, everyone)
     lives = {name: _Life(name, pays, job, cluster, periods, unit_s) for name, pays in costs.items()}
     for life in lives.values():
         life.enter(0.0, everyone, nobody)
-    powered_s, there, since_s = 0.0, cluster.ranks, 0.0
+    powered_s = 0.0
+    there = cluster.ranks
+    since_s = 0.0
     for moment in moments(cluster, job.min_workers, job.copies, happenings, hours, timeouts):
         powered_s += there * (moment.at_s - since_s)
-        there, since_s = int(moment.alive.sum()), moment.at_s
+        there = int(moment.alive.sum())
+        since_s = moment.at_s
         for life in lives.values():
             life.pass_through(moment)
         reached(moment.at_s / HOUR_S)
@@ -132,14 +136,20 @@ def live(
 class _Life:
     def __init__(self, name: str, costs: Costs, job: Job, cluster: Cluster, periods: Periods, unit_s: float) -> None:
         self.account = Account()
-        self._name, self._costs, self._job, self._cluster = name, costs, job, cluster
-        self._periods, self._unit_s = periods, unit_s
+        self._name = name
+        self._costs = costs
+        self._job = job
+        self._cluster = cluster
+        self._periods = periods
+        self._unit_s = unit_s
         self._from_s = self._saved_s = 0.0  # when work goes on; when the last checkpoint was written
-        self._step_s, self._since_saved_s = math.inf, 0.0
+        self._step_s = math.inf
+        self._since_saved_s = 0.0
         self._used = self._busy = np.zeros(cluster.ranks, bool)
 
     def enter(self, at_s: float, alive: np.ndarray, slow: np.ndarray) -> None:
-        self._from_s, self._used = at_s, alive
+        self._from_s = at_s
+        self._used = alive
         self._busy = busy(self._name, self._job.work, alive)
         self._step_s = self._slowed(alive, slow)
 
@@ -169,7 +179,8 @@ class _Life:
         self._from_s = max(self._from_s, at_s)
 
     def _lose(self, moment: Moment) -> None:
-        account, job = self.account, self._job
+        account = self.account
+        job = self._job
         account.losses += 1
         back = self._costs.to_checkpoint or (self._name == OURS and moment.state_lost)
         if back:
@@ -233,7 +244,8 @@ class Study:
     def lives(self, cluster: Cluster | None = None) -> list[dict[str, Account]]:
         """By seed and policy what became of the time; the same for the same seed."""
         where = cluster or self.cluster
-        job, hours = self.job(where), 24 * self.days
+        job = self.job(where)
+        hours = 24 * self.days
         drawn = (failures(where, hours, np.random.default_rng(seed)) for seed in range(self.seeds))
         return [live(where, job, each, hours, self.timeouts, reached=self.reached) for each in drawn]
 
@@ -289,7 +301,8 @@ def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any
 
 
 def _sizes(study: Study) -> list[int]:
-    whole, ranks = study.job(study.cluster).work.stages, study.cluster.ranks
+    whole = study.job(study.cluster).work.stages
+    ranks = study.cluster.ranks
     smaller = {round(ranks * share) // whole * whole for share in SIZES[:-1]} - {0}
     return [*sorted(size for size in smaller if size < ranks), ranks]
 
@@ -323,7 +336,8 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], ju
 
 
 def page(report: Mapping[str, Any]) -> str:
-    cluster, policies = report["cluster"], report["policies"]
+    cluster = report["cluster"]
+    policies = report["policies"]
     best = next(iter(policies))
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH, highlight=False)
     console.print(

@@ -34,7 +34,8 @@ def step_time(
     """
     found = plan_timetable(plan, plan.tasks, profile.costs, parallelism.schedule, parallelism.virtual_stages)
     total = list(accumulate(profile.costs, initial=0.0))
-    begins, last = [0.0] * len(plan.worker_ids), [0.0]
+    begins = [0.0] * len(plan.worker_ids)
+    last = [0.0]
     for _ in range(3 if staggered else 1):
         ends = _ends(plan, found.ops, total, machine.message, begins)
         last.append(max(ends) + machine.update)
@@ -52,7 +53,8 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
     legs = {task.micro_batch: len(task.legs) for task in plan.tasks}
     done: dict[tuple[str, int, int], float] = {}  # by kind, micro-batch and leg
     waiting: dict[tuple[str, int, int], int] = {}
-    now, at = list(begins), [0] * len(begins)
+    now = list(begins)
+    at = [0] * len(begins)
     awake = list(range(len(begins)))
     while awake:
         member = awake.pop()
@@ -143,7 +145,8 @@ def compare(
     healthy: dict[tuple[Schedule, bool], float] = {}
     found = {}
     for name, policy in policies.items():
-        config, profile = policy.config(grid.config(schedule)), grid.profile()
+        config = policy.config(grid.config(schedule))
+        profile = grid.profile()
         key = (config.parallelism.schedule, policy.staggered)
         if key not in healthy:
             plan = POLICIES["elaswave"].make_plan(config, None, grid.view(), profile)

@@ -49,7 +49,8 @@ class ScalePlan:
 
     def legs(self, micro_batch: int) -> tuple[tuple[int, int, int], ...]:
         """The legs of a micro-batch: (rank, start, stop), in order of layers."""
-        place, members = self.cuts.place(micro_batch), self.members
+        place = self.cuts.place(micro_batch)
+        members = self.members
         way = way_through(self.cuts.of(place), len(members))
         return tuple((int(members[stage][place % len(members[stage])]), start, stop) for stage, start, stop in way)
 
@@ -78,14 +79,18 @@ def plan_at_scale(
     members = tuple(np.flatnonzero(alive[stage::num_stages]) * num_stages + stage for stage in range(num_stages))
     counts = np.array([len(ranks) for ranks in members], np.int64)
     capacities = counts.tolist() * virtual_stages
-    bounds, begins = [cut(profile.costs, capacities)], [0, num_micro_batches]
+    bounds = [cut(profile.costs, capacities)]
+    begins = [0, num_micro_batches]
     cuts = Cuts(bounds=np.array(bounds, np.int64), begins=np.array(begins, np.int64))
-    loads, kind = loads_of(cuts, profile.costs, counts), "whole cuts"
+    loads = loads_of(cuts, profile.costs, counts)
+    kind = "whole cuts"
     if use_fluid and num_stages > 1:
         other = fluid_cuts(profile.costs, capacities, num_micro_batches)
         other_loads = loads_of(other, profile.costs, counts)
         if other_loads.max() < loads.max() and bool(((other_loads > 0) == (counts > 0)).all()):
-            cuts, loads, kind = other, other_loads, "fluid cuts"
+            cuts = other
+            loads = other_loads
+            kind = "fluid cuts"
     clocks = None
     if dvfs is not None:
         clocks = choose(loads.tolist(), dvfs.range_mhz, dvfs.profile, boost=1.1, counts=counts.tolist())

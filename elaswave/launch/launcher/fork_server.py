@@ -171,7 +171,8 @@ def become_worker(
 def show_command(words: Sequence[str]) -> None:
     """Make `ps` and `pgrep` show this command line, cut to the length of the process's original one."""
     fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
-    start, end = int(fields[_ARG_START]), int(fields[_ARG_END])
+    start = int(fields[_ARG_START])
+    end = int(fields[_ARG_END])
     text = b"\0".join(map(os.fsencode, words))[: end - start - 1]
     if 0 < start < end:
         ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
@@ -207,7 +208,8 @@ def end(error: BaseException | None) -> NoReturn:
 
 class Server:
     def __init__(self, agent: int, channel: socket.socket) -> None:
-        self._agent, self._channel = agent, channel
+        self._agent = agent
+        self._channel = channel
         self._workers: dict[int, int] = {}  # the process id of each, by a descriptor that tells of its end
         for number in SIGNAL_HANDLERS:
             signal.signal(number, signal.SIG_IGN)
@@ -298,7 +300,8 @@ class Server:
         os.waitpid(intermediate, 0)
         if worker and parent(worker) != self._agent:  # not supported by this kernel
             os.kill(worker, signal.SIGKILL)
-            worker, self._usable = 0, False
+            worker = 0
+            self._usable = False
         self._answer(pid=worker)
         if worker:
             if (descriptor := open_process(worker)) is not None:
@@ -341,9 +344,13 @@ class AdoptedProcess(subprocess.Popen[bytes]):
     """A child process that was not started here."""
 
     def __init__(self, pid: int, args: Sequence[str]) -> None:
-        self.pid, self.args, self.returncode = pid, list(args), None
+        self.pid = pid
+        self.args = list(args)
+        self.returncode = None
         self.stdin = self.stdout = self.stderr = None
-        self._child_created, self._waitpid_lock, self._sigint_wait_secs = True, threading.Lock(), 0.0
+        self._child_created = True
+        self._waitpid_lock = threading.Lock()
+        self._sigint_wait_secs = 0.0
 
 
 VARIABLE = "ELASWAVE_FORK_SERVER"  # 0 disables the fork server
@@ -367,17 +374,21 @@ class ForkServer:
         self, words: Sequence[str], modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
     ) -> None:
         self._told = {"words": list(words), "modules": list(modules)}
-        self._environment, self._folder = environment, os.getcwd()
-        self._starts, self._is_first = 0, True
+        self._environment = environment
+        self._folder = os.getcwd()
+        self._starts = 0
+        self._is_first = True
         self._start()
 
     def _start(self) -> None:
-        self._starts, self._ready = self._starts + 1, False
+        self._starts = self._starts + 1
+        self._ready = False
         if self._starts > STARTS_MAX:
             return  # `fork` would not use it
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(FORK_TIMEOUT_S)
-        agent, environment = os.getpid(), {**self._environment, **bootstrap.variables(self._environment)}
+        agent = os.getpid()
+        environment = {**self._environment, **bootstrap.variables(self._environment)}
         with adopting():
             if _can_serve(environment):
                 pid = os.fork()
@@ -404,7 +415,8 @@ class ForkServer:
         """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
         if self._starts > STARTS_MAX:
             return None
-        patience_s, self._is_first = IMPORT_TIMEOUT_S if self._is_first else 0.0, False
+        patience_s = IMPORT_TIMEOUT_S if self._is_first else 0.0
+        self._is_first = False
         try:
             if not self._ready:
                 if not select.select([self._socket], [], [], patience_s)[0]:

@@ -72,8 +72,10 @@ class ElasticAgent(LocalElasticAgent):
         context = self._pcontext
         if type(context) is SubprocessContext:  # a function entry point keeps torch's own behaviour
             context.__class__ = PerRankContext
-            settings, max_nodes = self._handler.settings, self._handler._params.max_nodes
-            wait_s, start_s = settings.wait_for_workers_s, settings.start_timeout_s
+            settings = self._handler.settings
+            max_nodes = self._handler._params.max_nodes
+            wait_s = settings.wait_for_workers_s
+            start_s = settings.start_timeout_s
             context.workers = importlib.import_module(ANY_WORKERS).Workers(  # type: ignore[attr-defined]
                 context,
                 self._handler.node(),
@@ -162,7 +164,8 @@ class ElasticAgent(LocalElasticAgent):
             worker_group.workers[local_rank].id = pid
 
     def _leave(self, context: PerRankContext) -> None:
-        timeout_s, name = self._handler.settings.leave_timeout_s, (self._notice.signal or signal.SIGTERM).name
+        timeout_s = self._handler.settings.leave_timeout_s
+        name = (self._notice.signal or signal.SIGTERM).name
         if not self._handler.is_below:
             when = "" if context.workers.own_processes else " after the current step"
             hint = "" if self._why_leaving else "; repeat it to end at once"
@@ -171,7 +174,8 @@ class ElasticAgent(LocalElasticAgent):
             self._handler.node().stop_job()
         context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
         context.workers.end_newcomers()
-        is_interrupt, is_at_rest = self._notice.signal == signal.SIGINT, self._handler.node().at_rest()
+        is_interrupt = self._notice.signal == signal.SIGINT
+        is_at_rest = self._handler.node().at_rest()
         self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt)
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
             for handler in context.subprocess_handlers.values():

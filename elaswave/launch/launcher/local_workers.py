@@ -120,17 +120,22 @@ class LocalWorkers:
         spare_delay_s: float,
         notice: WaitNotice,
     ) -> None:
-        self._context, self._service, self._max_restarts = context, service, max_restarts
+        self._context = context
+        self._service = service
+        self._max_restarts = max_restarts
         self._now = SYSTEM.monotonic
         self._logs = WorkerLogs(context)
         self._script = StartedScript(next(iter(context.args.values()), ()))
         self._spares_wanted = spares if len(set(context.args.values())) == 1 else 0
         self._spare_delay_s = spare_delay_s
         self._spares: list[_Spare] = []
-        self._copies, self._adopts_copies = copies.Copies(), True
-        self._spares_started, self._spare_history = 0, History()
+        self._copies = copies.Copies()
+        self._adopts_copies = True
+        self._spares_started = 0
+        self._spare_history = History()
         self._job_failed = self._failed_at_the_end = False
-        self._errors, self.reason = ToldErrors(), ""
+        self._errors = ToldErrors()
+        self.reason = ""
         self._notice = notice
         self._epoch, self._settled_s = -1, self._now()
         self._ranks: dict[int, _Rank] = {}
@@ -204,7 +209,8 @@ class LocalWorkers:
                 end(self._context.subprocess_handlers[local_rank])
 
     def start_all(self, service: "NodeService") -> None:
-        self._service, self._epoch = service, -1
+        self._service = service
+        self._epoch = -1
         for local_rank in self._context._running_local_ranks:
             self._ranks[local_rank].start_s = self._now()
 
@@ -223,7 +229,8 @@ class LocalWorkers:
         self._copies.drop()
 
     def _check_rank(self, local_rank: int) -> None:
-        rank, handler = self._ranks[local_rank], self._context.subprocess_handlers[local_rank]
+        rank = self._ranks[local_rank]
+        handler = self._context.subprocess_handlers[local_rank]
         if self._job_failed and not rank.joined:  # it is no member yet
             end(handler)
             self._record_failure(local_rank, handler.proc.pid, handler.proc.returncode, "the job has failed")
@@ -338,7 +345,9 @@ class LocalWorkers:
     def _set_process(self, local_rank: int, rank: _Rank, handler: SubprocessHandler, to: Destination) -> None:
         self._context.subprocess_handlers[local_rank] = handler
         self._logs.switch(local_rank, to)
-        rank.joined, rank.is_replacement, rank.start_s = False, True, None
+        rank.joined = False
+        rank.is_replacement = True
+        rank.start_s = None
 
     def _spawn(
         self, local_rank: int, env: dict[str, str], to: Destination, copy: socket.socket | None = None
@@ -428,7 +437,8 @@ class LocalWorkers:
             log.warning("elaswave: spares end before they are activated; starting no more")
 
     def _is_spare_due(self) -> bool:
-        view, is_first = self._service.view, self._spares_started < self._spares_wanted
+        view = self._service.view
+        is_first = self._spares_started < self._spares_wanted
         if not self._can_restart or (self._adopts_copies and self._copies.coming(self._spare_pids)):
             return False
         if view is None:

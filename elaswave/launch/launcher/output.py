@@ -50,7 +50,8 @@ class WorkerLogs:
 
     def switch(self, local_rank: int, to: Destination) -> None:
         for paths, path in ((self._context.stdouts, to.stdout), (self._context.stderrs, to.stderr)):
-            before, paths[local_rank] = paths[local_rank], path
+            before = paths[local_rank]
+            paths[local_rank] = path
             if before != path and before not in (TERMINAL, os.devnull):
                 self._retail(local_rank, before, path)
         self._context.error_files[local_rank] = to.error_file
@@ -169,7 +170,8 @@ class WaitNotice:
             )
         self._next_forming_s = math.inf  # a node that joins again has no view for a moment, but the job has begun
         if not view.paused:
-            resumed, self._reported_paused = self._reported_paused is not None and not view.finished, None
+            resumed = self._reported_paused is not None and not view.finished
+            self._reported_paused = None
             self._paused_since = None
             return f"the job resumes with {len(view.members)} workers" if resumed else None
         self._paused_since = now if self._paused_since is None else self._paused_since

@@ -96,7 +96,8 @@ class _Reader:
         self.in_functions: set[str] = set()
         self.has_torch = self.compiles = self.elastic = self.accelerate = self.has_group = False
         self.changed = False  # whether later imports may depend on what the script has done
-        self._paths, self._seen = list(paths), set[Path]()
+        self._paths = list(paths)
+        self._seen = set[Path]()
 
     def import_module(self, name: str) -> None:
         """`import a.b`, or `from a import b`, where b may be an attribute."""
@@ -251,7 +252,8 @@ def run(words: Sequence[str]) -> None:
 
 
 def _run_script(script: str) -> None:
-    path, original = os.path.abspath(script), os.environ.get(SCRIPT_TEXT)
+    path = os.path.abspath(script)
+    original = os.environ.get(SCRIPT_TEXT)
     try:
         text = Path(original or path).read_bytes()
     except OSError as error:

@@ -28,7 +28,8 @@ class _Guarded:
 
     def __init__(self, real: Function, sealed: Function) -> None:
         update_wrapper(self, real)
-        self._real, self._sealed = real, sealed
+        self._real = real
+        self._sealed = sealed
 
     def __call__(self, *arguments: Any, **options: Any) -> Any:
         if _rules is None:
@@ -38,7 +39,8 @@ class _Guarded:
 
 def _guard(module_name: str) -> None:
     """Replace the functions of a module, also where other modules have imported them by name."""
-    module, wanted = sys.modules[module_name], REPLACED[module_name].items()
+    module = sys.modules[module_name]
+    wanted = REPLACED[module_name].items()
     guarded = {id(real): _Guarded(real, sealed) for name, sealed in wanted if (real := getattr(module, name, None))}
     replace_everywhere(guarded)
     for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil looks there

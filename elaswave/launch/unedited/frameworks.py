@@ -120,7 +120,8 @@ def _mark() -> bool:
 def _watch_groups(name: str) -> None:
     """Notice when this worker creates torch's default process group, or misses it; `name` is `TORCH`."""
     module: Any = sys.modules[name]
-    find_others, default_group = module.rendezvous, module._get_default_group
+    find_others = module.rendezvous
+    default_group = module._get_default_group
 
     def rendezvous(*arguments: Any, **options: Any) -> Any:
         if is_worker() and HERE.epoch < 0:
@@ -133,7 +134,8 @@ def _watch_groups(name: str) -> None:
             _refuse_group_if_elastic()
         return default_group()
 
-    module.rendezvous, module._get_default_group = rendezvous, get_default_group
+    module.rendezvous = rendezvous
+    module._get_default_group = get_default_group
 
 
 def _refuse_group_if_elastic() -> None:
@@ -157,7 +159,8 @@ def _creates_group() -> None:
     if is_spare():  # it has the rank of another process, and such a script has no use for it
         os._exit(0)
     _await_ranks()
-    script, size = os.path.basename(sys.argv[0]), os.environ.get("WORLD_SIZE", "1")
+    script = os.path.basename(sys.argv[0])
+    size = os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
         why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
         raise ConfigError("torchrun", script, f"creates a torch process group over several nodes: {why}")

@@ -99,7 +99,8 @@ class Workers(LocalWorkers):
 
     def _refusal(self, local_rank: int) -> str:
         """Why an elastic class, which the script has not asked for, can't do what it wants; empty if it can."""
-        rank, words = self._ranks[local_rank], last_words.read(self._context.error_files[local_rank])
+        rank = self._ranks[local_rank]
+        words = last_words.read(self._context.error_files[local_rank])
         if words is None or not words.refused or not mark_of(rank.worker_id).with_suffix(ELASTIC).exists():
             return ""
         has_joined = rank.joined or words.epoch >= 0  # perhaps too briefly for this agent to see it

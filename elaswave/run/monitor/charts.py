@@ -37,10 +37,12 @@ def _row(
     name: str, boxes: Iterable[Box], x: Axis, top: float, height: float, *, note: str = "", lost: float | None = None
 ) -> Markup:
     """Boxes beside a name; `note` stands behind them, and a cross where a worker was `lost`."""
-    middle, end = top + height / 2, 0.0
+    middle = top + height / 2
+    end = 0.0
     pieces = [el("text", name, x=x.start - 10, y=middle + 4, class_="tick end")] if name else []
     for box in boxes:
-        start, stop = x(box.start), x(box.stop)
+        start = x(box.start)
+        stop = x(box.stop)
         size = {"width": max(0.5, stop - start - 0.5), "height": height - 2 * box.inset}
         title = el("title", box.title)
         pieces.append(el("rect", title, x=start, y=top + box.inset, **size, rx=min(2.0, height / 4), class_=box.look))
@@ -58,7 +60,9 @@ def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
         shown = sorted(sorted(shown, key=lambda one: -(one.mttr_s or 0))[:MOST_BARS], key=lambda one: one.epoch)
     if not shown:
         return empty("no recovery has completed")
-    row, top, bottom = 34.0, 8.0, 34.0
+    row = 34.0
+    top = 8.0
+    bottom = 34.0
     height = top + row * len(shown) + bottom
     x = Axis(0.0, max(one.mttr_s or 0.0 for one in shown), 150.0, WIDTH - 84.0)
     lines = [
@@ -66,7 +70,8 @@ def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
     ]
     bars = []
     for number, one in enumerate(shown):
-        boxes, at = [], 0.0
+        boxes = []
+        at = 0.0
         for name, seconds in {**one.phases_s, "redo": one.redo_s or 0.0}.items():
             title = f"{name}: {duration(seconds)}"
             boxes += [Box(at, at + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
@@ -94,7 +99,9 @@ def loss_chart(report: Report) -> Markup:
     other = _losses(report.reference.steps) if report.reference else []
     if not own:
         return empty("no step was committed")
-    height, top, bottom = 300.0, 34.0, 34.0
+    height = 300.0
+    top = 34.0
+    bottom = 34.0
     values = [loss for _, loss in own + other]
     pad = 0.06 * (max(values) - min(values)) or 0.5
     x = Axis(own[0][0], max(own[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
@@ -116,9 +123,11 @@ def members_chart(report: Report) -> Markup:
     if not ranks:
         return empty("no worker joined")
     row = 26.0 if len(ranks) <= 16 else max(5.0, 416.0 / len(ranks))
-    top, bottom = 26.0, 34.0
+    top = 26.0
+    bottom = 34.0
     height = top + row * len(ranks) + bottom
-    x, start = _time_axis(report), history.started_t
+    x = _time_axis(report)
+    start = history.started_t
     windows = [_window(x, one, start, top, height - bottom) for one in report.recoveries]
     views = [
         el("line", x1=x(v.t - start), x2=x(v.t - start), y1=top - 4, y2=height - bottom, class_="view")
@@ -148,7 +157,9 @@ def throughput_chart(report: Report) -> Markup:
         points = [(t - start, rate.tokens_per_s) for rate in report.rates for t in (rate.t - rate.seconds, rate.t)]
     if not points:
         return empty("fewer than two steps were committed")
-    height, top, bottom = 200.0, 14.0, 34.0
+    height = 200.0
+    top = 14.0
+    bottom = 34.0
     x = _time_axis(report)
     y = Axis(0.0, 1.08 * max(rate for _, rate in points), height - bottom, top)
     drawn = [(x(t), y(rate)) for t, rate in points]
@@ -168,11 +179,13 @@ def _marks(recoveries: Sequence[Recovery], x: Axis, top: float, bottom: float) -
     by_step: dict[int, list[Recovery]] = {}
     for one in recoveries:
         by_step.setdefault(one.step + 1, []).append(one)
-    marks, taken_to = [], x.start
+    marks = []
+    taken_to = x.start
     places = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
     for (at, group), (after, _) in pairwise(places):
         label = "; ".join(map(_whom, group))
-        width, room = 7.5 * len(label) + 20, after - 6 - at
+        width = 7.5 * len(label) + 20
+        room = after - 6 - at
         left = width > room and at - width >= taken_to
         shown = left or width <= room
         told = "; ".join(f"{_whom(one)} at step {one.step + 1}, back in {duration(one.mttr_s)}" for one in group)
@@ -194,7 +207,8 @@ def _window(x: Axis, one: Recovery, start_t: float, top: float, bottom: float) -
 
 
 def _view_labels(report: Report, x: Axis, top: float) -> Markup:
-    pieces, last = [], -100.0
+    pieces = []
+    last = -100.0
     for view in report.history.views:
         at = x(view.t - report.history.started_t)
         if at - last > 60 and at < x.end - 30:
@@ -228,7 +242,9 @@ def _short(value: float) -> str:
 MOST_LANES = 16  # ranks that are drawn: those that were lost, and the lowest of the others
 MOST_BLOCKS = 4000  # blocks of a picture; longer ones come first
 STAGE_COLOURS = 6
-ROW, TOP, BOTTOM = 22.0, 26.0, 30.0
+ROW = 22.0
+TOP = 26.0
+BOTTOM = 30.0
 NAMES = {
     FORWARD: "forward",
     BACKWARD: "backward",

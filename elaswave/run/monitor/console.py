@@ -38,7 +38,8 @@ class PlainProgress:
     """A sink that prints progress on one worker of the job, for jobs that torchrun starts."""
 
     def __init__(self, total_steps: int = 0, out: TextIO | None = None) -> None:
-        self._run, self._speaker = RunState(total_steps=total_steps), Speaker()
+        self._run = RunState(total_steps=total_steps)
+        self._speaker = Speaker()
         self._out = sys.stdout if out is None else out
         self._broken = False
 
@@ -46,7 +47,8 @@ class PlainProgress:
         if self._broken:
             return
         try:
-            speaks, line = self._speaker.speaks(event), self._run.observe(event) or self._recovery(event)
+            speaks = self._speaker.speaks(event)
+            line = self._run.observe(event) or self._recovery(event)
             if line is not None and speaks:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
@@ -78,7 +80,8 @@ class Console:
     """Prints the progress of a run from outside the job: a live display on a terminal, otherwise plain lines."""
 
     def __init__(self, follower: Follower, out: TextIO, total_steps: int = 0) -> None:
-        self._follower, self._out = follower, out
+        self._follower = follower
+        self._out = out
         self._shown: object = None
         self.run = LiveRun(total_steps=total_steps)
         self._live = Live(console=Terminal(file=out), auto_refresh=False, transient=True) if out.isatty() else None

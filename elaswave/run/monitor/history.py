@@ -87,12 +87,16 @@ def history_build(events: Iterable[Raw], config: Mapping[str, Any] | None = None
     kinds = (Commit, Clock, ViewChange, Recovered, Fault, Death, Span, Note)
     found: dict[type, list[Any]] = {kind: [] for kind in kinds}
     first: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
-    start, ended_t, skipped, run = {}, 0.0, 0, RunState()
+    start = {}
+    ended_t = 0.0
+    skipped = 0
+    run = RunState()
     for event in sorted(events, key=event_fields.time_of) if isinstance(events, Sequence) else events:
         if not event_fields.is_time(t := event.get("t")):
             continue
         run.observe(event)
-        ended_t, kind = float(t), str(event.get("kind"))
+        ended_t = float(t)
+        kind = str(event.get("kind"))
         if kind == Kind.RUN:
             start = start or event
         elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
@@ -136,7 +140,8 @@ First = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and l
 def _memberships(
     first: First, views: Sequence[ViewChange], commits: Sequence[Commit], deaths: Sequence[Death], last_step: int | None
 ) -> tuple[Membership, ...]:
-    times, newest = [commit.t for commit in commits], list(accumulate((commit.step for commit in commits), max))
+    times = [commit.t for commit in commits]
+    newest = list(accumulate((commit.step for commit in commits), max))
     last = newest[-1] if last_step is None and newest else last_step
     finishers = {commit.worker_id for commit in commits if commit.step == last}  # their end is no loss
     death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
@@ -192,21 +197,25 @@ def _end_of(
 
 
 def _recovered(event: Raw) -> Recovered:
-    plan, stage = event.get("plan"), integer(event.get("stage"))
+    plan = event.get("plan")
+    stage = integer(event.get("stage"))
     told = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
     return read(Recovered, {**event, "plan": told, "stage": None if stage is None or stage < 0 else stage})
 
 
 def _fault(event: Raw) -> Fault:
     e = read(event_fields.Fault, event)
-    more, where = mapping(e.more), e.where or ""
+    more = mapping(e.more)
+    where = e.where or ""
     return Fault(
         t=e.t, what=e.what, rank=e.target_rank, pid=e.target_pid, step=e.step, phase=e.phase, more=more, where=where
     )
 
 
 def _note(event: Raw) -> Note:
-    t, kind, rank = float(event["t"]), event["kind"], integer(event.get("rank"))
+    t = float(event["t"])
+    kind = event["kind"]
+    rank = integer(event.get("rank"))
     match kind:
         case Kind.ERROR:
             e = read(event_fields.Error, event)

@@ -23,7 +23,9 @@ from elaswave.run.monitor.runs import is_over
 from elaswave.run.monitor.state import Slot
 
 EVERY_MS = 1000
-HEIGHT, TOP, BOTTOM = 190.0, 12.0, 30.0
+HEIGHT = 190.0
+TOP = 12.0
+BOTTOM = 30.0
 CELL, GAP = 54.0, 6.0  # width of a rank in the grid, which is as high as half of that
 RANKS_MAX = 1024  # ranks that are drawn
 NEWS = 12
@@ -91,11 +93,17 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
     slots = sorted(run.slots.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
     if not slots:
         return markup.empty("the workers import torch and find each other")
-    across, row_height = int(WIDTH // (CELL + GAP)), CELL / 2 + GAP
-    cells, row, column, stage = [], 0, 0, slots[0].stage
+    across = int(WIDTH // (CELL + GAP))
+    row_height = CELL / 2 + GAP
+    cells = []
+    row = 0
+    column = 0
+    stage = slots[0].stage
     for slot in slots:
         if column == across or slot.stage != stage:
-            row, column, stage = row + 1, 0, slot.stage
+            row = row + 1
+            column = 0
+            stage = slot.stage
         cells.append(_cell(slot, run.state_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height))
         column += 1
     return figure((row + 1) * row_height, *cells)
@@ -114,7 +122,8 @@ def _curve(points: Sequence[tuple[float, float]], show: Callable[[float], str], 
     if len(points) < 2:
         return markup.empty("not enough steps yet")
     values = [value for _, value in points]
-    low, high = (0.0 if from_zero else min(values)), max(values)
+    low = 0.0 if from_zero else min(values)
+    high = max(values)
     pad = 0.06 * (high - low) or 0.5
     x = markup.Axis(points[0][0], points[-1][0], LEFT, WIDTH - RIGHT)
     y = markup.Axis(low if from_zero else low - pad, high + pad, HEIGHT - BOTTOM, TOP)
@@ -193,12 +202,15 @@ class Window:
     """Answers questions about a run folder, which may not exist yet, or be a link to the newest run."""
 
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
-        self._given, self._clock, self._lock = run_folder, clock, threading.Lock()
+        self._given = run_folder
+        self._clock = clock
+        self._lock = threading.Lock()
         self._open(run_folder.resolve())
 
     def _open(self, run_folder: Path) -> None:
         self.name = run_folder.name
-        self._follower, self._run = Follower(run_folder), LiveRun()
+        self._follower = Follower(run_folder)
+        self._run = LiveRun()
 
     def answer(self, path: str) -> tuple[str, bytes] | None:
         """Type and body of what is at a path; None if there is nothing. Raises LaunchError if a package is missing."""
@@ -212,7 +224,8 @@ class Window:
             self._run.take(self._follower.stream())
             if path == "/metrics":
                 return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name)
-            now_t, over = self._clock.wall(), is_over(self._run)
+            now_t = self._clock.wall()
+            over = is_over(self._run)
             if path == "/live":
                 return "text/html; charset=utf-8", live_part(self._run, now_t, over=over).encode()
             return "application/json", json.dumps(status(self._run, now_t, over=over)).encode()
@@ -259,7 +272,8 @@ class LiveServer(ThreadingHTTPServer):
     def server_bind(self) -> None:
         """As the base class does, but without looking up the host's name: without a DNS server that takes long."""
         TCPServer.server_bind(self)
-        self.server_name, self.server_port = str(self.server_address[0]), self.server_address[1]
+        self.server_name = str(self.server_address[0])
+        self.server_port = self.server_address[1]
 
     def process_request(self, request: Any, client_address: Any) -> None:
         if self._free.acquire(blocking=False):
@@ -279,7 +293,8 @@ class LiveServer(ThreadingHTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     timeout = REQUEST_TIMEOUT_S
-    server_version, sys_version = "elaswave", ""
+    server_version = "elaswave"
+    sys_version = ""
 
     def do_GET(self) -> None:
         try:

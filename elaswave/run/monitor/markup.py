@@ -79,7 +79,8 @@ def table(
 
 
 WIDTH = 960.0
-LEFT, RIGHT = 64.0, 16.0
+LEFT = 64.0
+RIGHT = 16.0
 
 
 @dataclass(frozen=True, slots=True)

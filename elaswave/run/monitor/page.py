@@ -83,8 +83,12 @@ def _lead(report: Report) -> str:
 
 
 def _tiles(report: Report) -> Markup:
-    accounts, mttrs_s, tiles = report.ledger, report.mttrs_s, []
-    lost, twice, steps = accounts.samples_lost, accounts.duplicate_samples, accounts.steps
+    accounts = report.ledger
+    mttrs_s = report.mttrs_s
+    tiles = []
+    lost = accounts.samples_lost
+    twice = accounts.duplicate_samples
+    steps = accounts.steps
     if len(mttrs_s) > 1:
         about = f"worst {duration(max(mttrs_s))} of {len(mttrs_s)}"
         tiles.append(tile("MTTR, median", duration(median(mttrs_s)), about))
@@ -99,7 +103,8 @@ def _tiles(report: Report) -> Markup:
         tone = "good" if found.verdict is Verdict.EQUAL else "bad"
         tiles.append(tile("Bitwise equal", f"{found.equal_steps:,}", about, tone))
     elif steps:
-        agree, about = len(steps) - len(accounts.disagreements), f"of {len(steps):,} losses and digests"
+        agree = len(steps) - len(accounts.disagreements)
+        about = f"of {len(steps):,} losses and digests"
         tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if accounts.disagreements else "good"))
     if report.rates:
         rate = median(rate.tokens_per_s for rate in report.rates)
@@ -134,7 +139,8 @@ def _recoveries(report: Report) -> Markup:
         "unknown."
     )
     header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
-    times, taken = [], []
+    times = []
+    taken = []
     for one in report.recoveries[:MOST_ROWS]:
         phases = (one.phases_s.get(str(phase)) for phase in Phase)
         spent = map(milliseconds, (*phases, one.redo_s, one.mttr_s, one.stall_s))
@@ -161,7 +167,8 @@ def _steps_around(report: Report) -> list[Markup]:
     """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
     pieces: list[Markup] = []
     for one in report.recoveries[:MOST_PICTURES]:
-        shown, planned = windows(report.history, one), parts(report.history, one)
+        shown = windows(report.history, one)
+        planned = parts(report.history, one)
         if shown or planned:
             before, after = (percent(x) if x is not None else "-" for x in report.busy.around(one))
             pieces.append(el("h3", f"View {one.epoch}: workers computed {before} of the time before, {after} after"))
@@ -180,9 +187,11 @@ def _again(one: Recovery | Healing) -> str:
 
 
 def _healings(report: Report) -> Markup:
-    start_t, rows = report.history.started_t, []
+    start_t = report.history.started_t
+    rows = []
     for one in report.healings[:MOST_ROWS]:
-        stall, damaged = milliseconds(one.stall_s), "; ".join(one.found) or "-"
+        stall = milliseconds(one.stall_s)
+        damaged = "; ".join(one.found) or "-"
         rows.append([f"{one.t - start_t:.2f} s", str(one.step + 1), one.cause, stall, _again(one), damaged])
     header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
     note = "State with a wrong digest; the same members restored it from intact copies."
@@ -192,7 +201,8 @@ def _healings(report: Report) -> Markup:
 def _changes(report: Report) -> Markup:
     rows = []
     for one in report.changes[:MOST_ROWS]:
-        stall, moved = milliseconds(one.stall_s), size(one.bytes_moved)
+        stall = milliseconds(one.stall_s)
+        moved = size(one.bytes_moved)
         rows.append([str(one.epoch), one.cause, str(one.step + 1), str(one.members), stall, moved, one.plan])
     header = ["view", "change", "from step", "members", "stall ms", "moved", "plan"]
     note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
@@ -200,7 +210,8 @@ def _changes(report: Report) -> Markup:
 
 
 def _evidence(report: Report) -> Markup:
-    history, start_t = report.history, report.history.started_t
+    history = report.history
+    start_t = report.history.started_t
     views = [
         [f"{v.t - start_t:.3f} s", str(v.epoch), str(len(v.members)), v.reason + ("; paused" if v.paused else "")]
         for v in history.views[:MOST_ROWS]
@@ -221,7 +232,8 @@ def _evidence(report: Report) -> Markup:
 
 
 def _totals(report: Report) -> list[list[str]]:
-    accounts, found = report.ledger, report.comparison
+    accounts = report.ledger
+    found = report.comparison
     unit = accounts.unit.capitalize()
     last = accounts.steps[-1] if accounts.steps else None
     loss = "-" if last is None or last.loss is None else f"{last.loss!r} = {last.loss.hex()}"

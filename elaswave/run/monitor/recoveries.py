@@ -76,7 +76,8 @@ class Recovery:
 
 
 def changes(history: History) -> tuple[Change, ...]:
-    commits_of, found = _by_worker(history.commits), []
+    commits_of = _by_worker(history.commits)
+    found = []
     for epoch, group in sorted(_by_epoch(history.recovered).items())[1:]:
         if any(recovered.lost for recovered in group):
             continue
@@ -98,9 +99,11 @@ def changes(history: History) -> tuple[Change, ...]:
 
 
 def healings(history: History) -> tuple[Healing, ...]:
-    commits_of, found = _by_worker(history.commits), []
+    commits_of = _by_worker(history.commits)
+    found = []
     for group in (group for rounds in _rounds(history.recovered).values() for group in rounds[1:]):
-        start, end = min(one.t - sum(one.phases_s.values()) for one in group), max(one.t for one in group)
+        start = min(one.t - sum(one.phases_s.values()) for one in group)
+        end = max(one.t for one in group)
         notes = [note for note in history.notes if note.kind == "damage" and start <= note.t <= end]
         found.append(
             Healing(
@@ -313,7 +316,9 @@ def _tile(
 
 RECOVERIES_MAX = 200
 CHANGES_MAX, COMMITS_MAX = 4_000, 1_000  # limits of kept events
-CHANGES_EACH, COMMITS_EACH, MEMBERS_MIN = 40, 20, 8
+CHANGES_EACH = 40
+COMMITS_EACH = 20
+MEMBERS_MIN = 8
 """A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
 PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
 # no set: in a damaged event a list may stand here
@@ -338,7 +343,9 @@ class LiveRun(RunState):
 
     def measure(self, event: Raw) -> list[Recovery]:
         """The recoveries that an event completes; call it after `observe`."""
-        kind, epoch, worker_id = event.get("kind"), event.get("epoch"), str(event.get("worker_id"))
+        kind = event.get("kind")
+        epoch = event.get("epoch")
+        worker_id = str(event.get("worker_id"))
         if kind == Kind.STEP_COMMITTED:
             self._commits.append(event)
             return self._complete(worker_id) if self.awaited else []
@@ -406,12 +413,14 @@ def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> 
 
 def _fitting(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
     """Groups of rows that fit side by side; at least one row each."""
-    start, used = 0, max(map(len, HEADER))
+    start = 0
+    used = max(map(len, HEADER))
     for number, row in enumerate(rows):
         needed = 2 + max(map(len, row))
         if used + needed > width and number > start:
             yield rows[start:number]
-            start, used = number, max(map(len, HEADER))
+            start = number
+            used = max(map(len, HEADER))
         used += needed
     yield rows[start:]
 

@@ -119,7 +119,8 @@ def write_report(run_folder: str | Path, reference: str | Path | None = None) ->
     from elaswave.run.monitor.page import page
     from elaswave.run.monitor.summary import as_json, report_build
 
-    folder, history = Path(run_folder), read_history(run_folder)
+    folder = Path(run_folder)
+    history = read_history(run_folder)
     compared = None if reference is None else read_history(reference)
     report = report_build(history, compared, over=is_over(history.run))
     write_atomically(folder / "report.json", json.dumps(as_json(report), indent=1, allow_nan=False) + "\n")

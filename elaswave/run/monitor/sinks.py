@@ -51,7 +51,8 @@ class SafeSink:
             if self._sink is not None:
                 getattr(self._sink, what)(*arguments)
         except Exception as error:  # an error in telemetry must not end the training
-            name, self._sink = type(self._sink).__name__, None
+            name = type(self._sink).__name__
+            self._sink = None
             sys.stderr.write(f"elaswave: {name} has failed and gets no more events: {error!r}\n")
 
 
@@ -128,7 +129,8 @@ class TensorBoard:
     """
 
     def __init__(self, run_folder: str | Path) -> None:
-        self._folder, self._speaker = Path(run_folder) / FOLDER, Speaker()
+        self._folder = Path(run_folder) / FOLDER
+        self._speaker = Speaker()
         self._writer: Any = None
 
     def emit(self, event: Raw) -> None:
@@ -156,7 +158,8 @@ def _scalars(event: Raw) -> dict[str, float]:
     kind = event.get("kind")
     if kind == Kind.STEP_COMMITTED:
         found = {f"train/{name}": number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
-        seconds, tokens = number(event.get("step_s")), number(event.get("tokens"))
+        seconds = number(event.get("step_s"))
+        tokens = number(event.get("tokens"))
         found["train/tokens_per_s"] = tokens / seconds if seconds and tokens else None
     elif kind == Kind.RECOVERY and event.get("lost"):
         found = {f"recovery/{name}_s": number(value) for name, value in event["phases_s"].items()}
@@ -198,7 +201,8 @@ class OpenTelemetry:
     def _recovery(self, event: Raw) -> None:
         from opentelemetry import trace
 
-        phases, self._phases = self._phases, []
+        phases = self._phases
+        self._phases = []
         start = min((phase["t0"] for phase in phases), default=event["t"])
         details = {"step": event["step"], "lost": list(event["lost"]), "cause": event["cause"], "plan": event["plan"]}
         whole = self._span("recovery", start, event, details)
@@ -245,7 +249,8 @@ class Detail:
     """
 
     def __init__(self, sink: Sink, steps: int) -> None:
-        self._sink, self._steps = sink, steps
+        self._sink = sink
+        self._steps = steps
         self._held: deque[Raw] = deque(maxlen=HELD_MAX)
         self._committed = 0
         self._told_t = 0.0

@@ -20,7 +20,8 @@ ERRORS_MAX = 32  # number of last errors that are not repeated
 EVERY_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
 RATE_STEPS = 8  # number of recent steps over which the shown rate is measured
 USUAL_STEPS = 50  # number of recent steps whose median is the usual step time
-SILENT_STEPS, SILENT_S = 10.0, 5.0
+SILENT_STEPS = 10.0
+SILENT_S = 5.0
 """A worker is shown as silent after this many usual step times and this many seconds without a commit."""
 _KIND_OF_ERROR = re.compile(r"^[A-Z]\w*: ")
 
@@ -138,7 +139,8 @@ class RunState:
 
     def observe(self, event: Raw) -> Line | None:
         """Process an event; returns a line if it is worth one. Ignores invalid events."""
-        t, kind = event.get("t"), event.get("kind")
+        t = event.get("t")
+        kind = event.get("kind")
         if not is_time(t) or not isinstance(kind, str):
             return None
         self.started_t = self.started_t or float(t)
@@ -216,7 +218,8 @@ class RunState:
         """Rate over the last steps of the current view; None before the second step, or if tokens are not reported."""
         if len(self._tokens) < 2:
             return None
-        seconds, tokens = self._tokens[-1][0] - self._tokens[0][0], sum(n for _, n in list(self._tokens)[1:])
+        seconds = self._tokens[-1][0] - self._tokens[0][0]
+        tokens = sum(n for _, n in list(self._tokens)[1:])
         return tokens / seconds if seconds > 0 and tokens else None
 
     @property
@@ -269,7 +272,8 @@ class RunState:
     # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
 
     def _on_node(self, e: Raw) -> None:
-        host, address = str(e.get("host", "")), str((e.get("address") or [""])[0])
+        host = str(e.get("host", ""))
+        address = str((e.get("address") or [""])[0])
         self.agents[str(e["node_id"])] = Agent(int(e["pid"]), int(e.get("started_ticks", 0)), host, address)
 
     def _on_run(self, e: Raw) -> tuple[str, Tone]:
@@ -279,10 +283,13 @@ class RunState:
         return f"run {e.get('name', '')}: {e.get('workers', '?')} workers{of}", Tone.CALM
 
     def _on_view(self, e: Raw) -> tuple[str, Tone] | None:
-        epoch, members = int(e["epoch"]), [(int(rank), str(who), int(pid)) for rank, who, pid in e["members"]]
+        epoch = int(e["epoch"])
+        members = [(int(rank), str(who), int(pid)) for rank, who, pid in e["members"]]
         if epoch <= self._view:
             return None
-        self._view, self._members, self.leader = epoch, len(members), str(e.get("node_id", ""))
+        self._view = epoch
+        self._members = len(members)
+        self.leader = str(e.get("node_id", ""))
         for slot in self.slots.values():
             slot.member = False
         for member in members:
@@ -290,20 +297,25 @@ class RunState:
         if self.finished:
             return None
         fewer = len(members) < len(self.ranks)
-        self.epoch, self.ranks, self.paused = epoch, tuple(rank for rank, *_ in members), bool(e.get("paused"))
+        self.epoch = epoch
+        self.ranks = tuple(rank for rank, *_ in members)
+        self.paused = bool(e.get("paused"))
         self._tokens.clear()
         state = _workers(self.ranks) + (", paused" if self.paused else "")
         return f"view {epoch}: {state}; {e.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
 
     def _on_step_committed(self, e: Raw) -> tuple[str, Tone] | None:
-        step, t = int(e["step"]), float(e["t"])
+        step = int(e["step"])
+        t = float(e["t"])
         self.error, self._ended = "", False  # that of a node which others have gone on without
         is_new = step > self.step
         if is_new:
-            self.step, self.total_steps = step, int(e.get("last") or self.total_steps)
+            self.step = step
+            self.total_steps = int(e.get("last") or self.total_steps)
             self.loss = None if e.get("loss") is None else float(e["loss"])
             self._tokens.append((t, int(e.get("tokens") or 0)))
-            self._first, self._last_t = self._first or (step, t), t
+            self._first = self._first or (step, t)
+            self._last_t = t
             if not self._view:  # inside a worker there are no views
                 self.epoch = int(e.get("epoch", 0))
             if self.loss is not None:
@@ -318,10 +330,13 @@ class RunState:
         return self.summary(), Tone.CALM
 
     def _worker_committed(self, slot: Slot, e: Raw) -> None:
-        slot.step, slot.committed_t, slot.phase = int(e["step"]), float(e["t"]), ""
+        slot.step = int(e["step"])
+        slot.committed_t = float(e["t"])
+        slot.phase = ""
         slot.step_s = None if e.get("step_s") is None else float(e["step_s"])
         slot.mhz = None if e.get("mhz") is None else int(e["mhz"])
-        slot.device, slot.device_bytes = str(e.get("device") or ""), int(e.get("device_bytes") or 0)
+        slot.device = str(e.get("device") or "")
+        slot.device_bytes = int(e.get("device_bytes") or 0)
         slot.device_total = int(e.get("device_total") or 0)
         slot.device_busy = None if e.get("device_busy") is None else int(e["device_busy"])
         slot.copied_bytes = int(e.get("copied_bytes") or 0)
@@ -329,8 +344,10 @@ class RunState:
             self._seconds.append(slot.step_s)
 
     def _on_recovery(self, e: Raw) -> None:
-        slot, stage = self._slot(e["rank"]), e.get("stage")
-        slot.phase, slot.keeps = "", frozenset(e.get("keeps") or ())
+        slot = self._slot(e["rank"])
+        stage = e.get("stage")
+        slot.phase = ""
+        slot.keeps = frozenset(e.get("keeps") or ())
         slot.stage = None if stage is None or int(stage) < 0 else int(stage)
         slot.layers = tuple((int(start), int(stop)) for start, stop in e.get("layers") or ())
         slot.micro_batches = None if e.get("micro_batches") is None else int(e["micro_batches"])
@@ -341,7 +358,8 @@ class RunState:
 
     def _on_joined(self, e: Raw) -> tuple[str, Tone] | None:
         slot = self._holder(e["rank"], str(e.get("worker_id", "")), int(e["pid"]))
-        slot.node_id, slot.ticks = str(e.get("node_id", "")), int(e.get("started_ticks", 0))
+        slot.node_id = str(e.get("node_id", ""))
+        slot.ticks = int(e.get("started_ticks", 0))
         if not self.step:  # the line about the first view covers them
             return None
         slot.remark = f"joined after step {self.step}"
@@ -357,7 +375,8 @@ class RunState:
 
     def _on_death(self, e: Raw) -> tuple[str, Tone] | None:
         self.spares.discard(e.get("pid", 0))
-        rank, evidence = e.get("rank"), e.get("evidence", "")
+        rank = e.get("rank")
+        evidence = e.get("evidence", "")
         if rank is not None:
             self._slot(rank).remark = f"lost: {evidence}"
         if e["worker_id"] in self._dead or self.finished:
@@ -373,7 +392,8 @@ class RunState:
         return f"spare activated (pid {e['pid']})", Tone.CALM
 
     def _on_fault(self, e: Raw) -> tuple[str, Tone]:
-        more, rank = mapping(e.get("more")), e.get("target_rank")
+        more = mapping(e.get("more"))
+        rank = e.get("target_rank")
         where = f" in {e['phase']}" if e.get("phase") else ""
         pid = f" (pid {e['target_pid']})" if e.get("target_pid") else ""
         whom = "" if rank is None else f" rank {rank}{pid}"
@@ -398,7 +418,8 @@ class RunState:
         """Only the first worker's line when all find the same, and none of the node that ends the job for it."""
         message = str(e.get("message", ""))
         if e.get("rank") is None and e.get("worker_id") is None:
-            self.error, self._ended = message, self._ended or bool(e.get("ended"))
+            self.error = message
+            self._ended = self._ended or bool(e.get("ended"))
         if (same := _KIND_OF_ERROR.sub("", message)) in self._errors:
             return None
         self._errors.append(same)

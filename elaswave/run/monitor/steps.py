@@ -64,7 +64,8 @@ class Ledger:
 
 
 def ledger(history: History) -> Ledger:
-    size, batch = history.setting("training", "micro_batch_size"), history.setting("training", "train_batch_size")
+    size = history.setting("training", "micro_batch_size")
+    batch = history.setting("training", "train_batch_size")
     expected = batch // size if isinstance(size, int) and isinstance(batch, int) and size > 0 else None
     expected = expected if expected is not None and expected <= MICRO_BATCHES_MAX else None
     groups: dict[int, list[Commit]] = {}
@@ -248,7 +249,8 @@ def compare(a: History, b: History) -> Comparison:
 def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:
     if not a or not b:
         return ()
-    left, right = settings_in(a), settings_in(b)
+    left = settings_in(a)
+    right = settings_in(b)
     return tuple(
         Difference(what=f"{section}.{key}", a=repr(left[section].get(key)), b=repr(right[section].get(key)))
         for section in IDENTITY

@@ -158,7 +158,8 @@ class Report:
 
     @property
     def failures(self) -> tuple[str, ...]:
-        found, accounts = [], self.ledger
+        found = []
+        accounts = self.ledger
         if self.state.is_bad:
             found.append(told := self.history.run.told(self.state))
             errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in told]
@@ -201,7 +202,8 @@ def report_build(history: History, reference: History | None = None, *, over: bo
 
 def as_json(report: Report) -> dict[str, Any]:
     """Content of `report.json`; numbers that JSON does not have become null."""
-    history, mttrs_s = report.history, report.mttrs_s
+    history = report.history
+    mttrs_s = report.mttrs_s
     shares = [one.recomputed_share for one in report.recoveries]
 
     def told(values: Any, *names: str) -> dict[str, Any]:

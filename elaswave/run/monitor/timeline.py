@@ -11,7 +11,11 @@ from elaswave.run.monitor.history import History
 from elaswave.run.monitor.recoveries import Recovery
 
 UTILISATION_STEPS = 20  # steps before and after a recovery whose utilization is compared
-FORWARD, BACKWARD, WEIGHTS, SHARED, RECOVERY = "forward", "backward", "weights", "shared", "recovery"
+FORWARD = "forward"
+BACKWARD = "backward"
+WEIGHTS = "weights"
+SHARED = "shared"
+RECOVERY = "recovery"
 """Kinds of blocks; `shared` is the end of a step, which all do together: reduction, vote, update, commit."""
 _COMPUTES = (StepPart.FORWARD, StepPart.BACKWARD)
 _SHOWN = PHASES | frozenset(map(str, StepPart))
@@ -110,7 +114,8 @@ class Busy:
 
     def around(self, one: Recovery) -> tuple[float | None, float | None]:
         numbers = [step for step, *_ in self.steps]
-        first, second = bisect_right(numbers, one.step), bisect_right(numbers, one.step + 1)
+        first = bisect_right(numbers, one.step)
+        second = bisect_right(numbers, one.step + 1)
         earliest = one.step - UTILISATION_STEPS
         before = [busy for step, busy, _ in self.steps[:first][-UTILISATION_STEPS:] if step > earliest]
         after = [busy for _, busy, epoch in self.steps[second:][:UTILISATION_STEPS] if epoch == one.epoch]
@@ -123,7 +128,9 @@ def busy_steps(history: History) -> Busy:
         if span.name in _COMPUTES and span.step is not None:
             key = span.step, span.worker_id
             computed_s[key] = computed_s.get(key, 0.0) + span.t1 - span.t0
-    busy_s, lasted_s, epochs = dict[int, float](), dict[int, float](), dict[int, set[int]]()
+    busy_s = dict[int, float]()
+    lasted_s = dict[int, float]()
+    epochs = dict[int, set[int]]()
     for commit in history.commits:
         epochs.setdefault(commit.step, set()).add(commit.epoch)
         if (seconds := computed_s.get((commit.step, commit.worker_id))) is not None:

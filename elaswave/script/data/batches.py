@@ -42,7 +42,9 @@ class Seeded:
     """Loads a batch, with all generators seeded by its place; each process of a loader has its own copy."""
 
     def __init__(self, loader: Any, seed: int) -> None:
-        self._dataset, self._collate, self._seed = loader.dataset, loader.collate_fn, seed
+        self._dataset = loader.dataset
+        self._collate = loader.collate_fn
+        self._seed = seed
         self._attributes = list(kept_by([self._dataset]))
         self._others: OwnGenerators | None = None
 
@@ -87,24 +89,31 @@ class Batches:
         is_stream = isinstance(loader.dataset, IterableDataset)
         if not is_stream and loader.batch_sampler is None:
             raise ConfigError("loader", "batch_size=None", "a step is divided into batches; give batch_size")
-        self._loader, self._seed, self._ahead = loader, seed, ahead
+        self._loader = loader
+        self._seed = seed
+        self._ahead = ahead
         self._order: Order | None = None
         self._loading: Ahead | None = None
-        self._loads, self._copied = -1, ""
-        self._per_step, self._by_end = per_step, by_end
+        self._loads = -1
+        self._copied = ""
+        self._per_step = per_step
+        self._by_end = by_end
         self.stream = self._open_stream() if is_stream else None
         if self.size(0) == 0:
             raise without_batches(loader.dataset)
 
     def _open_stream(self) -> Lanes | Whole:
-        loader, per_step = self._loader, self._per_step
+        loader = self._loader
+        per_step = self._per_step
         found = 0 if self._by_end else streams.count(loader.dataset, per_step * max(1, loader.num_workers))
         return Lanes(loader, self._seed, self._ahead, found) if found else Whole(loader, self._seed, per_step)
 
     def reseed(self, seed: int) -> None:
         if seed != self._seed:
             self.close()
-            self._seed, self._order, self._loading = seed, None, None
+            self._seed = seed
+            self._order = None
+            self._loading = None
             self.stream = self.stream and self._open_stream()
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
@@ -131,9 +140,11 @@ class Batches:
         """Digest by which workers notice different data; for iterable data only the name of its class."""
         if self.stream:
             return f"{type(self._loader.dataset).__name__} (iterable)"
-        data, size = Seeded(self._loader, self._seed), len(cast(Sized, self._loader.dataset))
+        data = Seeded(self._loader, self._seed)
+        size = len(cast(Sized, self._loader.dataset))
         probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
-        present, (first, last) = self._order, self._order_of(0).ends
+        present = self._order
+        first, last = self._order_of(0).ends
         self._order = present or self._order
         found = hashlib.sha256(f"{size} {first} {last}".encode())
         for number in probes:
@@ -177,7 +188,8 @@ class Batches:
             return None
         if self._order is None or not self._order.is_listed:
             return None
-        epoch, batches = self._order.epoch, self._order.batches
+        epoch = self._order.epoch
+        batches = self._order.batches
         indices = [*itertools.chain.from_iterable(batches)]
         are_numbers = set(map(type, indices)) <= {int}
         return [epoch, [*map(len, batches)], torch.tensor(indices).long() if are_numbers else indices]
@@ -218,7 +230,8 @@ class Batches:
 
     def _needs_new_processes(self, place: Place) -> bool:
         """Whether the script has perhaps changed what the loader's processes have a copy of."""
-        loader, is_new = self._loader, place[0] != self._loads
+        loader = self._loader
+        is_new = place[0] != self._loads
         self._loads = place[0]
         if not loader.persistent_workers or not is_new:
             return not loader.persistent_workers
@@ -248,7 +261,8 @@ class Shared:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._weight, self._logged = 1.0, dict[str, float | torch.Tensor]()
+        self._weight = 1.0
+        self._logged = dict[str, float | torch.Tensor]()
         self.means: dict[str, float] = {}
         self.totals: dict[str, float] = {}
         self._mine: dict[int, Any] = {}
@@ -301,7 +315,8 @@ class Shared:
             self.collected = self._loop.replay.decode(collected) or []
 
     def _begin_batch(self) -> None:
-        self._weight, self._logged = 1.0, {}
+        self._weight = 1.0
+        self._logged = {}
         self._mine.pop(self._loop.shares.current, None)  # of an earlier pass
 
     def _end_batch(self) -> dict[str, Any]:
@@ -309,7 +324,8 @@ class Shared:
 
     def _exchange(self) -> list[Any]:
         """The collected values of all workers, in order of batch."""
-        loop, every = self._loop, dict[int, Any]()
+        loop = self._loop
+        every = dict[int, Any]()
         group = loop.crew.group
         mine = {number: self._mine[number] for number in loop.shares.done if number in self._mine}
         for member in range(group.size):
@@ -381,7 +397,10 @@ class Evaluation(Shared):
         end: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(loop)
-        self._size, self._get, self._first, self._end = size, get, first, end
+        self._size = size
+        self._get = get
+        self._first = first
+        self._end = end
         self._number = loop.evaluations
 
     def __len__(self) -> int:
@@ -404,7 +423,8 @@ class Evaluation(Shared):
 
     def _replayed(self) -> Iterator[Any]:
         """The first batch, so that the script's variables exist; then the results of the others."""
-        loop, replay = self._loop, self._loop.replay
+        loop = self._loop
+        replay = self._loop.replay
         if replay.expect(Kind.EVALUATION):
             batch = self._first()
             replay.shortcuts.begin()
@@ -415,7 +435,8 @@ class Evaluation(Shared):
         replay.resume()
 
     def _shared_out(self) -> Iterator[Any]:
-        loop, crew = self._loop, self._loop.crew
+        loop = self._loop
+        crew = self._loop.crew
         if loop.computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError("job.share", f"step {loop.member.step + 1}", why)

@@ -95,7 +95,9 @@ class Wanted:
 
     def begun(self, before: int, size: int | None) -> Epochs:
         """The steps of the loop if it begins after step `before`; by default one epoch."""
-        epochs, steps, size = self.epochs, self.steps, self.sized(size)
+        epochs = self.epochs
+        steps = self.steps
+        size = self.sized(size)
         if epochs is not None and steps is not None:
             raise ConfigError("job.steps", f"epochs={epochs}, steps={steps}", "give one of them")
         if min(epochs or 0, steps or 0) < 0:
@@ -122,7 +124,8 @@ class Wanted:
             size = self.sized(size_of(epoch, range(number, number + per_step)))
             if not size or steps < math.ceil(size / per_step):
                 return epoch, number
-            epoch, steps = epoch + 1, steps - math.ceil(size / per_step)
+            epoch = epoch + 1
+            steps = steps - math.ceil(size / per_step)
 
 
 class Shares:
@@ -137,12 +140,15 @@ class Shares:
 
     def __init__(self, crew: "Crew") -> None:
         self._crew = crew
-        self.open, self.current, self.counts = range(0), 0, True
+        self.open = range(0)
+        self.current = 0
+        self.counts = True
         self.done: dict[int, dict[str, Any]] = {}
         self._plan: tuple[int, list[int] | None] = (-1, None)
 
     def begin(self, batches: int) -> None:
-        self.open, self.done = range(batches), {}
+        self.open = range(batches)
+        self.done = {}
 
     def end(self) -> None:
         self.begin(0)

@@ -100,7 +100,8 @@ class OwnGenerators:
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
         """Take the generators that can be reached from these objects; returns whether any is new."""
         left_out = {*GLOBAL, *seeded_otherwise}
-        known, self.keys = self.keys, {}
+        known = self.keys
+        self.keys = {}
         # Those with the same state get the same key: a script may seed two alike, for an image and its mask.
         key_by_state = dict[str, int]()
         for path, generator in reachable(roots):
@@ -241,7 +242,8 @@ def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:
 def _named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """The global variables that some code names, also in the modules that it names, as in `utils.rng`."""
     names = _names_in(code)
-    waiting, seen = deque([("", namespace)]), {id(namespace)}
+    waiting = deque([("", namespace)])
+    seen = {id(namespace)}
     while waiting:
         prefix, variables = waiting.popleft()
         for name in filter(variables.__contains__, names):

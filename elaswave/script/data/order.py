@@ -69,7 +69,9 @@ class LongOrder(Order):
 
     def get(self, number: int) -> Any | None:
         if number < self._start:  # the script has gone back to an earlier step
-            self._reader, self._window, self._start = self._reader.anew(), deque(), 0
+            self._reader = self._reader.anew()
+            self._window = deque()
+            self._start = 0
         self._read_up_to(number)
         return self._window[number - self._start] if number < self._start + len(self._window) else None
 
@@ -91,7 +93,9 @@ class SamplerReader:
     """
 
     def __init__(self, loader: Any, seed: int, epoch: int) -> None:
-        self._loader, self._seed, self.epoch = loader, seed, epoch
+        self._loader = loader
+        self._seed = seed
+        self.epoch = epoch
         given = loader.sampler, loader.batch_sampler
         inner = [getattr(sampler, "sampler", None) for sampler in given]  # a batch sampler may contain a sampler
         samplers = [sampler for sampler in (*given, *inner) if sampler is not None]
@@ -121,7 +125,8 @@ class SamplerReader:
 
     def read(self, indices: int | None) -> list[Any]:
         """The next batches, until they have so many indices; None: all."""
-        batches, count = list[Any](), 0
+        batches = list[Any]()
+        count = 0
         with restoring(self._generators):
             for generator, state in zip(self._generators, self._states, strict=True):
                 set_state(generator, state)

@@ -40,7 +40,9 @@ class Tied:
     """Initialises a loader process, and ties it to its worker: it has inherited sockets, so it must not outlive it."""
 
     def __init__(self, begin: Callable[[int], None] | None) -> None:
-        self._begin, self._parent, self._flushes = begin, os.getpid(), are_flushed()
+        self._begin = begin
+        self._parent = os.getpid()
+        self._flushes = are_flushed()
         self._worker = notices.worker()
 
     def __call__(self, number: int) -> None:
@@ -68,8 +70,11 @@ class Ahead:
         wanted: Callable[[Place], list[Any]] = lambda place: [place],
         renews: Callable[[Place], bool] = lambda place: True,
     ) -> None:
-        self._script, self._data = loader, data
-        self._ahead, self._wanted, self._renews = ahead, wanted, renews
+        self._script = loader
+        self._data = data
+        self._ahead = ahead
+        self._wanted = wanted
+        self._renews = renews
         self._places: Iterator[Place] = iter(())
         self._coming: deque[Place] = deque()
         self.close()
@@ -104,7 +109,8 @@ class Ahead:
             yield self._wanted(one)
 
     def _make(self) -> DataLoader[Any]:
-        old, names = self._script, ("num_workers", "pin_memory", "timeout")
+        old = self._script
+        names = ("num_workers", "pin_memory", "timeout")
         if old.num_workers:
             names = *names, "prefetch_factor", "multiprocessing_context", "persistent_workers"
         more: Any = {name: getattr(old, name) for name in names}
@@ -134,7 +140,8 @@ class Stream:
 
 def _parts(data: Any) -> list[Any]:
     """The parts of a stream of `datasets`; empty for other data."""
-    found, waiting = [], [getattr(data, "_ex_iterable", None)]
+    found = []
+    waiting = [getattr(data, "_ex_iterable", None)]
     while waiting:
         if (part := waiting.pop()) is not None:
             found.append(part)
@@ -175,7 +182,9 @@ class Lanes(Stream):
 
     def __init__(self, loader: Any, seed: int, ahead: Coming, lanes: int) -> None:
         super().__init__()
-        self._reader, self._lanes, self._new = Reader(loader, seed, lanes), lanes, dict[str, Any]()
+        self._reader = Reader(loader, seed, lanes)
+        self._lanes = lanes
+        self._new = dict[str, Any]()
         self._loading = Ahead(loader, self._reader, ahead)
         self.resume({})
 
@@ -215,8 +224,12 @@ class Reader:
     known: dict[str, list[Any]]
 
     def __init__(self, loader: Any, seed: int, lanes: int) -> None:
-        self._data, self._seed, self._lanes = loader.dataset, seed, lanes
-        self._size, self._drops, self._collate = loader.batch_size, loader.drop_last, loader.collate_fn
+        self._data = loader.dataset
+        self._seed = seed
+        self._lanes = lanes
+        self._size = loader.batch_size
+        self._drops = loader.drop_last
+        self._collate = loader.collate_fn
         self._open: dict[int, Lane] = {}
         self._generators: OwnGenerators | None = None
 
@@ -261,10 +274,14 @@ class Lane:
         if get_worker_info() is not None:
             why = f"can't be read in loader processes with torch {torch.__version__}; set num_workers=0"
             raise ConfigError("loader", type(data).__name__, why)
-        self._data, self._index, self._lanes, self.epoch = data, index, lanes, epoch
+        self._data = data
+        self._index = index
+        self._lanes = lanes
+        self.epoch = epoch
         self.depth, self._passes, self._whole, text = state or (0, epoch, lanes == 1, None)
         self._batched = any(getattr(one, "batched", False) for one in _parts(data))
-        self._found, self._exact = text is not None, True
+        self._found = text is not None
+        self._exact = True
         self._begin(states.from_text(text) if text else None)
 
     def _begin(self, state: Any = None) -> None:
@@ -283,11 +300,13 @@ class Lane:
                 if self._whole:
                     raise without_batches(self._data)
                 self._whole = True
-            self._passes, self._found = self._passes + 1, False
+            self._passes = self._passes + 1
+            self._found = False
             self._begin()
         # a batched map function would draw other random numbers after a resume
         self._exact &= before == [*map(state_text, watched)]
-        self._found, self.depth = True, self.depth + 1
+        self._found = True
+        self.depth = self.depth + 1
         return samples
 
     def state(self) -> list[Any] | None:
@@ -305,14 +324,19 @@ class Whole(Stream):
 
     def __init__(self, loader: Any, seed: int, per_step: int) -> None:
         super().__init__()
-        self._data, self._seed, self._every = loader.dataset, seed, REPORT_EVERY * per_step
+        self._data = loader.dataset
+        self._seed = seed
+        self._every = REPORT_EVERY * per_step
         self._counted = Counted(self._data, seed) if _has_state(loader) and is_resumable(self._data) else None
         self._loader = copy.copy(loader)  # which refuses to have its data changed, except like this
         vars(self._loader).update(dataset=self._counted or self._data, _iterator=None, next_iter_state=None)
         vars(self._loader).pop("state_dict", None)  # see `epochs.place`
         if loader.num_workers:
             self._loader.worker_init_fn = Tied(loader.worker_init_fn)
-        self._epoch, self._read, self._passes, self._ended = -1, 0, 0, False
+        self._epoch = -1
+        self._read = 0
+        self._passes = 0
+        self._ended = False
         self._loaded: Iterator[Any] = iter(())
         self.known = []
 
@@ -325,7 +349,8 @@ class Whole(Stream):
         return self._kept[place]
 
     def close(self) -> None:
-        self._epoch, self._loaded = -1, iter(())
+        self._epoch = -1
+        self._loaded = iter(())
         vars(self._loader).update(_iterator=None)  # a loader with persistent_workers keeps them there
 
     def left(self, place: Place, most: int) -> int:
@@ -353,12 +378,17 @@ class Whole(Stream):
     def _open(self, epoch: int, number: int) -> None:
         """Start reading at a batch, or not far before it."""
         seed_all(self._seed, DATA, epoch)
-        self._epoch, self._read, self._passes, self._kept, self._ended = epoch, 0, epoch, {}, False
+        self._epoch = epoch
+        self._read = 0
+        self._passes = epoch
+        self._kept = {}
+        self._ended = False
         self._loaded = iter(())
         for at, read, passes, state in reversed(self.known):
             if self._counted is not None and at == epoch and read <= number:
                 self._loader.load_state_dict(states.from_text(state))
-                self._read, self._passes = read, passes - 1
+                self._read = read
+                self._passes = passes - 1
                 break
         self._loaded = self._begin()
 
@@ -398,13 +428,20 @@ class Counted(IterableDataset):
     """
 
     def __init__(self, data: Any, seed: int) -> None:
-        self._data, self._seed, self.passes = data, seed, 0
-        self._start, self._number, self._ended = dict(START), 0, False
+        self._data = data
+        self._seed = seed
+        self.passes = 0
+        self._start = dict(START)
+        self._number = 0
+        self._ended = False
         self._samples: Any = None
 
     def __iter__(self) -> Iterator[Any]:
-        start, self._start, self._samples = self._start, dict(START), None
-        self._number, self._ended = start["number"], start["ended"]
+        start = self._start
+        self._start = dict(START)
+        self._samples = None
+        self._number = start["number"]
+        self._ended = start["ended"]
         self.passes += 1  # loader processes keep their copies of this object
         return self._read(start, self.passes - 1)
 
@@ -427,11 +464,13 @@ class Counted(IterableDataset):
                 return
             number += 1
             if number > start["number"]:
-                self._number, self._samples = number, samples
+                self._number = number
+                self._samples = samples
                 yield sample
 
     def state_dict(self) -> dict[str, Any]:
-        samples, data = self._samples, self._data
+        samples = self._samples
+        data = self._data
         return {
             "number": self._number,
             "ended": self._ended,

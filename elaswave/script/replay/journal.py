@@ -144,7 +144,8 @@ class Journal:
 
     def _position_before(self, number: int, size: int) -> int:
         """A place in the file, found by bisection, where lines have lower numbers than this."""
-        low, high = 0, size
+        low = 0
+        high = size
         while high - low > BLOCK_BYTES // 16:
             middle = (low + high) // 2
             line = next(decoded(os.pread(self._file(), BLOCK_BYTES // 16, middle)), None)

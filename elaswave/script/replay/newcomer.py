@@ -25,7 +25,9 @@ LOOK_S = 0.05  # how often a spare looks for new lines
 
 class Newcomer:
     def __init__(self, member: Member, crew: "Crew", journal: Journal) -> None:
-        self._member, self._crew, self._journal = member, crew, journal
+        self._member = member
+        self._crew = crew
+        self._journal = journal
         # A process that has a rank reads only what is there by then: it might never reach the end of a growing file.
         self._size: int | None = None
 
@@ -88,7 +90,8 @@ class Newcomer:
 
     def _becomes_copy(self) -> bool:
         """This spare is about to take its rank, and forks the next spare; true in that one."""
-        member, client = self._member, self._member.client
+        member = self._member
+        client = self._member.client
         assert isinstance(client, NodeClient)
 
         def let_go() -> None:
@@ -108,7 +111,8 @@ class Newcomer:
     @contextmanager
     def _at_step_zero(self) -> Iterator[None]:
         """Reports and faults know a worker without the state by this."""
-        step, self._member.step = self._member.step, 0
+        step = self._member.step
+        self._member.step = 0
         yield
         if not self._crew.has_state:
             self._member.step = step

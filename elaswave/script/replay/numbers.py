@@ -38,7 +38,9 @@ class Numbers:
         self._thread = threading.main_thread().ident
 
     def take_noted(self) -> Noted:
-        noted, self._noted, self._room = self._noted, {}, ELEMENTS_MAX
+        noted = self._noted
+        self._noted = {}
+        self._room = ELEMENTS_MAX
         return noted
 
     def give(self, noted: Noted | None) -> None:

@@ -75,7 +75,9 @@ class Replay:
     _newcomer: Newcomer
 
     def __init__(self, wanted: ScriptState) -> None:
-        self.journal, self.numbers, self.shortcuts = Journal(), Numbers(), Shortcuts()
+        self.journal = Journal()
+        self.numbers = Numbers()
+        self.shortcuts = Shortcuts()
         self._is_off = wanted is ScriptState.OFF
         self.is_skipping = self.has_run = self.was_resumed = False
         self._told: list[Event] = []  # of the line that is being made
@@ -87,7 +89,8 @@ class Replay:
         self._packed: bytearray | None = bytearray()
 
     def begin_training(self, crew: "Crew", newcomer: Newcomer, *, is_later: bool) -> None:
-        self._crew, self._newcomer = crew, newcomer
+        self._crew = crew
+        self._newcomer = newcomer
         self._is_ending = self.is_skipping = self.was_resumed = False
         numbers.activate(None if self._is_off else self.numbers)
         if is_later and crew.has_state:
@@ -152,7 +155,8 @@ class Replay:
     def unrecorded(self) -> Iterator[None]:
         """For work of the members that a new worker doesn't repeat, or does in another way."""
         before = self._is_unrecorded, self.numbers.listens
-        self._is_unrecorded, self.numbers.listens = True, False
+        self._is_unrecorded = True
+        self.numbers.listens = False
         try:
             yield
         finally:
@@ -193,7 +197,8 @@ class Replay:
 
     def _write_inherited(self) -> None:
         """Only once all have begun: until then, a new worker must offer its model as the script has made it."""
-        lines, self._inherited = self._inherited, []
+        lines = self._inherited
+        self._inherited = []
         if lines and self._is_writer:
             self.journal.append(lines)
 

@@ -45,8 +45,10 @@ class ReplayedSteps:
 
         `done`: the last step of a checkpoint that the script has loaded itself, counted within the loop if negative.
         """
-        loop, replay = self._loop, self._loop.replay
-        self._batch, self.has_entered = NO_BATCH, False
+        loop = self._loop
+        replay = self._loop.replay
+        self._batch = NO_BATCH
+        self.has_entered = False
         if not self._enter():
             return not replay.is_skipping
         if done is not None and done < 0:
@@ -68,7 +70,8 @@ class ReplayedSteps:
 
     def _enter(self) -> bool:
         """Find the beginning of the script's loop in the journal; false if that has nothing of it."""
-        loop, replay = self._loop, self._loop.replay
+        loop = self._loop
+        replay = self._loop.replay
         replay.is_skipping = False
         while (event := replay.peek()) is not None and self._lies_before(event.kind, event.values):
             replay.pass_over()
@@ -80,7 +83,9 @@ class ReplayedSteps:
         if (beginning := replay.take(Kind.LOOP)) is None:
             return False
         self.has_entered = True
-        loop.index, loop.before, loop.member.step = beginning["index"], beginning["before"], beginning["step"]
+        loop.index = beginning["index"]
+        loop.before = beginning["before"]
+        loop.member.step = beginning["step"]
         loop.seed, loop.script_seed = beginning["seeds"]
         loop.batches.reseed(loop.data_seed)
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
@@ -103,7 +108,8 @@ class ReplayedSteps:
 
     def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
         loop = self._loop
-        loop.member.step, loop.member.replayed_size = number - 1, size
+        loop.member.step = number - 1
+        loop.member.replayed_size = size
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
         loop.draw_for(number, BEFORE)
         yield from loop.offer(step)
@@ -113,15 +119,18 @@ class ReplayedSteps:
         loop = self._loop
         loop.replay.take(Kind.COMMIT)
         if step.passes:
-            loop.member.step, loop.member.loss = step.number, step.means.get("loss", math.nan)
+            loop.member.step = step.number
+            loop.member.loss = step.means.get("loss", math.nan)
             loop.place = step.epoch, step.batches.stop
 
     # -- within a step -------------------------------------------------------------------------------------------
 
     def batches(self, step: "Step", caller: FrameType) -> Iterator[Any]:
         """A pass over the batches of a step: the script may compute a stand-in, and gets the results of the others."""
-        loop, replay = self._loop, self._loop.replay
-        step.passes, step.whole = step.passes + 1, False
+        loop = self._loop
+        replay = self._loop.replay
+        step.passes = step.passes + 1
+        step.whole = False
         replay.numbers.listens = False
         for parameter in loop.kept.parameters():
             parameter.grad = None

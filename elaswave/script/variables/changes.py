@@ -111,12 +111,14 @@ class Changes:
         """For a checkpoint: all that has changed, as nobody knows what a replay will come to."""
         if self._baseline is None:
             return None
-        present, room = Values(roots, kept, self._baseline), STORED_MAX
+        present = Values(roots, kept, self._baseline)
+        room = STORED_MAX
         changes = list[Any]()
         for change in map(Change._make, _changes_of(present, present.changed(), is_part_of_whole=False)):
             size = sum(leaf.nbytes for leaf in tree_leaves(change.value) if isinstance(leaf, ARRAYS))
             if size > room:
-                change, size = change._replace(is_sent=False, value=None), 0
+                change = change._replace(is_sent=False, value=None)
+                size = 0
             room -= size
             changes.append(tuple(change._replace(value=states.copied(change.value, _compact))))
         return changes
@@ -130,7 +132,8 @@ class Changes:
     def _take(self, present: Values, changes: Sequence[Change], who: str, witnesses: int) -> None:
         """Set the values that differ here; `who`: this process, for the line that tells which; empty for none."""
         assert self._baseline is not None
-        taken, lacking = list[str](), list[str]()
+        taken = list[str]()
+        lacking = list[str]()
         replaced = set[str]()  # paths whose objects are others now, with all their parts
         for change in changes:
             value = _counterpart(present, change)
@@ -166,7 +169,8 @@ class Changes:
 
 def _changes_of(present: Values, paths: Collection[str], *, is_part_of_whole: bool = True) -> list[Any]:
     """Holders come before their parts. Those of a container that is sent are left out if `is_part_of_whole`."""
-    changes, covered = list[Any](), set[str]()
+    changes = list[Any]()
+    covered = set[str]()
     for path, value in present.by_path.items():
         if value.holder is None:
             continue

@@ -44,7 +44,8 @@ class MainValues:
 
     def report(self) -> dict[str, Any]:
         """Between two steps: what this worker has changed since the script asked."""
-        holders, self._holders = self._holders or [], None
+        holders = self._holders or []
+        self._holders = None
         for before in holders:
             now = _as_it_is(before.path, before.thing)
             if _differ(before.attributes, now.attributes) or _differ(before.entries or {}, now.entries or {}):
@@ -55,7 +56,8 @@ class MainValues:
 
     def learn(self, report: Mapping[str, Any]) -> None:
         """Take the main worker's report, also in that worker."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         news = {path: value for path, value in report.items() if self._is_main or path not in changed}
         if news:
             self._of_main = dict([*(self._of_main | news).items()][-VALUES_MAX:])
@@ -67,8 +69,10 @@ class MainValues:
         return {path: value for path, value in self._of_main.items() if now.get(path) == self._own.get(path)}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self._of_main, self._own = dict(state), _values_at(state)
-        self._holders, self._changed = None, {}
+        self._of_main = dict(state)
+        self._own = _values_at(state)
+        self._holders = None
+        self._changed = {}
 
 
 def _values_at(paths: Collection[str]) -> dict[str, str]:

@@ -240,7 +240,9 @@ def walk(
             lead to other objects in each worker, so an object should not be known by them.
     """
     seen = dict.fromkeys(left_out)  # holds the objects, so that no id is used again
-    early, late, samples = deque(roots.items()), deque[tuple[str, Any]](), deque[Reached]()
+    early = deque(roots.items())
+    late = deque[tuple[str, Any]]()
+    samples = deque[Reached]()
     while most > 0 and (early or late or samples):
         if not early and not late:
             early.extend(_objects_in(samples.popleft(), most))

@@ -29,7 +29,8 @@ MADE_BY = {np.random.Generator: np.random.default_rng, np.random.RandomState: np
 
 
 def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
-    listing, lacking = stored[0], list(stored[1])
+    listing = stored[0]
+    lacking = list(stored[1])
     by_path = dict[str, Any]()
     for path, kind, is_renewed, _ in listing:
         try:
@@ -115,7 +116,8 @@ def _read(value: Any, by_path: Mapping[str, Any]) -> Any:
     if kind == "object":
         return by_path[body[0]]
     if kind == "tuple":
-        make, parts = _named(*body[:2]), _read(body[2], by_path)
+        make = _named(*body[:2])
+        parts = _read(body[2], by_path)
         return make(*parts) if hasattr(make, "_fields") else make(parts)
     return frozenset(_read(body, by_path)) if kind == "frozenset" else _named(*body)
 

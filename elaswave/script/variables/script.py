@@ -27,7 +27,8 @@ class Script:
 
     def __init__(self, wanted: ScriptState, changes: Changes, kept: Kept) -> None:
         self._is_off = wanted is ScriptState.OFF
-        self._changes, self._kept = changes, kept
+        self._changes = changes
+        self._kept = kept
         self.loader: Any = None
         self.of_main = MainValues()
         self.one_of = 0
@@ -95,7 +96,8 @@ class Script:
 
     def put_back(self) -> list[str]:
         """The script has computed a batch; returns the paths of what it had changed, if that is put back."""
-        undo, self._before_batch = self._before_batch, None
+        undo = self._before_batch
+        self._before_batch = None
         return [] if undo is None else undo.put_back()
 
     def note_step(self) -> None:
@@ -104,7 +106,8 @@ class Script:
 
     def end_step(self, *, again: bool) -> None:
         """Its code has run; if it is offered `again`, what that code has changed is put back."""
-        undo, self._before_step = self._before_step, None
+        undo = self._before_step
+        self._before_step = None
         if again and undo is not None:
             undo.put_back()
             if paths := undo.too_large():

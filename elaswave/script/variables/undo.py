@@ -117,7 +117,8 @@ def _is_other_value(before: Any, now: Any) -> bool:
     if type(before) is not type(now) or type(now) not in ARRAYS or before is now:
         return False
     if isinstance(now, torch.Tensor):
-        before, now = before.detach(), now.detach()
+        before = before.detach()
+        now = now.detach()
     return is_plain(before) and is_plain(now) and not _are_equal(now, before)
 
 
@@ -132,7 +133,8 @@ def _parts_with_other_values(reached: Reached) -> list[str]:
 
 def _put_back_parts(reached: Reached) -> list[str]:
     changed = list[str]()
-    thing, before = reached.thing, reached.entries
+    thing = reached.thing
+    before = reached.entries
     if before is not None and not isinstance(thing, tuple | frozenset) and _differ(before, objects.entries_of(thing)):
         objects.set_entries(thing, before)
         changed.append(reached.path)

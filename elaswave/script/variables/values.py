@@ -67,7 +67,8 @@ class Values:
     ) -> None:
         self.by_path: dict[str, Value] = {}
         self.left_out = left_out
-        self._baseline, self._read_max = baseline, read_max
+        self._baseline = baseline
+        self._read_max = read_max
         self._whole: set[int] = set()  # ids of the objects that are one value
         is_early = baseline.digests.__contains__ if baseline.digests else lambda _: True
         for reached in objects.walk(roots, PARTS_MAX, left_out, self._is_entered, is_early):
@@ -206,7 +207,8 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = 16) -> bool:
 
 def take(value: Value, sent: Any, baseline: Baseline) -> None:
     """Let a path of this process lead to what another one has sent; objects stay the same ones where they can."""
-    thing, kind = value.thing, type(value.thing)
+    thing = value.thing
+    kind = type(value.thing)
     if issubclass(kind, generators.KINDS):
         generators.set_state(thing, sent)
     elif issubclass(kind, Optimizer):

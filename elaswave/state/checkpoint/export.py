@@ -173,7 +173,8 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
     shutil.rmtree(aside, ignore_errors=True)
     module = {}
     for name, shape in found.shapes.items():
-        size, prefix = math.prod(shape), f"optim.{name}."
+        size = math.prod(shape)
+        prefix = f"optim.{name}."
         kinds = {
             key.removeprefix(prefix): one.properties.dtype
             for key, one in stored.items()
@@ -192,7 +193,9 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
 
 def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Manifest:
     """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
-    found, wanted, named = folders.read_manifest(folder), list[Piece](), dict[str, torch.Tensor]()
+    found = folders.read_manifest(folder)
+    wanted = list[Piece]()
+    named = dict[str, torch.Tensor]()
     for name, shape in found.shapes.items():
         size = math.prod(shape)
         tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}

@@ -134,7 +134,8 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
     then = settings_in(manifest.config)
     for section, key in NEEDED:
         for name in [key] if key else sorted(now[section]):
-            before, after = then[section][name], now[section][name]
+            before = then[section][name]
+            after = now[section][name]
             if before != after:
                 raise ConfigError(
                     KEY, str(folder), f"was written with {section}.{name} = {before!r}, this run has {after!r}"
@@ -425,7 +426,8 @@ def publish(aside: Path, final: Path) -> bool:
 
 def prune(written: Path, keep: int) -> None:
     """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones."""
-    parent, run = written.parent, run_of(written)
+    parent = written.parent
+    run = run_of(written)
     steps = sorted(found(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
     for old in steps[:-keep]:
         remove(old)

@@ -61,7 +61,8 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
     local = 0
     for first, last in ranges:
         for name, start, stop in spans:
-            low, high = max(first, start), min(last, stop)
+            low = max(first, start)
+            high = min(last, stop)
             if low >= high:
                 continue
             at = local + low - first
@@ -175,7 +176,8 @@ def _read_into(folder: Path, shard: Sequence[Piece]) -> None:
     reader = reader_of(folder)
     metadata = reader.read_metadata()
     reader.set_up_storage_reader(metadata, is_coordinator=True)
-    items, targets = [], {}
+    items = []
+    targets = {}
     for piece in shard:
         for item, target in _reads(metadata, piece):
             targets[item.dest_index, item.storage_index] = target
@@ -259,7 +261,8 @@ def _write_files(part: Part, folder: Path) -> None:
 
 
 def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
-    aside, num_parts = folders.partial(part.parent, part.manifest.step, part.epoch), part.manifest.num_parts
+    aside = folders.partial(part.parent, part.manifest.step, part.epoch)
+    num_parts = part.manifest.num_parts
     aside.mkdir(parents=True, exist_ok=True)
     _write_files(part, aside)
     num_bytes = write_part(aside, part.index, shard)

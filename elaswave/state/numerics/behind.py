@@ -33,7 +33,8 @@ class Taken(NamedTuple):
 
 def buckets(bounds: Sequence[Range]) -> list[range]:
     """Groups of neighbouring parameters, the last ones first; `bounds` are those of each in all elements."""
-    found, stop = list[range](), len(bounds)
+    found = list[range]()
+    stop = len(bounds)
     size = max(LEAST, bounds[-1][1] // BUCKETS) if bounds else 0
     for index in reversed(range(len(bounds))):
         if index == 0 or bounds[stop - 1][1] - bounds[index][0] >= size:
@@ -84,13 +85,22 @@ class Behind:
         reduce: Callable[[range, Mapping[int, torch.Tensor]], list[torch.Tensor]],
         stream: torch.Stream | None,
     ) -> None:
-        self.via, self.divisor, self.is_right = via, divisor, True
-        self.changed, self._norms = torch.tensor(False), list[tuple[list[torch.Tensor], torch.Tensor]]()
-        self._buckets, self._flat, self._reduce, self._edits = buckets(bounds), flat, reduce, via.mesh.edits
+        self.via = via
+        self.divisor = divisor
+        self.is_right = True
+        self.changed = torch.tensor(False)
+        self._norms = list[tuple[list[torch.Tensor], torch.Tensor]]()
+        self._buckets = buckets(bounds)
+        self._flat = flat
+        self._reduce = reduce
+        self._edits = via.mesh.edits
         self._parameters: Sequence[nn.Parameter] = ()
-        self._hooks, self._missing = list[RemovableHandle](), list[set[int]]()
-        self._taken, self._means = dict[int, Taken](), dict[int, torch.Tensor]()
-        self._begun, self._weight = 0, 1.0
+        self._hooks = list[RemovableHandle]()
+        self._missing = list[set[int]]()
+        self._taken = dict[int, Taken]()
+        self._means = dict[int, torch.Tensor]()
+        self._begun = 0
+        self._weight = 1.0
         self._error: Exception | None = None
         self._jobs = queue.SimpleQueue[tuple[range, Mapping[int, torch.Tensor]] | None]()
         self._thread: threading.Thread | None = None
@@ -163,7 +173,8 @@ class Behind:
         self._jobs.put(None)
 
     def _begin(self, held: Mapping[int, torch.Tensor]) -> None:
-        some, self._begun = self._buckets[self._begun], self._begun + 1
+        some = self._buckets[self._begun]
+        self._begun = self._begun + 1
         if self._thread is None:
             self._do(some, held)
         else:
@@ -184,7 +195,8 @@ class Behind:
 
     def results(self) -> dict[int, torch.Tensor]:
         """Wait for the means of all parameters, by index; on a device only its later work waits."""
-        mesh, thread = self.via.mesh, self._thread
+        mesh = self.via.mesh
+        thread = self._thread
         if self._stream is not None:
             torch.accelerator.current_stream().wait_stream(self._stream)
         if thread is not None:

@@ -32,7 +32,8 @@ def flat(tensor: torch.Tensor) -> torch.Tensor:
 
 def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor]) -> int:
     """Digest of the elements in `ranges`, in [0, 2**64); element i of each flat tensor is their i-th element."""
-    key, total = tuple(ranges), 0
+    key = tuple(ranges)
+    total = 0
     for name, tensor in tensors.items():
         pieces, size = _pieces(key, tensor.dtype.itemsize)
         if tensor.numel() != size:
@@ -48,7 +49,8 @@ def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -
 
 def weighed(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
     """As `digest_of_all`, without waiting: it is the `total` of the result."""
-    found, here = Digests(read), {name: one for name, one in tensors.items() if one.is_cpu}
+    found = Digests(read)
+    here = {name: one for name, one in tensors.items() if one.is_cpu}
     found.add("", None, {name: one for name, one in tensors.items() if not one.is_cpu})
     if here:  # in one call
         pieces, owners = _pieces_of_all(tuple((name, one.numel(), one.itemsize) for name, one in here.items()))
@@ -72,7 +74,8 @@ class Digests:
         """Add up digests of flat tensors, see `digest`; without `ranges`, they are whole."""
         pieces = list[tuple[str, torch.Tensor, int, torch.Tensor]]()
         for name, tensor in tensors.items():
-            own, local = [(0, tensor.numel())] if ranges is None else ranges, 0
+            own = [(0, tensor.numel())] if ranges is None else ranges
+            local = 0
             if tensor.is_cpu:
                 self.note(key, digest(own, {name: tensor}))
                 continue
@@ -91,7 +94,8 @@ class Digests:
         return [(torch.cat([one for *_, one in self._found]), self._take)] if self._found else []
 
     def _take(self, values: torch.Tensor) -> None:
-        found, self._found = self._found, []
+        found = self._found
+        self._found = []
         places = [(key, name) for key, names, _ in found for name in names]
         for (key, name), value in zip(places, values.tolist(), strict=True):
             self.note(key, _kind_weight(name) * value)
@@ -108,7 +112,8 @@ class Digests:
     def results(self) -> dict[Hashable, int]:
         """Waits for the device, if they have not been read."""
         if self._copied is not None:
-            (values, arrived), self._copied = self._copied, None
+            values, arrived = self._copied
+            self._copied = None
             arrived.synchronize()
             self._take(values)
         settle(self.owed(), self._read)
@@ -137,13 +142,15 @@ def combine(digests: Iterable[int]) -> int:
 @lru_cache(maxsize=256)
 def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.Tensor, int]:
     """Ranges cut at blocks, as `loops.weigh` needs them for elements of this size; and the number of elements."""
-    pieces, local = [], 0
+    pieces = []
+    local = 0
     for start, stop in ranges:
         while start < stop:
             block, low = divmod(start, BLOCK)
             size = min(stop - start, BLOCK - low)
             pieces.append([_block_weight(block), *(itemsize * at for at in (low, local, local + size))])
-            start, local = start + size, local + size
+            start = start + size
+            local = local + size
     return torch.from_numpy(np.array(pieces, np.uint64).reshape(-1, 4).view(np.int64)), local
 
 

@@ -52,14 +52,17 @@ def exponent_for(top: int, bound: float) -> int:
 QUIET_BITS = -20
 """No scale becomes larger than 1 while any gradient of the model reaches this power of two. Next to such a gradient,
 tiny gradients of other parameters are mostly rounding errors around zero, as for a bias before a norm."""
-NEAR_BITS, SMALL_BITS = -17, -12
+NEAR_BITS = -17
+SMALL_BITS = -12
 """When scales change, gradients below 2**NEAR_BITS are moved just below 2**SMALL_BITS: room on both sides."""
-CHANGES, STEPS_PER_CHANGE = 32, 32
+CHANGES = 32
+STEPS_PER_CHANGE = 32
 """For gradients that are too small, a step is computed again only while there were fewer than CHANGES changes, plus one
 per STEPS_PER_CHANGE steps: if gradients keep jumping, the precision of the smallest isn't worth the time."""
 ABSENT = -(1 << 20)  # stands for the exponent of a gradient that is zero
 UNLIMITED = 1 << 20  # larger than any scale's exponent
-SQUARE, COUNT = "square.", "changes"
+SQUARE = "square."
+COUNT = "changes"
 
 Exponents = Mapping[int, int]  # by index of the parameter; 0 if missing
 
@@ -99,7 +102,8 @@ class Scales:
 
     def changed(self, tops: Sequence[int], bound: float, *, squared: bool) -> "Scales":
         """New scales, which the gradients of a step fit; `tops`: per parameter, `top_of` its largest gradient."""
-        exponents, highest = dict(self.of(squared=squared)), math.frexp(bound)[1] - 1
+        exponents = dict(self.of(squared=squared))
+        highest = math.frexp(bound)[1] - 1
         limit = _limit(quiet=max(tops, default=0) <= QUIET_BITS, squared=squared)
         for index, top in enumerate(tops):
             at = top + exponents.get(index, 0)
@@ -107,7 +111,8 @@ class Scales:
                 exponents[index] = exponent_for(top, bound)
             elif top != ABSENT and at <= NEAR_BITS and exponents.get(index, 0) < limit:
                 exponents[index] = min(SMALL_BITS - top, limit)
-        exponents, changes = {index: exponent for index, exponent in exponents.items() if exponent}, self.changes + 1
+        exponents = {index: exponent for index, exponent in exponents.items() if exponent}
+        changes = self.changes + 1
         if squared:
             return Scales(gradients=self.gradients, squares=exponents, changes=changes)
         return Scales(gradients=exponents, squares=self.squares, changes=changes)

@@ -39,7 +39,8 @@ class Accumulator:
     """A flat sum of gradients, with room for more elements: int64 fixed point, or float32 for fast sums."""
 
     def __init__(self, num_elements: int, device: torch.device = CPU, numerics: Numerics = Numerics.EXACT) -> None:
-        self.dtype, self._size = torch.float32 if numerics is Numerics.FAST else torch.int64, num_elements
+        self.dtype = torch.float32 if numerics is Numerics.FAST else torch.int64
+        self._size = num_elements
         if device == CPU:
             self._flat = allocate(num_elements, self.dtype, spare=num_elements // SPARE)
         else:
@@ -79,7 +80,8 @@ class Accumulator:
         or no number, the sum is unusable.
         """
         stop = at + gradient.numel()
-        part, self._used = self._flat[at:stop], max(self._used, stop)
+        part = self._flat[at:stop]
+        self._used = max(self._used, stop)
         if self.dtype is not torch.int64:
             part.add_(gradient)
             return 0.0
@@ -95,10 +97,13 @@ def to_float(
 
     `part` has the elements of `places` in `out`; `scales`, (start, stop, exponent), cover all elements.
     """
-    starts, at, pieces = [start for start, *_ in scales], 0, list[tuple[torch.Tensor, torch.Tensor, int]]()
+    starts = [start for start, *_ in scales]
+    at = 0
+    pieces = list[tuple[torch.Tensor, torch.Tensor, int]]()
     for start, stop in places:
         for first, last, exponent in scales[bisect_right(starts, start) - 1 : bisect_left(starts, stop)]:
-            low, high = max(first, start), min(last, stop)
+            low = max(first, start)
+            high = min(last, stop)
             pieces.append((part[at : at + high - low], out[low:high], exponent))
             at += high - low
     if part.is_cpu:
@@ -133,13 +138,17 @@ class Cut:
 
 
 def cut(bounds: Sequence[Range], start: int, stop: int) -> Cut:
-    pieces, blocks, at, first = list[tuple[int, int, int, int]](), list[tuple[int, int]](), start, 0
+    pieces = list[tuple[int, int, int, int]]()
+    blocks = list[tuple[int, int]]()
+    at = start
+    first = 0
     for index, (low, high) in enumerate(bounds):
         place = max(low, start)
         while place < min(high, stop):
             if place - at == BLOCK or len(pieces) - first == PIECES_MAX:
                 blocks.append((first, len(pieces)))
-                at, first = place, len(pieces)
+                at = place
+                first = len(pieces)
             end = min(high, stop, at + BLOCK)
             pieces.append((index, place - low, end - place, first))
             place = end
@@ -202,12 +211,17 @@ class Sums(Scaled):
         exponents: Sequence[int],
         device: torch.device = CPU,
     ) -> None:
-        self.parameters, self.exponents, self.device = list(parameters), list(exponents), device
-        self._bounds, at = list[Range](), 0
+        self.parameters = list(parameters)
+        self.exponents = list(exponents)
+        self.device = device
+        self._bounds = list[Range]()
+        at = 0
         for parameter in parameters:
             self._bounds.append((at, at + parameter.numel() * (1 + parameter.is_complex())))
             at = self._bounds[-1][1]
-        self._size, self._is_exact, self._every = at, numerics is not Numerics.FAST, range(len(parameters))
+        self._size = at
+        self._is_exact = numerics is not Numerics.FAST
+        self._every = range(len(parameters))
         self._kind = torch.int64 if self._is_exact else torch.float32
         self._is_compact = numerics is Numerics.COMPACT
         if self._is_compact and device != CPU:
@@ -215,7 +229,9 @@ class Sums(Scaled):
         self._cuts: dict[tuple[range, int], list[Cut]] = {}
         self._behind: Behind | None = None
         self._beside: Beside | None = None
-        self._expected, self._is_early, self._is_plain = {*self._every}, True, False
+        self._expected = {*self._every}
+        self._is_early = True
+        self._is_plain = False
         self.begin()
 
     @cached_property
@@ -232,8 +248,10 @@ class Sums(Scaled):
     def begin(self, batches: int = 1) -> None:
         """Discard all sums and gradients, as a script may call zero_grad() anywhere; `batches`: of all workers."""
         self.leave()
-        self.largest, self.touched = [0.0] * len(self.parameters), [False] * len(self.parameters)
-        self._bound, self._batches = bound_of(batches), batches
+        self.largest = [0.0] * len(self.parameters)
+        self.touched = [False] * len(self.parameters)
+        self._bound = bound_of(batches)
+        self._batches = batches
         if self._is_compact:
             self._bound, self._smallest = compact_limits(batches)
         self._summed = list(self.touched)  # parameters that `_total` has something of
@@ -249,7 +267,8 @@ class Sums(Scaled):
         found = dict[int, torch.Tensor]()
         early = self._behind.taken(weight) if self._behind else {}
         for index, parameter in enumerate(self.parameters):
-            gradient, parameter.grad = parameter.grad, None
+            gradient = parameter.grad
+            parameter.grad = None
             if gradient is None:
                 continue
             found[index] = early[index] if index in early else self._flat(gradient, weight, in_place=True)
@@ -320,7 +339,8 @@ class Sums(Scaled):
         return found
 
     def _take(self, values: torch.Tensor) -> None:
-        found, self._open = [index for some, _ in self._open for index in some], []
+        found = [index for some, _ in self._open for index in some]
+        self._open = []
         for index, largest in zip(found, values.tolist(), strict=True):
             self._note(index, largest)
 
@@ -330,7 +350,8 @@ class Sums(Scaled):
         self._accumulate_held()
 
     def _accumulate_held(self) -> None:
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         self._accumulate(held)
 
     # -- behind the last batch, see `numerics.behind` ---------------------------------------------------------------
@@ -364,7 +385,8 @@ class Sums(Scaled):
 
     def leave(self) -> None:
         """Discard what was reduced behind the batches."""
-        behind, self._behind = self._behind, None
+        behind = self._behind
+        self._behind = None
         if behind is not None:
             behind.close()
 
@@ -384,7 +406,8 @@ class Sums(Scaled):
     @torch.no_grad()
     def reduce(self, crew: Crew, weight: float) -> None:
         """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
-        behind, self._behind = self._behind, None
+        behind = self._behind
+        self._behind = None
         found = behind.results() if behind is not None else {}
         if behind is not None and behind.via is crew and behind.divisor in (1.0, weight):
             self._means = [found[index] for index in self._every]
@@ -433,7 +456,9 @@ class Sums(Scaled):
         self, cut: Cut, weight: float, some: range, tables: np.ndarray, others: Shown | None = None, me: int = 0
     ) -> None:
         """Compute the mean of a range of elements; `tables` are those of `Shown`, from which `others` can read."""
-        size, reads, parts = len(some), list[tuple[int, np.ndarray, np.ndarray]](), list[tuple[np.ndarray, ...]]()
+        size = len(some)
+        reads = list[tuple[int, np.ndarray, np.ndarray]]()
+        parts = list[tuple[np.ndarray, ...]]()
         for rank, start in ((rank, start) for rank in range(len(tables)) for start in (0, size)):
             wanted = _places(cut, tables[rank, start : start + size])
             places, num_bytes = wanted.T
@@ -450,7 +475,8 @@ class Sums(Scaled):
             exponents = [*map(self._scale, some)]
             scales = [(in_torch.magic(exponent), in_torch.resolution(exponent)) for exponent in exponents]
             pieces[:, 1:3] = np.array(scales).reshape(-1, 2).view(np.int64)[cut.parameters]
-        pieces[:, 0], pieces[:, 3] = cut.sizes, _places(cut, tables[me, 2 * size :])[:, 0]
+        pieces[:, 0] = cut.sizes
+        pieces[:, 3] = _places(cut, tables[me, 2 * size :])[:, 0]
         for number, part in enumerate(parts):
             pieces[:, 4 + 2 * number], pieces[:, 5 + 2 * number] = part
         for first, last in cut.blocks:
@@ -471,7 +497,8 @@ class Sums(Scaled):
             # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
             offset = bounds[0][0] % ALIGNED if bounds else 0
             every = torch.empty(offset + len(total), dtype=torch.float32, device=self.device)[offset:]
-            part, ((start, stop),) = total, spans[crew.rank]
+            part = total
+            ((start, stop),) = spans[crew.rank]
             if crew.size > 1:
                 total = total.int() if self._is_compact else total
                 part = total.new_empty(stop - start)
@@ -498,7 +525,8 @@ class Sums(Scaled):
                 if not self._summed[index]:
                     self._total[slice(*self._bounds[index])].zero_()
             return self._total
-        first, last = self._bounds[some.start][0], self._bounds[some.stop - 1][1]
+        first = self._bounds[some.start][0]
+        last = self._bounds[some.stop - 1][1]
         found = torch.empty(last - first + (first - last) % parts, dtype=self._kind, device=self.device)
         if len(found) > last - first:
             found[last - first :].zero_()
@@ -576,7 +604,9 @@ class WideSums(Sums):
             if not touched:
                 self._pairs[start:stop] = 0
         shares = [share for (share,) in equal_spans(self._size, crew.size)]
-        (start, stop), pairs, every = shares[crew.rank], self._pairs, torch.empty(self._size, dtype=self.dtype)
+        start, stop = shares[crew.rank]
+        pairs = self._pairs
+        every = torch.empty(self._size, dtype=self.dtype)
         if crew.size > 1:
             pairs = torch.empty(stop - start, 2, dtype=torch.int64)
             crew.reduce_scatter(self._pairs.view(-1), pairs.view(-1), [[(2 * low, 2 * high)] for low, high in shares])

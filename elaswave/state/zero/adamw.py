@@ -49,7 +49,8 @@ class AdamW(torch.optim.Optimizer):
             for parameter in group["params"]:
                 if parameter.grad is not None:
                     one = (parameter, self._state_of(parameter), parameter.grad)
-                    own, everything = {**group, "params": [parameter]}, torch.tensor([[0, parameter.numel()]])
+                    own = {**group, "params": [parameter]}
+                    everything = torch.tensor([[0, parameter.numel()]])
                     self._update(one, one, everything, own, 1.0)
         return loss
 
@@ -82,7 +83,9 @@ class AdamW(torch.optim.Optimizer):
     ) -> None:
         counted = self._state_of(group["params"][0])
         counted["step"].add_(1)
-        step, (beta1, beta2), lr = counted["step"].item(), group["betas"], float(group["lr"])
+        step = counted["step"].item()
+        (beta1, beta2) = group["betas"]
+        lr = float(group["lr"])
         loops.adamw(
             _tensors(before),
             _tensors(after),

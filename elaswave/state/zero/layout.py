@@ -104,10 +104,12 @@ def cut(
         whole = {ways: _interleaved(sizes, offsets, ways, chunk) for ways in {len(members) for _, members in chosen}}
     shards: list[list[Range]] = [[] for _ in range(num_shards)]
     for units, members in chosen:
-        index, ways = np.array(units, np.int64), len(members)
+        index = np.array(units, np.int64)
+        ways = len(members)
         bounds = whole[ways][index] if whole else _contiguous(sizes[index], offsets[index], ways, chunk)
         for place, member in enumerate(members):
-            starts, stops = bounds[:, place], bounds[:, place + 1]
+            starts = bounds[:, place]
+            stops = bounds[:, place + 1]
             some = stops > starts
             shards[member] += zip(starts[some].tolist(), stops[some].tolist(), strict=True)
     return Layout(
@@ -149,7 +151,8 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, ways: int, chunk: int) 
         wanted = index * offsets[unit + 1] - ways * before  # in units of 1 / ways element
         rounded = (2 * wanted + ways * chunk) // (2 * ways * chunk) * chunk
         rounded = np.maximum.accumulate(np.minimum(np.maximum(rounded, 0), size))  # clip takes twice as long
-        rounded[0], rounded[-1] = 0, size
+        rounded[0] = 0
+        rounded[-1] = size
         before += rounded
         bounds[unit] = offsets[unit] + rounded
     return bounds
@@ -220,7 +223,8 @@ def _transfers(
     sources = _sources(stops - starts, given, taken, holders, owners)
     merged: list[Transfer] = []
     rows = zip(starts.tolist(), stops.tolist(), given.tolist(), taken.tolist(), strict=True)
-    first, last = 0, (-1, -1, -1)
+    first = 0
+    last = (-1, -1, -1)
     for start, stop, shard, target in rows:
         if last == (shard, target, start):
             merged.pop()
@@ -243,7 +247,8 @@ def _segments(
     sizes = np.searchsorted(ranges[:, 0], rows[:, 1], side="left") - first
     row = np.repeat(np.arange(len(rows)), sizes)
     index = np.arange(len(row)) - np.repeat(np.cumsum(sizes) - sizes, sizes) + first[row]
-    starts, stops = np.maximum(ranges[index, 0], rows[row, 0]), np.minimum(ranges[index, 1], rows[row, 1])
+    starts = np.maximum(ranges[index, 0], rows[row, 0])
+    stops = np.minimum(ranges[index, 1], rows[row, 1])
     return starts, stops, ranges[index, 2], rows[row, 2]
 
 

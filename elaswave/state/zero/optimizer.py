@@ -37,7 +37,8 @@ class StepsShard(Protocol):
 def runs(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
     """Local (first, last) parts of a shard, given by its ascending global ranges, that are inside some global spans."""
     found: list[Run] = []
-    inside, local = deque(intersect(ranges, spans)), 0
+    inside = deque(intersect(ranges, spans))
+    local = 0
     for start, stop in ranges:
         while inside and inside[0][0] < stop:
             first, last = inside.popleft()
@@ -76,9 +77,12 @@ class ShardedOptimizer:
         *,
         allocate: Callable[..., torch.Tensor] = allocate,
     ) -> None:
-        self.rule, self.ranges, self.num_elements = rule, tuple(ranges), count(ranges)
+        self.rule = rule
+        self.ranges = tuple(ranges)
+        self.num_elements = count(ranges)
         self._slots = list(slots) or [Slot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
-        self._places, self._current = self._make_places(), 0
+        self._places = self._make_places()
+        self._current = 0
         found = [runs(self.ranges, spans) for spans in rule.groups.spans]
         # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
         self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in found]
@@ -136,7 +140,8 @@ class ShardedOptimizer:
     def adopt(self, version: int, scalars: Scalars) -> None:
         """Commit the state that was written into `staging()`; raises as `fitted` does."""
         slot = self._slots[self._current]
-        slot.scalars, slot.version = dict(fitted(scalars, self.rule.groups)), version
+        slot.scalars = dict(fitted(scalars, self.rule.groups))
+        slot.version = version
 
     def there(self, version: int) -> Slot:
         return self.state(version)
@@ -160,7 +165,8 @@ class ShardedOptimizer:
             gradient: reduced, float32 or fixed-point sums; it is not changed.
             start: weights to start from in place of the committed ones.
         """
-        source, target = self._slots[self._current], self._slots[1 - self._current]
+        source = self._slots[self._current]
+        target = self._slots[1 - self._current]
         if source.version is None:
             raise ValueError("there is no committed version to step from")
         target.version = None
@@ -172,7 +178,8 @@ class ShardedOptimizer:
             self._step_shard(optimizer, gradient, scale, start)
         else:
             self._step_in_place(optimizer, gradient, scale, start)
-        target.scalars, target.version = self._scalars(optimizer), source.version + 1
+        target.scalars = self._scalars(optimizer)
+        target.version = source.version + 1
         return target
 
     def _step_shard(
@@ -185,7 +192,8 @@ class ShardedOptimizer:
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        source, target = self._places[self._current], self._places[1 - self._current]
+        source = self._places[self._current]
+        target = self._places[1 - self._current]
         gradient = as_float(gradient) * scale
         target.raw.copy_(source.raw)
         if start is not None:
@@ -217,7 +225,8 @@ class ShardedOptimizer:
             self._optimizer = self.rule.make_optimizer([[*(one for one, *_ in some), last] for some, last in groups])
         if scalars[FRESH]:
             return self._optimizer
-        state, schema = self._optimizer.state, self.rule.schema
+        state = self._optimizer.state
+        schema = self.rule.schema
         for parameter, tensors in views:
             state[parameter].update((kind, tensor) for kind, tensor in tensors.items() if kind != MASTER)
         for sentinel in self._sentinels:
@@ -282,7 +291,8 @@ class DeviceOptimizer(ShardedOptimizer):
     """
 
     def __init__(self, rule: Rule, ranges: Sequence[Range], device: torch.device) -> None:
-        self.device, self._side = device, torch.Stream(device)
+        self.device = device
+        self._side = torch.Stream(device)
         self._landing: dict[int, Arrivals] = {}  # by slot
         super().__init__(rule, ranges, allocate=partial(pinned, device=device))
 
@@ -294,7 +304,8 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def there(self, version: int) -> Slot:
         index = self._slots.index(super().state(version))
-        on_device, on_host = self._places[index], self._slots[index]
+        on_device = self._places[index]
+        on_host = self._slots[index]
         if on_device.version != version:
             on_device.raw.copy_(on_host.raw)
             on_device.version = version
@@ -365,7 +376,8 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def _begin(self) -> tuple[int, Slot]:
         """Make sure that the device has the committed version; returns the index and memory of the next one."""
-        committed, index = self.committed, 1 - self._current
+        committed = self.committed
+        index = 1 - self._current
         assert committed is not None
         self._land(index)
         self.there(committed)
@@ -374,9 +386,12 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def _copy_to_host(self, index: int) -> None:
         self._places[index].version = (self.committed or 0) + 1
-        on_device, on_host, arrivals = self._places[index], self._slots[index], Arrivals()
+        on_device = self._places[index]
+        on_host = self._slots[index]
+        arrivals = Arrivals()
         self._side.wait_stream(torch.accelerator.current_stream())
-        size, width = self.num_elements, on_device.tensors[MASTER].itemsize
+        size = self.num_elements
+        width = on_device.tensors[MASTER].itemsize
         bounds = [*range(0, size, BLOCK), size]
         with self._side:
             for start, stop in [*pairwise(width * bound for bound in bounds), (width * size, on_device.raw.nbytes)]:

@@ -40,8 +40,10 @@ class Copy:
         kinds: Mapping[str, torch.dtype],
         make_optimizer: Callable[[Sequence[Slot]], ShardedOptimizer] | None = None,
     ) -> None:
-        self.ranges, self.num_elements = tuple(ranges), count(ranges)
-        self._whole, self.building = Slot(kinds, self.num_elements), Slot(kinds, self.num_elements)
+        self.ranges = tuple(ranges)
+        self.num_elements = count(ranges)
+        self._whole = Slot(kinds, self.num_elements)
+        self.building = Slot(kinds, self.num_elements)
         self._make_optimizer = make_optimizer
         self._optimizer: ShardedOptimizer | None = None
         self._given = torch.empty(0, 0)
@@ -67,7 +69,8 @@ class Copy:
         return self.building.raw
 
     def accept(self, version: int, scalars: Scalars) -> None:
-        self.building.version, self.building.scalars = version, dict(scalars)
+        self.building.version = version
+        self.building.scalars = dict(scalars)
         self._whole, self.building = self.building, self._whole
 
     def update_target(self, rows: int) -> torch.Tensor:
@@ -97,7 +100,8 @@ class Copy:
         self.accept(version, scalars)
 
 
-STATE_TAG, UPDATE_TAG = 0x5A02, 0x5A08
+STATE_TAG = 0x5A02
+UPDATE_TAG = 0x5A08
 
 
 @dataclass(slots=True, kw_only=True)
@@ -137,8 +141,10 @@ class Pool:
     ) -> None:
         if len(holders) != group.size:
             raise ValueError(f"{len(holders)} shards for {group.size} members")
-        self._group, self._index = group, group.rank
-        self.holders, self.layout_epoch = tuple(map(tuple, holders)), layout_epoch
+        self._group = group
+        self._index = group.rank
+        self.holders = tuple(map(tuple, holders))
+        self.layout_epoch = layout_epoch
         kept = [shard for shard, members in enumerate(holders) if self._index in members]
         self.copies: Mapping[int, Copy] = {shard: make_copy(shard) for shard in kept}
         self._ticket: Ticket | None = None
@@ -198,12 +204,14 @@ class Pool:
 
     def settle(self) -> None:
         """Stop sending without waiting, after a member was lost; complete messages count."""
-        ticket, self._ticket = self._ticket, None
+        ticket = self._ticket
+        self._ticket = None
         if ticket is None:
             return
         for shard, handle in ticket.receives.items():
             if handle is None or handle.done:
-                copy, what = self.copies[shard], (ticket.version, ticket.scalars)
+                copy = self.copies[shard]
+                what = (ticket.version, ticket.scalars)
                 copy.accept(*what) if ticket.scale is None else copy.accept_update(*what, ticket.scale)
 
     def holdings(self, own: Iterable[int]) -> tuple[Holding, ...]:

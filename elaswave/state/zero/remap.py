@@ -69,9 +69,14 @@ class Remap:
         patient: bool = False,
         tag: int = TAG,
     ) -> None:
-        self._group, self._me, self._plan = group, group.members[group.rank], plan
-        self._sources, self._target = {shard: _Index(part) for shard, part in sources.items()}, _Index(target)
-        self._add, self._patient, self._tag = add, patient, tag
+        self._group = group
+        self._me = group.members[group.rank]
+        self._plan = plan
+        self._sources = {shard: _Index(part) for shard, part in sources.items()}
+        self._target = _Index(target)
+        self._add = add
+        self._patient = patient
+        self._tag = tag
         dtypes = {name: tensor.dtype for name, tensor in target.tensors.items()} if kinds is None else kinds
         self._kinds = dict(sorted(dtypes.items()))
         self._element_bytes = sum(dtype.itemsize for dtype in self._kinds.values())
@@ -142,10 +147,14 @@ class Remap:
         shard = start = place = size = 0
         for t in self._plan:
             if t.source == t.destination == self._me:
-                here, there = self._sources[t.shard].place(t.start), self._target.place(t.start)
+                here = self._sources[t.shard].place(t.start)
+                there = self._target.place(t.start)
                 if (t.shard, here, there) != (shard, start + size, place + size):
                     yield shard, start, place, size
-                    shard, start, place, size = t.shard, here, there, 0
+                    shard = t.shard
+                    start = here
+                    place = there
+                    size = 0
                 size += t.stop - t.start
         yield shard, start, place, size
 
@@ -167,7 +176,8 @@ class Remap:
             pieces = one.message.split([t.stop - t.start for t in one.transfers]) if one.transfers else ()
             for t, piece in zip(one.transfers, pieces, strict=True):
                 self._fill(self._target.find(one.kind, t.start, t.stop), piece, piece.dtype)
-        self._receives, self._sends = [], []
+        self._receives = []
+        self._sends = []
 
     def finish(self) -> None:
         """Wait until the target is complete and everything has been sent; raises as `wait` does."""

@@ -67,9 +67,11 @@ def holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None = 
 @lru_cache(maxsize=8)  # when a spare replaces a worker at once, the next view has the same members in this respect
 def _holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None) -> tuple[tuple[int, ...], ...]:
     size = len(domains)
-    domain_of, stage_of = _codes(domains), _codes(range(size) if stages is None else stages)
+    domain_of = _codes(domains)
+    stage_of = _codes(range(size) if stages is None else stages)
     circle = np.argsort(domain_of, kind="stable")
-    arcs, crossing = domain_of[circle], stage_of[circle]
+    arcs = domain_of[circle]
+    crossing = stage_of[circle]
     chosen: list[np.ndarray] = []
     for _ in range(min(copies, size - 1)):
         there = _shift(arcs, crossing, chosen)
@@ -125,7 +127,8 @@ def _shift(arcs: np.ndarray, crossing: np.ndarray, chosen: Sequence[np.ndarray])
 
 
 def _shifts(arcs: np.ndarray) -> list[int]:
-    size, longest = len(arcs), int(np.bincount(arcs).max())
+    size = len(arcs)
+    longest = int(np.bincount(arcs).max())
     near = [shift for step in range(1, SHIFTS_MAX // 4 + 1) for shift in (step, size - step)]
     far = [step * longest + more for step in range(1, SHIFTS_MAX // 4 + 1) for more in (0, 1)]
     return [shift for shift in dict.fromkeys(near + far) if 0 < shift < size]
@@ -148,7 +151,8 @@ def _exchange(arcs: np.ndarray, crossing: np.ndarray, chosen: Sequence[np.ndarra
             gain -= weights(places, np.full_like(places, there[owner]))
             other = int(gain.argmax())
             if gain[other] > 0:
-                pair, swapped = [owner, other], [other, owner]
+                pair = [owner, other]
+                swapped = [other, owner]
                 there[pair] = there[swapped]
                 now[pair] = weights(np.array(pair), there[pair])
                 improved = True
@@ -162,7 +166,8 @@ def _flaws(
     In order: the copy is useless, as its owner or another copy is there; it is in its owner's domain; it is in its
     owner's stage; it is in the domain of an earlier copy.
     """
-    vain, shared = there == owners, np.zeros(len(owners), bool)
+    vain = there == owners
+    shared = np.zeros(len(owners), bool)
     for other in chosen:
         vain = vain | (other[owners] == there)
         shared |= arcs[other[owners]] == arcs[there]

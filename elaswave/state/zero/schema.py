@@ -118,7 +118,8 @@ def marks(groups: Groups) -> Mapping[str, int]:
 
 def fitted(scalars: Scalars, groups: Groups) -> Scalars:
     """Assign stored scalars to these groups; raises ConfigError if their groups can't be matched with these."""
-    now, before = marks(groups), {name: value for name, value in scalars.items() if name.startswith(MARKS)}
+    now = marks(groups)
+    before = {name: value for name, value in scalars.items() if name.startswith(MARKS)}
     if now == before or scalars.get(FRESH):
         return scalars
     by_group: dict[str, dict[str, float | int | bool | None]] = {}
@@ -192,7 +193,9 @@ class _Trial:
     def __init__(
         self, make: Make, options: Sequence[Mapping[str, Any]], lengths: tuple[int, ...], device: torch.device
     ) -> None:
-        self._make, self._options, self._device = make, options, device
+        self._make = make
+        self._options = options
+        self._device = device
         self.random = torch.Generator().manual_seed(0)
         values = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(device)
         self.parameters = [[nn.Parameter(part.clone()) for part in values.split(lengths)] for _ in options]
@@ -271,13 +274,15 @@ class _Trial:
 
 def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an elementwise optimizer") -> ConfigError:
     if any(group.get("fused") for group in optimizer.param_groups):
-        why, remedy = "fused=True rounds the last elements of a tensor in another way", "leave it out"
+        why = "fused=True rounds the last elements of a tensor in another way"
+        remedy = "leave it out"
     return ConfigError("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
 
 
 def maker_of(own: torch.optim.Optimizer) -> Make:
     """A function from parameter groups, with all options, to an optimizer like `own`, which must be a new one."""
-    kind, plain = type(own), torch.optim.Optimizer([torch.zeros(1)], {})
+    kind = type(own)
+    plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
     def refusal(why: str) -> ConfigError:
         return ConfigError("optimizer", kind.__name__, why)
@@ -292,7 +297,8 @@ def maker_of(own: torch.optim.Optimizer) -> Make:
         for name, value in vars(own).items()
         if name not in vars(plain) and name != "_opt_called" and not hasattr(value, "_wrapped_by_lr_sched")
     }
-    known, names = {**more, **defaults}, [*inspect.signature(kind).parameters][1:]
+    known = {**more, **defaults}
+    names = [*inspect.signature(kind).parameters][1:]
     arguments = {name: known[name] for name in names if name in known}
 
     def make(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:

@@ -60,8 +60,10 @@ class TokenDataset:
     repeatable = True
 
     def __init__(self, tokens: np.ndarray, sequence_length: int, vocabulary: int) -> None:
-        self._tokens, self.num_tokens = tokens, len(tokens)
-        self.sequence_length, self._vocabulary = sequence_length, vocabulary
+        self._tokens = tokens
+        self.num_tokens = len(tokens)
+        self.sequence_length = sequence_length
+        self._vocabulary = vocabulary
         check_vocabulary(tokens[:SCAN_TOKENS], vocabulary)
 
     def __len__(self) -> int:
@@ -91,7 +93,8 @@ class MaskedDataset:
     repeatable = True
 
     def __init__(self, tokens: Dataset, sequence_length: int) -> None:
-        self._tokens, self._length = tokens, sequence_length
+        self._tokens = tokens
+        self._length = sequence_length
         self._masked = max(1, round(SHARE * sequence_length))
 
     def __len__(self) -> int:
@@ -121,7 +124,8 @@ class Switched:
     """The samples of all tasks, (first step, data), one after the other; the first begins with step 1."""
 
     def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
-        self._steps, self._parts = [step for step, _ in tasks], [data for _, data in tasks]
+        self._steps = [step for step, _ in tasks]
+        self._parts = [data for _, data in tasks]
         self._starts = list(accumulate((len(part) for part in self._parts), initial=0))
         self.repeatable = all(getattr(part, "repeatable", False) for part in self._parts)
         for number, part in enumerate(self._parts):

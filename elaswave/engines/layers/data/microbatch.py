@@ -20,7 +20,8 @@ class SampleIds(tuple[int, ...]):
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
         made = super().__new__(cls, ids)
-        made.seed, made.first = seed, first
+        made.seed = seed
+        made.first = first
         return made
 
     def key(self, place: int) -> int:
@@ -48,7 +49,8 @@ def permute(index: int, size: int, key: int) -> int:
 
 def _feistel(value: int, half_bits: int, key: int) -> int:
     mask = (1 << half_bits) - 1
-    left, right = value >> half_bits, value & mask
+    left = value >> half_bits
+    right = value & mask
     for number in range(ROUNDS):
         left, right = right, left ^ (mix(key ^ (number << 56) ^ right) & mask)
     return left << half_bits | right

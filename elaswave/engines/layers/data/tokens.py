@@ -52,7 +52,8 @@ def find_texts(path: Path) -> Texts:
     """Find the text files below a folder, without hidden ones; for a file, the file itself."""
     if not path.is_dir():
         return Texts((path,), ())
-    texts, skipped = [], []
+    texts = []
+    skipped = []
     for file in sorted(path.rglob("*")):
         if not file.is_file():
             continue
@@ -132,13 +133,16 @@ class Table:
         sign, is_spaced = self._layout()
         with self.file.open(encoding="utf-8") as opened:
             rows = csv.reader(opened, delimiter=sign, skipinitialspace=is_spaced, strict=True)
-            header, place, number = list[str](), 0, 0
+            header = list[str]()
+            place = 0
+            number = 0
             try:
                 for row in rows:
                     if not any(map(str.strip, row)) or (not header and _names_separator("".join(row))):
                         continue
                     if not header:
-                        header, place = row, self._place(row)
+                        header = row
+                        place = self._place(row)
                         continue
                     number += 1
                     self._check(row, len(header), place, f"row {number} (line {rows.line_num})")
@@ -191,7 +195,10 @@ class Table:
 
 def hold_tokens(tables: Sequence[Table]) -> bool:
     """Read all rows to check them; returns whether the column has whole numbers alone, which are token ids."""
-    number, may_be_tokens, may_be_numbers, has_number = 0, True, True, False
+    number = 0
+    may_be_tokens = True
+    may_be_numbers = True
+    has_number = False
     for value in (value for table in tables for value in table.values()):
         number += 1
         if may_be_numbers:  # in most columns only until the first value
@@ -325,9 +332,11 @@ def stream_of(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.
             dtype = np.dtype(np.uint32) if ready else dtype
             encode = iter if ready else _encoder(tokenizer)
         elif tokenizer is None:
-            rows, encode = [joined(files, data.encoding)], partial(map, partial(np.frombuffer, dtype=np.uint8))
+            rows = [joined(files, data.encoding)]
+            encode = partial(map, partial(np.frombuffer, dtype=np.uint8))
         else:
-            rows, encode = ([read_text_file(file, data.encoding)] for file in files), _encoder(tokenizer)
+            rows = ([read_text_file(file, data.encoding)] for file in files)
+            encode = _encoder(tokenizer)
         place = folder / f"{key}.{dtype.name}"
         _write(place, dtype, (tokens for texts in rows for tokens in encode(texts)))
         return _mapped(place, dtype)
@@ -428,7 +437,8 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
 @cache
 def stdlib_text() -> bytes:
     """Source text of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
-    parts, room = [], STDLIB_BYTES_MAX
+    parts = []
+    room = STDLIB_BYTES_MAX
     for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
         parts.append(file.read_bytes()[:room])
         room -= len(parts[-1])
@@ -459,7 +469,8 @@ def amount(num_tokens: int, sequence_length: int) -> str:
 
 def try_out(config: Config, key: str, source: str, path: str) -> None:
     """Open the tokens of a task as every worker will, before the run; the cache keeps them for the workers."""
-    tokens, length = open_tokens(source, Path(path), config.data), config.model.sequence_length
+    tokens = open_tokens(source, Path(path), config.data)
+    length = config.model.sequence_length
     check_vocabulary(tokens[:SCAN_TOKENS], config.model.vocabulary)
     check_size(config, key, path, num_samples(len(tokens), length), amount(len(tokens), length))
 

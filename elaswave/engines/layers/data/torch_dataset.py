@@ -96,7 +96,8 @@ class Collated:
     repeatable = True
 
     def __init__(self, dataset: Any) -> None:
-        self._dataset, self._name = dataset, type(dataset).__name__
+        self._dataset = dataset
+        self._name = type(dataset).__name__
         self._collate: Callable[[list[Any]], Any] = getattr(dataset, "collate", default_collate)
         self.probes: Sequence[int] = [0]  # samples that may differ in their number of targets
 
@@ -193,10 +194,12 @@ class Streamed(Collated):
 
     def __init__(self, dataset: Any, train_batch_size: int, seed: int = 0) -> None:
         super().__init__(dataset)
-        self._keep, self._seed = max(PROBES, ROUNDS_KEPT * train_batch_size), seed
+        self._keep = max(PROBES, ROUNDS_KEPT * train_batch_size)
+        self._seed = seed
         self._kept: OrderedDict[int, Any] = OrderedDict()
         self._stream: Iterator[Any] = iter(())
-        self._next, self._identity = 0, ""
+        self._next = 0
+        self._identity = ""
         # a stream cannot always be read again, so it's too late to seed once it has drawn
         self._draws = Draws(always=True, never=_draws_nothing(dataset))
         self.sample(0)
@@ -227,7 +230,8 @@ class Streamed(Collated):
     def _begin(self, at: At) -> None:
         """Read the first samples, and check that they are the same as the first time."""
         self._kept.clear()
-        self._stream, self._next = iter(self._dataset), 0
+        self._stream = iter(self._dataset)
+        self._next = 0
         for number in range(PROBES):
             at(number)
             for sample in self._stream:

@@ -34,7 +34,8 @@ class Backend(Protocol):
 
 
 def within(settings: Dvfs, offered: Sequence[int], key: str) -> tuple[int, ...]:
-    low, high = settings.min_mhz, settings.max_mhz
+    low = settings.min_mhz
+    high = settings.max_mhz
     found = sorted({mhz for mhz in offered if low <= mhz and (not high or mhz <= high)})
     if not found:
         offers = f"{min(offered)} .. {max(offered)} MHz" if offered else "no clocks"
@@ -51,7 +52,8 @@ class _Real:
     """Devices whose clocks are restored by this process, also at its exit, or by the restorer if it is killed."""
 
     def __init__(self, backend: str, ranges: Mapping[int, tuple[int, ...]]) -> None:
-        self._ranges, self._owner = ranges, os.getpid()
+        self._ranges = ranges
+        self._owner = os.getpid()
         self._orders: list[Order] = []
         self._restorer: Restorer | None = None
         try:
@@ -101,7 +103,8 @@ class Cpufreq(_Real):
     """Cores of this machine: limits the frequency that the governor may choose. Needs root; cores may share a limit."""
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], sysfs: Path = SYSFS) -> None:
-        self._settings, self._sysfs = settings, sysfs
+        self._settings = settings
+        self._sysfs = sysfs
         ranges = {device: within(settings, self._offered(device), f"core {device}") for device in devices}
         for device in devices:
             self._check_writable(device)
@@ -140,7 +143,8 @@ class Cpufreq(_Real):
 
     def _offered(self, device: int) -> list[int]:
         """The clocks that the kernel lists, or evenly spaced ones between the hardware's bounds, MHz."""
-        low, high = self._read(device, "cpuinfo_min_freq"), self._read(device, "cpuinfo_max_freq")
+        low = self._read(device, "cpuinfo_min_freq")
+        high = self._read(device, "cpuinfo_max_freq")
         if device < 0 or low is None or high is None:
             file = self._file(device, "cpuinfo_max_freq")
             problem = f"core {device} has no {file}, which virtual machines lack; use 'simulated'"
@@ -169,7 +173,8 @@ class Nvml(_Real):
     """
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], library: Any = None) -> None:
-        self._settings, self._nvml = settings, library or _library()
+        self._settings = settings
+        self._nvml = library or _library()
         try:
             self._nvml.nvmlInit()
         except self._nvml.NVMLError as error:
@@ -279,10 +284,12 @@ class Simulated:
     def __init__(self, settings: Dvfs) -> None:
         self.profile: ClockProfile = profile_of(settings, NOMINAL_MHZ)
         nominal = self.profile.nominal_mhz
-        low, high = settings.min_mhz or round(FLOOR * nominal), settings.max_mhz or round(CEILING * nominal)
+        low = settings.min_mhz or round(FLOOR * nominal)
+        high = settings.max_mhz or round(CEILING * nominal)
         self._range = within(settings, [*range(low, high, STEP_MHZ), high], "the simulated device")
         pairs = [pair.split(":") for pair in settings.simulated_caps.split(",") if pair]
-        self._caps, self._set = {int(device): int(mhz) for device, mhz in pairs}, dict[int, int]()
+        self._caps = {int(device): int(mhz) for device, mhz in pairs}
+        self._set = dict[int, int]()
 
     def nominal_mhz(self, device: int) -> int:
         return self.profile.nominal_mhz

@@ -34,7 +34,9 @@ class LowRank(nn.Module):
             raise ValueError(f"rank = {rank}: use 1 to {most} for a layer of {tuple(base.weight.shape)}")
         if not 0 <= dropout < 1:
             raise ValueError(f"dropout = {dropout}: must be from 0 to below 1")
-        self.base, self.scale, self.dropout = base.requires_grad_(False), alpha / rank, dropout
+        self.base = base.requires_grad_(False)
+        self.scale = alpha / rank
+        self.dropout = dropout
         like = base.weight
         self.down = nn.Parameter(torch.empty(rank, like.shape[1], dtype=like.dtype, device=like.device))
         nn.init.normal_(self.down, std=1 / math.sqrt(like.shape[1]), generator=generator)
@@ -93,7 +95,8 @@ IMPORTANCE = "importance"
 
 class Based:
     def __init__(self, model: LayeredModel, config: Model) -> None:
-        self._model, self._config = model, config
+        self._model = model
+        self._config = config
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
         self._file = File(config.base)
         self._shared = _first_uses(self._specs)
@@ -130,7 +133,8 @@ class Based:
         return self._shared.get((spec.name, name), f"{spec.name}.{name}")
 
     def _adapted(self, spec: LayerSpec, *, first: bool) -> nn.Module:
-        config, layer = self._config, self._filled(spec)
+        config = self._config
+        layer = self._filled(spec)
         importance = {}
         if config.adapter_hold:
             for name, parameter in layer.named_parameters():
@@ -143,7 +147,9 @@ class Adapted(nn.Module):
 
     def __init__(self, layer: nn.Module, importance: Mapping[str, torch.Tensor], config: Model, *, first: bool) -> None:
         super().__init__()
-        self.layer, self.first, self._strength = layer, first, config.adapter_hold
+        self.layer = layer
+        self.first = first
+        self._strength = config.adapter_hold
         targets = {name.rpartition(".")[2] for name, part in self.named_modules() if type(part) is nn.Linear}
         self._adapters = adapt(self, targets, config.adapter_rank, config.adapter_rank * config.adapter_scale)
         _freeze(self)

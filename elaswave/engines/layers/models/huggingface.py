@@ -44,7 +44,8 @@ class StoredWeights:
     """Initial values by name, read when a layer is built; for older or merged names, transformers loads them all."""
 
     def __init__(self, model: Any, files: Sequence[Path]) -> None:
-        self._model, self._files = model, files
+        self._model = model
+        self._files = files
         self._places: dict[str, Path] | None = _places(model, files)
         self._loaded: dict[str, torch.Tensor] = {}
         if self._places is None:
@@ -71,7 +72,8 @@ class StoredWeights:
         from transformers.utils import logging
 
         folder = self._files[0].parent
-        before, bar = logging.get_verbosity(), logging.is_progress_bar_enabled()
+        before = logging.get_verbosity()
+        bar = logging.is_progress_bar_enabled()
         logging.set_verbosity_error()  # problems are reported once, below
         logging.disable_progress_bar()
         try:
@@ -172,7 +174,8 @@ class CausalLM:
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence) int64 -> logits (batch, sequence, vocabulary)."""
-        places, whole = self._places, self._shapes
+        places = self._places
+        whole = self._shapes
         tied = whole.get_submodule(places.head).weight is whole.get_submodule(places.token).weight
         token = f"{places.token.removeprefix(places.trunk + '.')}.weight"
         return [
@@ -288,9 +291,12 @@ class Part(nn.Module):
     def __init__(self, shell: Any, name: str, places: Places) -> None:
         super().__init__()
         self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
-        self._entry, self._leaves = name == places.trunk, name == places.head
+        self._entry = name == places.trunk
+        self._leaves = name == places.head
         owner = shell.get_submodule(name)
-        self._parameters, self._buffers, self._modules = owner._parameters, owner._buffers, owner._modules
+        self._parameters = owner._parameters
+        self._buffers = owner._buffers
+        self._modules = owner._modules
 
     def train(self, mode: bool = True) -> Self:
         """Also set the mode of the model around this layer, which may have dropouts of its own."""
@@ -313,7 +319,8 @@ def _hidden(shell: Any, x: torch.Tensor) -> torch.Tensor:
 
 
 def _places_of(whole: Any) -> Places:
-    token, head = whole.get_input_embeddings(), whole.get_output_embeddings()
+    token = whole.get_input_embeddings()
+    head = whole.get_output_embeddings()
     names = {id(module): name for name, module in whole.named_modules()}
     lists = [
         (trunk, key)
@@ -348,7 +355,8 @@ def _places_of(whole: Any) -> Places:
 
 def _trunk_and_head(whole: Any) -> Places:
     names = {id(module): name for name, module in whole.named_modules()}
-    trunk, head = whole.base_model_prefix, names.get(id(whole.get_output_embeddings()), "")
+    trunk = whole.base_model_prefix
+    head = names.get(id(whole.get_output_embeddings()), "")
     if not head or _has_more(whole, trunk, head):
         raise _no_layers(whole)
     token = names[id(whole.get_input_embeddings())]

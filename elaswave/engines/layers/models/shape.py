@@ -49,7 +49,8 @@ def shape_of(config: Model) -> Profile | None:
 
 def _transformer(config: Model, *, tied: bool) -> Profile:
     """Embedding, blocks, head; the cost of a layer is the number of elements in the matrices it multiplies with."""
-    width, tokens = config.width, config.vocabulary * config.width
+    width = config.width
+    tokens = config.vocabulary * config.width
     matrices = 12 * width**2
     products = [0, *[matrices] * config.layers, tokens]
     small = SMALL_SHARE * max(products)

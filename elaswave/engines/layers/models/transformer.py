@@ -36,7 +36,9 @@ class KeyedDropout(Keyed):
 
     def __init__(self, rate: float, layer: int, site: int) -> None:
         super().__init__()
-        self.rate, self.layer, self.site = rate, layer, site
+        self.rate = rate
+        self.layer = layer
+        self.site = site
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:  # (batch, ...)
         if self.rate == 0.0 or not self.training or self.streams is None:
@@ -188,11 +190,13 @@ class GPT:
     parts: tuple[Callable[..., nn.Module], ...] = (Embedding, Block, Head)
 
     def __init__(self, config: Model) -> None:
-        self._config, self._tied = config, config.tied
+        self._config = config
+        self._tied = config.tied
 
     def layers(self) -> list[LayerSpec]:
         """Embedding, blocks, head: (batch, sequence) int64 -> logits (batch, positions, vocabulary)."""
-        config, (embedding, block, head) = self._config, self.parts
+        config = self._config
+        embedding, block, head = self.parts
         first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if self._tied else ({}, {})
         return [
             LayerSpec(partial(drawn, embedding, config), ties=first, name="embedding"),

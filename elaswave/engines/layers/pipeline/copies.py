@@ -148,7 +148,8 @@ class ListedModules:
     """
 
     def __init__(self, modules: Mapping[int, nn.Module], names: Sequence[str]) -> None:
-        self.modules, self._names = modules, names
+        self.modules = modules
+        self._names = names
         self._settled: dict[int, str] | None = None
         self.loaded: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
@@ -163,7 +164,9 @@ class ListedModules:
             self._initial = {id(one): one.data for one in self.parameters()}
 
     def forget_initial(self) -> None:
-        self._initial, self.loaded, self._begun = {}, {}, True
+        self._initial = {}
+        self.loaded = {}
+        self._begun = True
 
     def initial(self, parameter: nn.Parameter) -> torch.Tensor:
         """The script's initial values of a parameter; writing into them changes what the job starts with."""
@@ -238,7 +241,8 @@ class Watch:
     """Watches the buffers and parameters of one layer, which must share its buffers with no other module."""
 
     def __init__(self, name: str, module: nn.Module) -> None:
-        self._name, self._passes = name, 0
+        self._name = name
+        self._passes = 0
         self._parameters = list(module.named_parameters())
         self._places = [
             (owner._buffers, key, buffer, f"{path}.{key}" if path else key)

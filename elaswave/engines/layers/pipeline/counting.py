@@ -167,7 +167,8 @@ def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
 
     with torch.no_grad():
         try:
-            once, twice = of(1), of(2)
+            once = of(1)
+            twice = of(2)
         except Exception:  # the function may not accept another number of rows
             return None
     if once == 0 or not math.isfinite(once) or not math.isfinite(twice):
@@ -236,11 +237,14 @@ class Loss:
     """
 
     def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
-        self._loss_sum, self.targets_per_step = loss_sum, targets_per_step
+        self._loss_sum = loss_sum
+        self.targets_per_step = targets_per_step
         self._measure, known = measure_of(loss_sum)
         self._tries = 0 if known else TRIES
-        self.samples_per_step, self.single = 1, False
-        self.count, self._divisor = Count(0, 0.0), float(targets_per_step)
+        self.samples_per_step = 1
+        self.single = False
+        self.count = Count(0, 0.0)
+        self._divisor = float(targets_per_step)
         self.load: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
         self._output: Any = None
 

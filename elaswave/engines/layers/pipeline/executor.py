@@ -51,7 +51,8 @@ class Operation:
 
 def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
     """Add to a worker's part of the timetable what the other members have to do with it."""
-    by_id, found = {task.micro_batch: task for task in tasks}, list[Operation]()
+    by_id = {task.micro_batch: task for task in tasks}
+    found = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
         task = by_id[op.micro_batch]
         members = [None, *(leg.member for leg in task.legs), None]
@@ -142,7 +143,8 @@ def describe(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 def empty_like(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
     """A payload for what a header describes, (bytes,) uint8; views of it as tensors; and which take a gradient."""
     words = header.tolist()
-    layout, flags = [], []
+    layout = []
+    flags = []
     if not 0 <= words[0] <= TENSORS_MAX:
         raise ProtocolError(f"a message of {words[0]} tensors")
     for number in range(words[0]):
@@ -162,7 +164,8 @@ def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
 
 
 def room_for(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
-    starts, total = [], 0
+    starts = []
+    total = 0
     for dtype, shape in shapes:
         total = -(-total // ALIGNMENT) * ALIGNMENT
         starts.append(total)
@@ -208,7 +211,11 @@ class Executor:
         look_up: Callable[[], None],
         spent: Passes | None = None,
     ) -> None:
-        self._stage, self._group, self._step, self._span, self._look_up = stage, group, step, span, look_up
+        self._stage = stage
+        self._group = group
+        self._step = step
+        self._span = span
+        self._look_up = look_up
         self._spent = Passes() if spent is None else spent
         self._leaving = False
         self._on_their_way: deque[tuple[torch.Event, Callable[[], None]]] = deque()
@@ -308,7 +315,8 @@ class Executor:
             if isinstance(loss, torch.Tensor):
                 gradients.arriving[op.micro_batch] = loss, count
             else:
-                gradients.losses[op.micro_batch], gradients.counts[op.micro_batch] = loss, count
+                gradients.losses[op.micro_batch] = loss
+                gradients.counts[op.micro_batch] = count
         self._count(WEIGHTS, op, within(op.missing, op.start, op.stop))
         self._pause()
 
@@ -342,7 +350,8 @@ class Executor:
     # -- messages ----------------------------------------------------------------------------------------------
 
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
-        header, tag = torch.empty(HEADER_WORDS, dtype=torch.int64), op.tag(op.leg - 1, back=False)
+        header = torch.empty(HEADER_WORDS, dtype=torch.int64)
+        tag = op.tag(op.leg - 1, back=False)
         idle = self._wait(self._group.irecv(header, peer, tag))
         payload, views, flags = empty_like(header, pinned=self._stage.leaving is not None)
         self._wait(self._group.irecv(payload, peer, tag + 1))

@@ -28,7 +28,8 @@ class Layers:
     """
 
     def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
-        self._model, self.seed = model, seed
+        self._model = model
+        self.seed = seed
         self._entries = _listed(model)
         self.loss_sum = loss or _loss_of(model)
         self.num_layers = len(self._entries)
@@ -73,7 +74,8 @@ class Layers:
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         """Start with these values of parameters, and of buffers of listed modules."""
-        buffers, parameters = self.listed.persistent(), self.table.parameters
+        buffers = self.listed.persistent()
+        parameters = self.table.parameters
         shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
         if strict and (different := sorted(shapes.keys() ^ state.keys())):
             problem = "the state lacks" if different[0] in shapes else "the model has no"
@@ -85,7 +87,8 @@ class Layers:
         for name in buffers.keys() & state.keys():
             buffers[name].detach().copy_(state[name])
         for one in parameters:
-            (number, inside), values = one.uses[0], state.get(one.name)
+            number, inside = one.uses[0]
+            values = state.get(one.name)
             if values is not None and number in self.listed.modules:
                 self.listed.initial(self.listed.modules[number].get_parameter(inside)).copy_(values)
         unlisted = self.unlisted()

@@ -21,7 +21,8 @@ class Meter:
     """Sums the time of passes per leg, over committed steps, until they are reported."""
 
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
-        self._now, self._wall = clock.monotonic, clock.wall
+        self._now = clock.monotonic
+        self._wall = clock.wall
         self._open: list[tuple[Leg, float, float]] = []
         self._sums: dict[Leg, list[float]] = {}
         self._shares = [[0.0] * num_layers for _ in range(PASSES)]
@@ -124,7 +125,8 @@ class DeviceMeter(Meter):
 
     def __init__(self, num_layers: int, device: torch.device, clock: Clock = SYSTEM) -> None:
         super().__init__(num_layers, clock)
-        self._device, self._now = device, self._mark
+        self._device = device
+        self._now = self._mark
         self._marks: list[torch.Event] = []
         self._passes: list[tuple[int, int, int, int, int, float, list[tuple[int, float]]]] = []
 
@@ -137,7 +139,8 @@ class DeviceMeter(Meter):
 
     def begin(self, *, whole: bool) -> None:
         super().begin(whole=whole)
-        self._marks, self._passes = [], []
+        self._marks = []
+        self._passes = []
 
     def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         if not self._on:
@@ -155,5 +158,6 @@ class DeviceMeter(Meter):
             if stamps:
                 self._stamps = [(layer, at[int(mark)]) for layer, mark in stamps]
                 self._share(kind, start, stop, at[began], at[ended])
-        self._marks, self._passes = [], []
+        self._marks = []
+        self._passes = []
         super().keep()

@@ -24,7 +24,8 @@ class Draws:
     """Seeds the given generators for step, samples and layer, before each layer that was found to draw."""
 
     def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
-        self._seed, self._generators = seed, generators
+        self._seed = seed
+        self._generators = generators
         self._quiet: set[int] = set()
 
     def call(self, number: int, place: Place, layer: Callable[..., T], *inputs: object) -> T:
@@ -43,7 +44,8 @@ class Draws:
 
     def settled(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
         """Compute some layers; again if one draws that has not drawn before, such as a dropout just turned on."""
-        before, versions = self._states(), [tensor._version for tensor in inputs]
+        before = self._states()
+        versions = [tensor._version for tensor in inputs]
         output = compute()
         if _equal(before, self._states()):
             return output
@@ -161,7 +163,8 @@ def backward(
 ) -> list[torch.Tensor | None]:
     """The first half: gradients of `wanted` tensors; None for one that has only postponed products."""
     global _active
-    before, _active = _active, deferred
+    before = _active
+    _active = deferred
     try:
         if gradients is None or any(one is None for one in gradients):
             return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
@@ -178,7 +181,8 @@ def backward(
 
 def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
     own = layer._parameters
-    weight, bias = own.get("weight"), own.get("bias")
+    weight = own.get("weight")
+    bias = own.get("bias")
     if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in own:
         return functional.linear(inputs, layer.weight, layer.bias)
     if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
@@ -209,10 +213,13 @@ class _Linear(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, inputs: torch.Tensor, weight: torch.Tensor, bias: torch.Tensor | None) -> torch.Tensor:
-        ctx.weight, ctx.bias, ctx.inputs_dtype = weight, bias, inputs.dtype
+        ctx.weight = weight
+        ctx.bias = bias
+        ctx.inputs_dtype = inputs.dtype
         if torch.is_autocast_enabled(inputs.device.type):
             dtype = torch.get_autocast_dtype(inputs.device.type)
-            inputs, weight = inputs.to(dtype), weight.to(dtype)
+            inputs = inputs.to(dtype)
+            weight = weight.to(dtype)
             bias = None if bias is None else bias.to(dtype)
         ctx.save_for_backward(inputs, weight)
         return functional.linear(inputs, weight, bias)
@@ -318,7 +325,9 @@ class _Apart:
     """Forward of a layer that renormalises rows only in its own copies."""
 
     def __init__(self, layer: nn.Module, note: Note | None) -> None:
-        self._layer, self._forward, self._note = layer, layer.forward, note
+        self._layer = layer
+        self._forward = layer.forward
+        self._note = note
 
     def __call__(self, *args: object, **kwargs: object) -> object:
         with _own_rows(self._layer, self._note):
@@ -376,10 +385,12 @@ def shorten(
     norms = weights[rows].float().norm(limit.norm_type, dim=1).double()
     factors = torch.ones(len(weights), dtype=torch.float64, device=weights.device)
     factors[rows] = torch.where(norms > limit.max_norm, limit.max_norm / (norms + EPSILON), 1.0)
-    width, local = weights.shape[1], 0
+    width = weights.shape[1]
+    local = 0
     for start, stop in ranges:
         for first, last in intersect([(start, stop)], [(parameter.start, parameter.stop)]):
-            low, high = (first - parameter.start) // width, -((parameter.start - last) // width)
+            low = (first - parameter.start) // width
+            high = -((parameter.start - last) // width)
             begin = first - parameter.start - low * width
             each = factors[low:high].float().repeat_interleave(width)[begin : begin + last - first]
             master[local + first - start : local + last - start] *= each

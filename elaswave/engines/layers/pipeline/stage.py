@@ -67,8 +67,13 @@ class Stage:
         checkpointing: bool = False,
     ) -> None:
         """Losses and gradients are divided by `targets_per_step`, those of the global batch."""
-        self.layers, self._source, self._streams, self._connect = layers, source, streams, connect
-        self._dtype, self._checkpointing, self.device = dtype, checkpointing, CPU
+        self.layers = layers
+        self._source = source
+        self._streams = streams
+        self._connect = connect
+        self._dtype = dtype
+        self._checkpointing = checkpointing
+        self.device = CPU
         self.loss = Loss(layers.loss_sum, targets_per_step)
         self.measures: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
@@ -94,7 +99,9 @@ class Stage:
         """Compute on a device, before any layer is held; messages and the optimizer's weights stay on the host."""
         if device == CPU:
             return
-        self.device, self._shown, self.leaving = device, DeviceWeights(), HostCopies(device)
+        self.device = device
+        self._shown = DeviceWeights()
+        self.leaving = HostCopies(device)
         self.loss.place(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
         self._draws = Draws(self.layers.seed, generators(device))
@@ -174,14 +181,16 @@ class Stage:
 
     def bind_again(self) -> None:
         """As `bind`, after the script's modules got other memory."""
-        self.weights.moved, self._mirrored = True, None
+        self.weights.moved = True
+        self._mirrored = None
         self.bind()
 
     def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
         """Copy these values, by index in the table, into the script's modules; `bind` connects them again."""
         self.mirror.fill(values)
         self.mirror.release()
-        self.weights.moved, self._mirrored = True, None
+        self.weights.moved = True
+        self._mirrored = None
 
     def is_whole(self, version: int) -> bool:
         held_all = len(self.held) == self.layers.num_layers and self._dtype is torch.float32
@@ -199,10 +208,12 @@ class Stage:
 
     def take_losses(self, step: int) -> None:
         gradients = self.gradients
-        found, gradients.arriving = gradients.arriving, {}
+        found = gradients.arriving
+        gradients.arriving = {}
         for micro_batch, (there, count) in found.items():
             self.check_loss(loss := there.item(), step, micro_batch)
-            gradients.losses[micro_batch], gradients.counts[micro_batch] = loss, count
+            gradients.losses[micro_batch] = loss
+            gradients.counts[micro_batch] = count
 
     def work(self, step: int, micro_batch: int) -> float:
         return self._source.work(self._source.ids(step, micro_batch))
@@ -212,7 +223,8 @@ class Stage:
         if len(self.layers.table.users) > self.layers.num_layers:
             why = "squared gradients per sample don't support shared weights; use false"
             raise ConfigError("model.tied", True, why)
-        self.measures, self._square_scale = measures, samples_per_step**0.5
+        self.measures = measures
+        self._square_scale = samples_per_step**0.5
 
     # -- forward -----------------------------------------------------------------------------------------------
 
@@ -242,7 +254,8 @@ class Stage:
             incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
             x = one(incoming)
         else:  # no input of the model takes a gradient
-            incoming, x = (), cast(bring(inputs, self.device), self._dtype)
+            incoming = ()
+            x = cast(bring(inputs, self.device), self._dtype)
 
         def compute() -> Tensors:
             output = self._compute((step, ids), start, stop, x)
@@ -324,7 +337,8 @@ class Stage:
         return Sums(self.gradients, self._targets(start, stop, missing), micro_batch)
 
     def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, Target]:
-        table, buckets = self.layers.table, self.weights.buckets
+        table = self.layers.table
+        buckets = self.weights.buckets
         return {
             parameter: Target(index, table.parameters[index].name, buckets.of_parameter(index))
             for number in within(missing, start, stop)

@@ -46,7 +46,8 @@ class Table:
 
     @cached_property
     def unit_bounds(self) -> tuple[tuple[int, int], ...]:
-        bounds, start = [], 0
+        bounds = []
+        start = 0
         for size in self.unit_sizes():
             bounds.append((start, start + size))
             start += size
@@ -139,7 +140,8 @@ class Place:
 
 class Buckets:
     def __init__(self, table: Table, keys: Sequence[Key]) -> None:
-        self.table, self.keys = table, tuple(keys)
+        self.table = table
+        self.keys = tuple(keys)
         self.units = tuple(sorted(unit for key in keys for unit in key))
         self._sizes: dict[Key, int] = {}
         self._units: dict[int, Place] = {}

@@ -35,7 +35,9 @@ class Weights:
     """Weights in the dtype of the computation; in a new layout they stay in their memory until the next version."""
 
     def __init__(self, buckets: Buckets, dtype: torch.dtype, allocate: Callable[..., torch.Tensor] = allocate) -> None:
-        self.buckets, self.dtype, self._allocate = buckets, dtype, allocate
+        self.buckets = buckets
+        self.dtype = dtype
+        self._allocate = allocate
         self.versions: dict[int, int] = {}  # per unit, the step whose weights it has; incomplete units are missing
         self.moved = True  # the memory of some unit has changed; reset by whoever handles this
         self.shown: Callable[[int, int], Parts | None] = lambda unit, version: None  # on the device, if any
@@ -48,10 +50,12 @@ class Weights:
         """The weights of a new layout, in the memory of the old one; units that are not here at `version` are empty."""
         before.land()
         new = cls(buckets, before.dtype, before._allocate)
-        new._rooms, new.shown = before._rooms, before.shown
+        new._rooms = before._rooms
+        new.shown = before.shown
         for unit in buckets.units:
             if before.versions.get(unit) == version:
-                new._units[unit], new.versions[unit] = before._units[unit], version
+                new._units[unit] = before._units[unit]
+                new.versions[unit] = version
         return new
 
     def flat(self, key: Key) -> torch.Tensor:
@@ -81,13 +85,15 @@ class Weights:
 
     def put(self, unit: int, values: torch.Tensor, version: int) -> None:
         """Set the weights of a unit, of any float dtype; used without a copy if the dtype is right."""
-        self._units[unit], self.moved = values.to(self.dtype), True
+        self._units[unit] = values.to(self.dtype)
+        self.moved = True
         self.versions[unit] = version
 
     def begin(self, elsewhere: Mapping[Key, torch.Tensor] | None = None) -> None:
         """Invalidate all weights, and prepare memory for the next version; buckets `elsewhere` have it already."""
         self.land()
-        self.versions, given = {}, elsewhere or {}
+        self.versions = {}
+        given = elsewhere or {}
         own = [key for key in self.buckets.keys if key not in given]
         unused = [self._rooms.pop(key) for key in list(self._rooms) if key not in own]
         for key in self.buckets.keys:
@@ -95,7 +101,8 @@ class Weights:
                 self._rooms[key] = self._take(unused, self.buckets.size(key))
             room = given[key] if key in given else self._rooms[key]
             for unit in key:
-                place, before = self.buckets.of_unit(unit), self._units.get(unit)
+                place = self.buckets.of_unit(unit)
+                before = self._units.get(unit)
                 self._units[unit] = now = room[place.start : place.stop]
                 self.moved |= before is None or before.data_ptr() != now.data_ptr()
 
@@ -168,7 +175,9 @@ class DeviceWeights:
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
         table = weights.buckets.table
-        self._versions, self._places, self._bounds = {}, {}, table.unit_bounds
+        self._versions = {}
+        self._places = {}
+        self._bounds = table.unit_bounds
         for parameter, index in (pair for pairs in layers.values() for pair in pairs):
             place = table.parameters[index]
             self._places.setdefault(place.unit, []).append((place.start, parameter))
@@ -231,13 +240,15 @@ class Gradients:
         self.largest: dict[int, float] = {}  # magnitude in the sums, by parameter; complete when nothing is `owed`
         self.shortened: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
         self._open: list[tuple[Target, int, torch.Tensor]] = []
-        self.buckets, self.dtype = buckets, make(0).buffer.dtype
+        self.buckets = buckets
+        self.dtype = make(0).buffer.dtype
         self.sums: dict[Key, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
 
     def hold(self, buckets: Buckets) -> None:
         """Continue in a new layout: sums of other buckets are set aside, and unused memory is reused."""
         unused = [one for key, one in self.sums.items() if not self._is_kept(key, one, buckets)]
-        old, self.buckets = self.sums, buckets
+        old = self.sums
+        self.buckets = buckets
         self.sums = {}
         for key in buckets.keys:
             self.sums[key] = old.get(key) or self._resized(unused, buckets.size(key)) or self._make(buckets.size(key))
@@ -246,7 +257,8 @@ class Gradients:
         """Whether a sum is still needed, in its place or set aside."""
         if key in buckets.keys:
             return True
-        computed, users = set().union(*self.layers.values()), self.buckets.table.users
+        computed = set().union(*self.layers.values())
+        users = self.buckets.table.users
         touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
         for unit in touched:
             place = self.buckets.of_unit(unit)
@@ -269,8 +281,14 @@ class Gradients:
 
     def forget_records(self) -> None:
         """Discard the records after a commit; `begin` clears the sums."""
-        self.losses, self.counts, self.layers, self.aside, self.largest = {}, {}, {}, {}, {}
-        self.shortened, self._open, self.arriving = {}, [], {}
+        self.losses = {}
+        self.counts = {}
+        self.layers = {}
+        self.aside = {}
+        self.largest = {}
+        self.shortened = {}
+        self._open = []
+        self.arriving = {}
 
     def note(self, target: Target, micro_batch: int, magnitude: float | torch.Tensor) -> None:
         """Record the magnitude of an added gradient; one on a device is read later. NumericsError if not finite."""
@@ -288,7 +306,8 @@ class Gradients:
         return [(torch.stack(magnitudes), self._take), *found] if magnitudes else [*found]
 
     def _take(self, magnitudes: torch.Tensor) -> None:
-        found, self._open = self._open, []
+        found = self._open
+        self._open = []
         for (target, micro_batch, _), magnitude in zip(found, magnitudes.tolist(), strict=True):
             self.note(target, micro_batch, magnitude)
 
@@ -307,13 +326,16 @@ class Sums:
     """Adds the gradients of a micro-batch to the sums, one by one, so that their grouping doesn't matter."""
 
     def __init__(self, gradients: Gradients, targets: Mapping[torch.Tensor, Target], micro_batch: int) -> None:
-        self._gradients, self._targets, self._micro_batch = gradients, targets, micro_batch
+        self._gradients = gradients
+        self._targets = targets
+        self._micro_batch = micro_batch
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
         target = self._targets.get(parameter)
         if target is None:
             return
-        place, exponent = target.place, self._gradients.exponents.get(target.index, 0)
+        place = target.place
+        exponent = self._gradients.exponents.get(target.index, 0)
         found = self._gradients.sums[place.bucket].add(dense(gradient).reshape(-1), place.start, exponent)
         self._gradients.note(target, self._micro_batch, found)
 
@@ -326,7 +348,8 @@ class Squares:
     """Collects the gradients of one micro-batch, and adds their squares to the sums in `close`."""
 
     def __init__(self, sums: Sums, scale: float) -> None:
-        self._sums, self._scale = sums, scale
+        self._sums = sums
+        self._scale = scale
         self._found: dict[torch.Tensor, torch.Tensor] = {}
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
@@ -430,7 +453,10 @@ class Mirror:
             handle.remove()
         for module in self._given.modules.values():
             release_calls(module)
-        self._handles, self._shared, self._apart, self._known = [], [], [], []
+        self._handles = []
+        self._shared = []
+        self._apart = []
+        self._known = []
 
     def _mark(self, number: int, module: nn.Module, *, absent: bool) -> None:
         if absent and number not in self._calls:

@@ -114,7 +114,8 @@ def _judge(
     for _, key, seconds, work in rows:
         now.setdefault(key, []).append(seconds / work)
     expected = {key: median(paces[key]) if key in paces else median_low(measured) for key, measured in now.items()}
-    took, usual = dict[str, float](), dict[str, float]()
+    took = dict[str, float]()
+    usual = dict[str, float]()
     for worker, key, seconds, work in rows:
         took[worker] = took.get(worker, 0.0) + seconds
         usual[worker] = usual.get(worker, 0.0) + expected[key] * work
@@ -152,7 +153,8 @@ def _faded(before: Suspicion) -> Suspicion:
 
 def freeze(agreed: Agreed) -> Agreed:
     """Fix costs and slowdowns for the next plan; costs only change by `DRIFT` or more, so that layers rarely move."""
-    used, measured = agreed.costs or agreed.profile.costs, _measured(agreed)
+    used = agreed.costs or agreed.profile.costs
+    measured = _measured(agreed)
     changed = measured is not None and _drift(used, measured) > DRIFT
     slow = slowdowns(agreed)
     return replace(agreed, costs=measured if changed else agreed.costs, slowdowns=slow, considered=slow)
@@ -160,7 +162,8 @@ def freeze(agreed: Agreed) -> Agreed:
 
 def message_of(agreed: Agreed) -> float:
     """Duration of a message, in units of the planner's costs; 0 until messages and all layers were measured."""
-    took, measured = message_s(agreed), _measured(agreed)
+    took = message_s(agreed)
+    measured = _measured(agreed)
     if took is None or measured is None:
         return 0.0
     return took * len(KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)

@@ -93,7 +93,8 @@ def size(team: Groups) -> int:
 
 def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
     """Micro-batches of each team, so that the last team finishes as early as possible; lower indices first on ties."""
-    found, queue = [0] * len(paces), [(pace, team) for team, pace in enumerate(paces)]
+    found = [0] * len(paces)
+    queue = [(pace, team) for team, pace in enumerate(paces)]
     heapq.heapify(queue)
     for _ in range(num_micro_batches):
         team = queue[0][1]

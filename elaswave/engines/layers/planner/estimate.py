@@ -92,7 +92,8 @@ def whole(job: Job, *, nccl: bool) -> Cost:
 
 def fsdp(job: Job) -> Cost:
     """FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch."""
-    received, own = job.batches * _received(job, 8), job.model_parameters / job.workers
+    received = job.batches * _received(job, 8)
+    own = job.model_parameters / job.workers
     return Cost(
         device_bytes=16 * own + 10 * job.model_parameters / job.layers,
         received_bytes=received,
@@ -103,8 +104,10 @@ def fsdp(job: Job) -> Cost:
 def sharded(job: Job, *, nccl: bool) -> Cost:
     """The same under ElasWave: nothing overlaps, and a step ends when the copies of its state are complete."""
     width, added = (8, 52) if job.is_exact else (4, 28)
-    own, copies = job.model_parameters / job.workers, min(job.copies, job.workers - 1)
-    rows, reads = 12 * own, _through_hosts(job)
+    own = job.model_parameters / job.workers
+    copies = min(job.copies, job.workers - 1)
+    rows = 12 * own
+    reads = _through_hosts(job)
     batch_s = 2 * _carry_s(job, 2, nccl) + _carry_s(job, width, nccl, sums=True) + _scan_s(job, added)
     if nccl and job.workers > 1:
         batch_s += 3 * job.layers * 2 * AGREEMENT_S  # before and after each operation

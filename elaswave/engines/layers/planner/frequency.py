@@ -149,7 +149,8 @@ def _solve(request: Request) -> Clocks:
     before = (without_s, request.energy_of(untouched, without_s))
     raised, pace_s = _raise(request, nominal)
     if raised != nominal and request.step_of(raised) > request.step_of(nominal) * (1 - EPSILON):
-        raised, pace_s = nominal, max(_times(request, nominal))
+        raised = nominal
+        pace_s = max(_times(request, nominal))
     # available clocks are discrete, so raised members may finish earlier than requested
     mhz = _lower(request, raised, min(pace_s, max(_times(request, raised))))
     step_s = request.step_of(mhz)
@@ -193,7 +194,8 @@ def _lower(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
     for member, (load, mhz, _) in enumerate(rows):
         if lowest[member] < mhz:
             alike.setdefault((load * (mhz - lowest[member]), mhz), []).append(member)
-    found, trials = list(clocks), 0
+    found = list(clocks)
+    trials = 0
     groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
     while groups and trials < TRIALS_MAX:
         group = groups.pop(0)

@@ -174,11 +174,14 @@ def cut(
     `delays` has, per layer, that of a stage which begins with it.
     """
     _check(costs, capacities)
-    num_layers, bounds = len(costs), np.arange(len(costs) + 1)
-    total, held = _prefix(costs), _prefix(memory or [0.0] * num_layers)
+    num_layers = len(costs)
+    bounds = np.arange(len(costs) + 1)
+    total = _prefix(costs)
+    held = _prefix(memory or [0.0] * num_layers)
     may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
     width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
-    cost, size = total[:, None] - total, held[:, None] - held
+    cost = total[:, None] - total
+    size = held[:, None] - held
     load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
     late = np.array([*delays, 0.0]) if delays else 0.0
     best = np.where(bounds == 0, 0.0, np.inf)
@@ -240,7 +243,8 @@ def fractions(
     _check(costs, capacities)
     if min(costs) <= 0:
         raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
-    total, cumulated = _prefix(costs), _prefix(capacities)
+    total = _prefix(costs)
+    cumulated = _prefix(capacities)
     ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total), dtype=np.float64))
     low = np.floor(ideal).astype(np.int64)
     return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)

@@ -66,7 +66,8 @@ def cuts_of(
     room: Room = BOUNDLESS,
 ) -> Cuts:
     """The cuts of each of a team's micro-batches; at least one. Memory is not checked for fractional cuts."""
-    chunks, count = capacities * parallel.virtual_stages, max(count, 1)
+    chunks = capacities * parallel.virtual_stages
+    count = max(count, 1)
     if kind is Kind.FLUID:
         return fluid(costs, chunks, count)
     turns = 1 if parallel.schedule is Schedule.SPLIT else 2
@@ -117,14 +118,17 @@ def divide(
     def best(team: Groups, count: int) -> tuple[float, Kind]:
         return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, room)
 
-    chosen, end = (whole, (num_micro_batches,)), math.inf
-    replicas, lent = dataflow.replica_teams(ranks, parallel.stages), dataflow.lending_teams(ranks, parallel.stages)
+    chosen = (whole, (num_micro_batches,))
+    end = math.inf
+    replicas = dataflow.replica_teams(ranks, parallel.stages)
+    lent = dataflow.lending_teams(ranks, parallel.stages)
     for teams, limit in ((replicas, 1.0), *((teams, WORTH_MOVING) for teams in lent), (whole, 1.0)):
         if teams == whole and num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX and end < math.inf:
             continue
         shares, last = _shares(teams, num_micro_batches, lambda team, count: best(team, count)[0])
         if last < end * limit:
-            chosen, end = (teams, shares), last
+            chosen = (teams, shares)
+            end = last
     if math.isinf(end):
         raise ConfigError("limits", room.limit_bytes, "the layers fit in no cut")
     kinds = [best(team, count)[1] for team, count in zip(*chosen, strict=True)]
@@ -138,13 +142,15 @@ def _shares(
     shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.size(team) for team in teams]))
     ends = [time(team, count) for team, count in zip(teams, shares, strict=True)]
     for _ in range(EXCHANGES_MAX):
-        last, first = ends.index(max(ends)), ends.index(min(ends))
+        last = ends.index(max(ends))
+        first = ends.index(min(ends))
         changed = {last: shares[last] - 1, first: shares[first] + 1}
         found = {team: time(teams[team], count) for team, count in changed.items()}
         if last == first or max(found.values()) >= ends[last]:
             break
         for team, count in changed.items():
-            shares[team], ends[team] = count, found[team]
+            shares[team] = count
+            ends[team] = found[team]
     return tuple(shares), max(ends)
 
 
@@ -159,7 +165,9 @@ def _division(
     speeds: Sequence[float] | None = None,
 ) -> Division:
     """Stages get layers in proportion to their members, or to the sums of their `weights`."""
-    whole, tasks, layers = ((0, len(costs)),), list[Task](), list[Groups]()
+    whole = ((0, len(costs)),)
+    tasks = list[Task]()
+    layers = list[Groups]()
     for team, ids, kind in zip(teams, dataflow.deal_ids(shares), kinds, strict=True):
         capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
         cuts = cuts_of(capacities, len(ids), parallel, costs, kind, room)
@@ -187,7 +195,8 @@ def divide_unevenly(
 ) -> Division:
     """Of several divisions, the one with the shortest step; considering speeds never makes a step longer."""
     found = [divide(parallel, costs, ranks, num_micro_batches, room)]
-    grounds, ways = [dataflow.one_team(ranks, parallel.stages)], [(None, Kind.WHOLE), (speeds, Kind.WHOLE)]
+    grounds = [dataflow.one_team(ranks, parallel.stages)]
+    ways = [(None, Kind.WHOLE), (speeds, Kind.WHOLE)]
     if parallel.fluid:
         grounds.insert(0, dataflow.replica_teams(ranks, parallel.stages))
         ways.append((speeds, Kind.FLUID))

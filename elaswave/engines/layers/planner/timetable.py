@@ -61,9 +61,11 @@ class Pipeline:
     """State of the simulation; every list has one entry per member, unless it says otherwise."""
 
     def __init__(self, legs: Legs, num_members: int, rules: Rules) -> None:
-        self._legs, self._rules = legs, rules
+        self._legs = legs
+        self._rules = rules
         self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
-        self._waiting, self._held = [0] * num_members, [0] * num_members
+        self._waiting = [0] * num_members
+        self._held = [0] * num_members
         self._running = [IDLE] * num_members
         self._forwards: list[list[int]] = [[] for _ in range(num_members)]  # positions of those not started, last first
         for member, place in zip(legs.member, legs.forward, strict=True):
@@ -80,14 +82,16 @@ class Pipeline:
         self._began: list[int] = []
 
     def run(self) -> tuple[float, list[int]]:
-        now, woken = 0, list(range(len(self._running)))
+        now = 0
+        woken = list(range(len(self._running)))
         while True:
             for member in woken:
                 if self._running[member] == IDLE and (operation := self._choose(member)) != IDLE:
                     self._begin(member, operation, now)
             if not self._ends:
                 break
-            now, woken = self._ends[0][0], []
+            now = self._ends[0][0]
+            woken = []
             while self._ends and self._ends[0][0] == now:
                 _, member = heappop(self._ends)
                 woken += [member, *self._end(member, now)]
@@ -208,7 +212,8 @@ def timetable(
     in place of the backward, and `W` runs when nothing else can; on a full grid this is ZB-H1 of the zero bubble paper.
     """
     (end, began), legs, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
-    order, busy = list[tuple[int, Op]](), [0] * num_members
+    order = list[tuple[int, Op]]()
+    busy = [0] * num_members
     places = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
     for operation in began:
         number, kind = divmod(operation, PASSES)
@@ -255,13 +260,16 @@ def plan_timetable(
     """The timetable for some tasks of a plan, or only for the team of a member. No team ever waits for another one."""
     team_of = plan.team_of()
     mine = by_team(tasks, len(plan.teams), team_of)
-    order, busy, finish = list[tuple[int, Op]](), [0.0] * len(plan.worker_ids), 0.0
+    order = list[tuple[int, Op]]()
+    busy = [0.0] * len(plan.worker_ids)
+    finish = 0.0
     wanted = range(len(plan.teams)) if member is None else [team_of[member]] if member in team_of else []
     stages = plan.stages_by_team()
     for team in wanted:
         found = timetable(mine[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
         order += found.order
-        finish, busy = max(finish, found.finish), list(map(add, busy, found.busy))
+        finish = max(finish, found.finish)
+        busy = list(map(add, busy, found.busy))
     return Timetable(order=tuple(order), finish=finish, busy=tuple(busy))
 
 
@@ -280,7 +288,8 @@ def ends_of(
         place[op.kind, op.micro_batch, op.leg] = len(place)
 
     def ends(slowdowns: Sequence[float]) -> float:
-        free, done = [0.0] * len(table.busy), [0.0] * len(rows)
+        free = [0.0] * len(table.busy)
+        done = [0.0] * len(rows)
         for number, (member, amount, waits) in enumerate(rows):
             begin = max([free[member], *(done[other] + travels for other, travels in waits)])
             done[number] = free[member] = begin + amount * slowdowns[member]
@@ -344,7 +353,8 @@ def legs_of(
         in_order = range(len(member))
         return Legs(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
     forward_keys, backward_keys, early = _rounds(tasks, stages, place_of)
-    forward, backward = _ranked(forward_keys), _ranked(backward_keys)
+    forward = _ranked(forward_keys)
+    backward = _ranked(backward_keys)
     return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
 
 
@@ -360,10 +370,13 @@ def _rounds(
     group_size = sum(map(bool, stages)) * max(map(len, stages))
     laps: list[list[int]] = []
     for task in tasks:
-        lap, before, mine = 0, -1, []
+        lap = 0
+        before = -1
+        mine = []
         for leg in task.legs:
             stage = stage_of[leg.member]
-            lap, before = lap + (stage <= before), stage
+            lap = lap + (stage <= before)
+            before = stage
             mine.append(lap)
         laps.append(mine)
     most = 1 + max((mine[-1] for mine in laps), default=0)
@@ -398,7 +411,8 @@ def _caps(
     the first forward in order that has not started can always start, which prevents a deadlock.
     """
     live = [group for group in stages if group]
-    depth, largest = len(live), max(map(len, live))
+    depth = len(live)
+    largest = max(map(len, live))
     least = [0] * len(members)
     for (member, _), count in early.items():
         least[member] = max(least[member], count + 1)
