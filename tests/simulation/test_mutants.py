@@ -52,7 +52,7 @@ def run(program: str, timeout_s: float) -> str:
 
 def test_a_change_is_noticed_and_none_is_not():
     program = """
-name, tests = "elaswave.control.detector", ["tests/unit/coordination/test_detector.py"]
+name, tests = "elaswave.control.detector", ["tests/unit/control/test_detector.py"]
 source = source_of(name)
 print(killed(Mutant(name, 0, "nothing", source), tests), killed(mutant(name, source, 0), tests))
 """
