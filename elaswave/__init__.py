@@ -53,6 +53,6 @@ os.environ.setdefault("FLASH_ATTENTION_DETERMINISTIC", "1")  # transformers' fla
 import_module("elaswave.base.plugins").keep_old_names()
 import_module("elaswave.launch.late_compiler").install()  # at import, as scripts create optimizers before they join
 if "ELASWAVE_NODE_SOCKET" in os.environ:  # in a worker: report errors of the script to the agent from here on
-    import_module("elaswave.launch.last_words").install()
+    import_module("elaswave.launch.exit_report").install()
     if "torch" in sys.modules:
         gc.freeze()  # imported modules are never garbage; collecting them at exit would take half a second

@@ -14,7 +14,7 @@ from elaswave.errors import ConfigError
 from elaswave.faults.injector import Injector
 from elaswave.faults.scenario import FAULTS, load
 from elaswave.job import Job
-from elaswave.launch import bootstrap, last_words
+from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.launch_settings import FOLLOWED, as_launched
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
@@ -64,7 +64,7 @@ def join(
 def prepare() -> None:
     """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
     bootstrap.die_with_parent()
-    last_words.install()
+    exit_report.install()
     if folder := os.environ.get(VARIABLE):
         if training := joining.next_training():
             own = f"{os.environ.setdefault(FIRST, folder)}{LATER}{training + 1}"
@@ -80,7 +80,7 @@ def check_resume(config: Config, training: int) -> None:
     """Refuse to resume a training of a script, with this number from 0, from a checkpoint of another one."""
     wanted = config.checkpoint.resume
     folder = config.checkpoint.folder
-    if last_words.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
+    if exit_report.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
         return
     found = re.search(rf"[-/]{LATER[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
     if (wanted, folder) in _resumed or (found and int(found[1]) != training + 1):

@@ -18,16 +18,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Train; returns the worker's exit status: 0 done, 65 a restart would not help, 66 no longer a member."""
     bootstrap.start()  # before torch is imported
     from elaswave.errors import ElasWaveError
-    from elaswave.launch import last_words
-    from elaswave.launch.last_words import status_of
+    from elaswave.launch import exit_report
+    from elaswave.launch.exit_report import exit_status_of
 
     try:
         _train(sys.argv[1:] if argv is None else argv)
     except ElasWaveError as error:
-        status = status_of(error)
+        status = exit_status_of(error)
         if status is None:
             raise
-        if status and not last_words.tell(error):
+        if status and not exit_report.send(error):
             sys.stderr.write(f"elaswave: error: {error}\n")
         return status
     return 0

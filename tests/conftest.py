@@ -38,8 +38,8 @@ def pytest_collection_finish() -> None:
 def _every_test_is_a_script_of_its_own() -> Iterator[None]:
     """A job may end with the training of layers; the next test of this process may train again."""
     yield
-    if known := sys.modules.get("elaswave.launch.last_words"):
-        known.HERE.done = False
+    if known := sys.modules.get("elaswave.launch.exit_report"):
+        known.this_worker.has_finished = False
 
 
 @pytest.fixture(autouse=True)

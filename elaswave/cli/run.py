@@ -25,7 +25,7 @@ FEW = 2  # default number of workers without accelerators: the job can continue 
 ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
 SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
-OWN_PROCESSES = "elaswave.launch.unedited.frameworks"
+UNEDITED_SCRIPTS = "elaswave.launch.unedited.frameworks"
 UNKNOWN = 10**9  # stands for numbers of steps and batches, which only the script knows
 CHECKPOINT_OPTIONS = {
     "every_steps": ("N", "steps between checkpoints"),
@@ -69,7 +69,7 @@ def run(argv: Sequence[str]) -> int:
         environment=_environment(folder, given.spares, faults) | checkpoints,
     )
     print(f"elaswave: run folder {os.path.relpath(folder)}; starting {workers} workers", flush=True)
-    unedited = importlib.import_module(OWN_PROCESSES)
+    unedited = importlib.import_module(UNEDITED_SCRIPTS)
     status = run_to_end(SILENT, job, folder, faults, brief=True, has_steps=lambda: not unedited.keeps_processes(folder))
     if not status:
         if any((folder / EVENTS_FOLDER).glob("rank-*")):

@@ -20,10 +20,10 @@ from elaswave.core.identity import versions
 from elaswave.core.member import Member, Offer, Probe
 from elaswave.core.views import Course
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import as_launched
 from elaswave.launch.node_client import BIND, NodeClient
-from elaswave.launch.notices import heed
+from elaswave.launch.notices import leave_at_notice
 from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
@@ -43,7 +43,7 @@ class SoloClient:
         self.rank = 0
         self.leaving = False
         self.spares = 0
-        self.told_to_end = False
+        self.was_signalled = False
         self.status = 0
         self.memory = 0
         self.is_interrupted = False
@@ -58,7 +58,7 @@ class SoloClient:
             self.on_view(self._view)
         return self._view
 
-    def place(self, until: object = None) -> tuple[int, bool]:
+    def wait_for_local_rank(self, until: object = None) -> tuple[int, bool]:
         return int(os.environ.get("LOCAL_RANK", "0")), False
 
     @property
@@ -76,7 +76,7 @@ class SoloClient:
     def ignore(self, *_: object, **__: object) -> None:
         """There are no messages, no other workers, and nobody to tell."""
 
-    on_readable = progress = waiting = awaits = suspect = depart = failing = ignore
+    on_readable = progress = waiting = awaits = suspect = depart = report_error = ignore
 
     def ask_to_leave(self, signal: int) -> None:
         """Handle a signal to end: this process ends after the current step."""
@@ -116,11 +116,11 @@ _stay: Stay | None = None
 
 def begin_stay(stay: Stay) -> None:
     global _stay
-    stay.client.rest()
+    stay.client.report_training_ended()
     stay.client.on_view = partial(_note_view, stay.course, stay.mesh)  # the member's would keep the job in memory
     stay.mesh.watcher = None
     _stay = stay
-    HERE.done = stay.has_state
+    this_worker.has_finished = stay.has_state
     atexit.unregister(leave_job)
     atexit.register(leave_job)
 
@@ -172,9 +172,9 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
         connections = connect(config)
-        HERE.done = False
+        this_worker.has_finished = False
         return Member(config, *connections, recorder or Recorder(), probe)
-    HERE.done = False
+    this_worker.has_finished = False
     return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, stay)
 
 
@@ -186,7 +186,7 @@ def take_place() -> None:
     global _placed
     _placed = NodeClient.connect(deadline=Deadline(Config().elasticity.wait_for_workers_s))
     try:
-        _placed.place()
+        _placed.wait_for_local_rank()
     except Dismissed:
         sys.exit(0)
 
@@ -199,7 +199,7 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     """
     elastic = config.elasticity
     launched = "ELASWAVE_NODE_SOCKET" in os.environ
-    if launched and HERE.done:
+    if launched and this_worker.has_finished:
         why = "the job has ended with the training of layers before; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
     global _placed
@@ -216,9 +216,9 @@ def connect(config: Config) -> tuple[Client, Mesh]:
         on_broken=client.suspect,
     )
     if isinstance(client, NodeClient):
-        heed(client.ask_to_leave)
+        leave_at_notice(client.ask_to_leave)
     elif config.checkpoint.every_steps:  # otherwise finishing the step would save nothing
-        client.release = heed(client.ask_to_leave)
+        client.release = leave_at_notice(client.ask_to_leave)
     return client, mesh
 
 

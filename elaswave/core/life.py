@@ -22,9 +22,9 @@ from elaswave.core.member import WORLD, Member
 from elaswave.core.views import PATIENCE, choose, merge, wait
 from elaswave.engines.layers.planner.plan import Choice, Plan
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
-from elaswave.launch import bootstrap, last_words, seal
+from elaswave.launch import bootstrap, exit_report, seal
 from elaswave.launch.bootstrap import EXIT_FENCED
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.inbox import Handle
 from elaswave.run.event_fields import Error, Left, Recovered, RecoveryFields
@@ -54,13 +54,13 @@ def reported(member: Member) -> Iterator[None]:
         yield
     except Exception as error:
         member.broken = error
-        last_words.end(error)
+        exit_report.exit_with(error)
 
 
 def status_of(client: Client) -> int:
     if isinstance(client, SoloClient):
         return client.status
-    return EXIT_FENCED if client.told_to_end else 0
+    return EXIT_FENCED if client.was_signalled else 0
 
 
 class Meeting:
@@ -388,7 +388,7 @@ class Life:
             self.enter(str(damaged), member.view)
             return False
         member.client.finish()
-        member.done = HERE.done = True
+        member.done = this_worker.has_finished = True
         early = member.step < member.config.training.steps
         member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if early else "finished")
         return True

@@ -25,7 +25,7 @@ from elaswave.engines.layers.planner.plan import NOBODY
 from elaswave.errors import ConfigError, Dismissed, LaunchError
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
-from elaswave.launch.last_words import HERE, status_of, words_of
+from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh
 from elaswave.links.torch_group import check
@@ -253,7 +253,7 @@ class Member:
             on_host.before_move(lambda: self._enter(found, replaces=True))
             return found
         try:
-            place, replaces = self.client.place()
+            place, replaces = self.client.wait_for_local_rank()
         except Dismissed as dismissed:
             self.departed = True
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
@@ -291,7 +291,7 @@ class Member:
     def explain(self, error: BaseException) -> None:
         if "device" in vars(self):
             device.explain(error, self.device, self.engine.saves_memory)
-        if seal.is_sealed() and self.view is not None and not HERE.lacks_state:
+        if seal.is_sealed() and self.view is not None and not this_worker.lacks_state:
             error.add_note(
                 "elaswave: this has happened while a resumed run lived through its past steps, without their batches. "
                 f"{arrival.EVERY_OPERATION}=1 leaves out less; --elasticity.script_state=off leaves out the steps"
@@ -303,17 +303,19 @@ class Member:
             return
         self.explain(error)
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
-        status = status_of(error)
-        alone = HERE.lacks_state and status is None  # the others have passed this place of the script
+        status = exit_status_of(error)
+        alone = this_worker.lacks_state and status is None  # the others have passed this place of the script
         if status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
-            self.client.failing(words_of(error).error, lasting=status == EXIT_REFUSED)
+            self.client.report_error(report_of(error).error, lasting=status == EXIT_REFUSED)
 
     @cached_property
     def device_kind(self) -> str:
         """A warm spare waits in here until it has a rank; raises Dismissed if it is not needed."""
         wanted = self.config.training.device
         found = device.choose(wanted, 0)
-        return device.kind(found if found == device.CPU else device.choose(wanted, self.client.place()[0]))
+        return device.kind(
+            found if found == device.CPU else device.choose(wanted, self.client.wait_for_local_rank()[0])
+        )
 
     @cached_property
     def identity(self) -> dict[str, str]:
@@ -334,7 +336,7 @@ class Member:
     @property
     def is_in_job(self) -> bool:
         """Whether this worker is a member, or lives through the steps of those that are."""
-        return self.view is not None or HERE.replays
+        return self.view is not None or this_worker.is_replaying
 
     def mark_begun(self) -> None:
         if not self.began:
@@ -372,7 +374,7 @@ class Member:
     @property
     def size(self) -> int:
         """The number of members; in a replay, as it was then."""
-        return self.replayed_size if HERE.replays or self.view is None else len(self.view.members)
+        return self.replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
         return self.course.newest_epoch

@@ -16,7 +16,7 @@ from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.carrier import gather_rows
 from elaswave.engines.layers.planner.plan import Choice, Outlook, decide
 from elaswave.errors import DeadlineExceeded, Dismissed, Fenced
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
@@ -98,7 +98,7 @@ class Course:
         self.view = view
         self.entered_epoch = view.epoch
         self.chosen = None
-        HERE.epoch = view.epoch
+        this_worker.epoch = view.epoch
 
     def settle(self) -> None:
         self.settled = True

@@ -33,7 +33,7 @@ from elaswave.core.member import run_folder
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
-from elaswave.launch import arrival, last_words
+from elaswave.launch import arrival, exit_report
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES
 
 NAMES = (
@@ -200,7 +200,7 @@ def _end() -> None:
         release(_held)
         leave_job()  # which has just been registered, too late for this exit
     except BaseException as late:
-        last_words.end(late)  # Python drops errors that are raised at its exit
+        exit_report.exit_with(late)  # Python drops errors that are raised at its exit
         raise
 
 

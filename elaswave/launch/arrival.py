@@ -5,8 +5,8 @@ import time
 from pathlib import Path
 
 from elaswave.launch import seal
+from elaswave.launch.exit_report import ERROR_FILE, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
-from elaswave.launch.last_words import ERROR_FILE, HERE, is_worker
 from elaswave.launch.launch_settings import OWN_PROCESSES
 from elaswave.run.run_folder import LATER, VARIABLE, began
 
@@ -51,22 +51,22 @@ def _stay_on_host(_: str) -> None:
     from elaswave.launch import on_host
 
     on_host.begin()
-    HERE.is_on_host = on_host.is_active()
+    this_worker.is_on_host = on_host.is_active()
 
 
 def is_on_host() -> bool:
     """Whether this is an understudy whose tensors only say that they are on an accelerator."""
-    return HERE.is_on_host
+    return this_worker.is_on_host
 
 
 def take_over(local_rank: int) -> None:
     """A spare has got a rank; before the first step, that makes it one of the first workers."""
-    if HERE.is_on_host:
+    if this_worker.is_on_host:
         from elaswave.launch import on_host
 
         on_host.end(local_rank)
-        HERE.is_on_host = False
-    if not began(_first_folder()) and not HERE.replays:
+        this_worker.is_on_host = False
+    if not began(_first_folder()) and not this_worker.is_replaying:
         seal.end()
 
 

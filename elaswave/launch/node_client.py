@@ -20,7 +20,7 @@ from elaswave.control.protocol.handshake import WORKER_CONTEXT, job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
 from elaswave.launch.arrival import is_on_host, is_spare, take_over
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 
 
 @dataclass(slots=True, eq=False)
@@ -109,7 +109,7 @@ class NodeClient(NodeClientCore):
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
-        self.told_to_end = False
+        self.was_signalled = False
         self.memory = os.fstat(life.descriptor).st_ino
 
     @classmethod
@@ -127,13 +127,13 @@ class NodeClient(NodeClientCore):
             raise
         return client
 
-    def let_go(self) -> None:
+    def close_in_fork(self) -> None:
         """In a fork of this client's process: close the connection here, and leave it to that process."""
         self._stream.close()
         os.close(self._life.descriptor)
 
     def reconnect(self, deadline: Deadline) -> None:
-        """After `let_go`: be the client of this process, with the worker id that the environment has now."""
+        """After `close_in_fork`: be the client of this process, with the worker id that the environment has now."""
         on_view = self.on_view
         NodeClient.__init__(self, *_open_connection(None))
         self.on_view = on_view
@@ -199,7 +199,7 @@ class NodeClient(NodeClientCore):
             self._pump(deadline, "report a view with this worker in it")
         return self.view
 
-    def place(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
+    def wait_for_local_rank(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
         """The local rank, and whether another process held it before.
 
         A spare waits until it is needed or dismissed, or `until` is true; then it has no rank yet, and gets -1.
@@ -266,16 +266,16 @@ class NodeClient(NodeClientCore):
     def progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
         """Report the point that this worker has reached. After `patience_s` there it counts as hung; 0: never."""
         points = self._pulse.points + 1
-        HERE.step = step
+        this_worker.step = step
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
 
     def waiting(self, waits: bool) -> None:
         """Report with the next heartbeat whether this worker waits for others: then it doesn't count as hung."""
         self._pulse = replace(self._pulse, points=self._pulse.points + 1, waiting=waits)
 
-    def rest(self) -> None:
+    def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""
-        self.progress(HERE.step, msg.RESTS)
+        self.progress(this_worker.step, msg.RESTS)
         self._post(self._pulse)
 
     def suspect(self, worker_id: str, why: str) -> None:
@@ -291,12 +291,12 @@ class NodeClient(NodeClientCore):
 
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
-        self.leaving = self.told_to_end = True
+        self.leaving = self.was_signalled = True
         self.is_interrupted |= signal == SIGINT
 
-    def failing(self, error: str, *, lasting: bool = False) -> None:
+    def report_error(self, error: str, *, lasting: bool = False) -> None:
         """Tell the other workers the error with which this one is about to exit; `lasting`: the job can't continue."""
-        failed = {"error": error[:ERROR_MAX], "step": HERE.step, "epoch": HERE.epoch}
+        failed = {"error": error[:ERROR_MAX], "step": this_worker.step, "epoch": this_worker.epoch}
         self._post(msg.Failed(worker_id=self.worker_id, lasting=lasting, **failed))
 
     def finish(self) -> None:

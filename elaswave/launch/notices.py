@@ -19,7 +19,7 @@ from types import FrameType
 from typing import Any
 
 from elaswave.base.clock import SYSTEM, Clock
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 
 # Signals to the script's own processes, such as those of loaders and pools. Schedulers and terminals may signal all
 # processes of a job at once, but the worker needs these to finish its step. So they pass over a signal that the worker
@@ -157,7 +157,7 @@ def end_as_first_process() -> None:
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(128 + number))
 
 
-def heed(leave: Callable[[int], None]) -> Callable[[], None]:
+def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
     """Call `leave` at the first of the `NOTICES`, unless the script handles it; returns a function to end this."""
     before = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
@@ -168,12 +168,12 @@ def heed(leave: Callable[[int], None]) -> Callable[[], None]:
 
     def on_signal(number: int, _frame: FrameType | None) -> None:
         first = notice.signal is None
-        if notice.take(number) or HERE.epoch < 0:
+        if notice.take(number) or this_worker.epoch < 0:
             signal.signal(number, signal.SIG_DFL)
             os.kill(os.getpid(), number)
         if first:
             leave(number)
-        if number == signal.SIGINT and HERE.done:  # behind its training, a script has no step to finish
+        if number == signal.SIGINT and this_worker.has_finished:  # behind its training, a script has no step to finish
             raise KeyboardInterrupt
 
     def release() -> None:

@@ -20,7 +20,7 @@ from types import FrameType
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.processes import kill_session
-from elaswave.launch import bootstrap, last_words
+from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 
 FAILURES_MAX = 5  # a rank is given up after this many processes in a row that failed before they took part
@@ -117,7 +117,7 @@ class Supervisor:
             exit_code, lived_s = self._run_once(history.restarts)
             if self._stop_signal is not None:
                 return _status(exit_code)
-            words = last_words.read(os.environ.get(last_words.ERROR_FILE, "")) if exit_code else None
+            words = exit_report.read(os.environ.get(exit_report.ERROR_FILE, "")) if exit_code else None
             joined = lived_s >= JOINED_S if words is None else words.epoch >= 0
             verdict = decide(Death(exit_code=exit_code, joined=joined), history, self._max_restarts)
             history = verdict.history
@@ -132,7 +132,7 @@ class Supervisor:
 
     def _run_once(self, restarts: int) -> tuple[int, float]:
         born = SYSTEM.monotonic()
-        if (file := os.environ.get(last_words.ERROR_FILE)) and os.path.exists(file):
+        if (file := os.environ.get(exit_report.ERROR_FILE)) and os.path.exists(file):
             os.remove(file)  # the previous worker's error report
         environment = {
             **os.environ,

@@ -115,7 +115,7 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
 def _tell_once(text: str) -> None:
     with contextlib.suppress(KeyError, OSError):
         Path(os.environ[VARIABLE], TOLD).touch(exist_ok=False)
-        seal.tell(text)
+        seal.print_line(text)
 
 
 def _shared_memory() -> list[tuple[int, int]]:

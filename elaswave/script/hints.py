@@ -49,7 +49,7 @@ class Hints:
     def tell(self, topic: str, text: str) -> None:
         if self.is_due(topic):
             self._told.add(topic)
-            seal.tell(text)
+            seal.print_line(text)
 
     def counted_in_batches(self, paths: Sequence[str]) -> None:
         """These values of the script change with every batch that it computes, as a sum of losses does."""

@@ -19,7 +19,7 @@ def live(told: Connection, environment: Mapping[str, str], number: int) -> None:
     os.environ.update(environment, LOCAL_RANK=str(number))
     client = NodeClient.connect(deadline=Deadline(WAIT_S))
     view = client.join(address={}, config_digest="c", versions={}, deadline=Deadline(WAIT_S))
-    told.send([client.rank, view.ranks(), client.place()])
+    told.send([client.rank, view.ranks(), client.wait_for_local_rank()])
     if number == 0:
         client.suspect(view.members[1].worker_id, "it does not answer")
     view = client.wait_view(view.epoch, Deadline(WAIT_S))
@@ -30,7 +30,7 @@ def live(told: Connection, environment: Mapping[str, str], number: int) -> None:
         client.finish()
     else:
         client.ask_to_leave()
-        told.send((client.leaving, client.told_to_end))
+        told.send((client.leaving, client.was_signalled))
         client.depart()
     client.close()
     told.send("closed")

@@ -29,7 +29,7 @@ from elaswave.errors import (
     Unrecoverable,
     WorkersDiffer,
 )
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.inbox import Handle
@@ -245,7 +245,7 @@ class Crew:
         self.worker_ids = crew
         self.has_state = self.me in crew
         self._member.liveness.is_last = crew == (self.me,)
-        HERE.behind = not self.has_state
+        this_worker.is_catching_up = not self.has_state
         groups = {WORLD: GroupSpec(world.members)}
         if self.has_state:
             groups |= {CREW: GroupSpec(crew), **self._loop.subgroups(crew)}
@@ -499,7 +499,7 @@ class Crew:
             self.stay()
         else:
             member.client.finish()
-        member.done = HERE.done = True
+        member.done = this_worker.has_finished = True
         member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if early else "finished")
 
     def stay(self) -> None:

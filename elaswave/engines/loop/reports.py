@@ -254,7 +254,7 @@ class Files:
         if folders.is_remote(missed) or missed == last or missed.name != last.name:
             return
         if not last.is_file():
-            seal.tell(
+            seal.print_line(
                 f"{missed} may be missing, or an older file: job.save has written it to {last.parent}, the folder of "
                 "another process, where it can't be found. Give what the script loads again one path in all processes"
             )

@@ -83,7 +83,7 @@ class ShardedLoop(Loop):
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_held` has the rows of
         self._digests: list[int] = []  # each worker's part of the digest of the weights after the last step
         self._first_step = 0  # of this worker in the present loop
-        member.client.place(
+        member.client.wait_for_local_rank(
             until=lambda: began(member.run_folder)
         )  # until then, the rows of a spare must be the right ones
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))

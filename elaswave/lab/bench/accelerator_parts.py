@@ -32,7 +32,7 @@ from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.based import build_model
 from elaswave.job import Job
 from elaswave.lab.bench.workload import Workload
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.links import torch_group
 from elaswave.links.group import Group
 from elaswave.links.spans import Spans
@@ -363,7 +363,7 @@ def job(kind: str, workers: int, collectives: str) -> None:
         """Let lost workers be replaced, and process groups form, before such a short job is over."""
         client = job.member.client
         deadline = Deadline(REPLACED_S)
-        if HERE.replays:
+        if this_worker.is_replaying:
             return
         while len(client.newest.members) < workers:
             client.wait_view(client.newest.epoch, deadline)
@@ -371,7 +371,7 @@ def job(kind: str, workers: int, collectives: str) -> None:
             time.sleep(FORMS_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
-    began_on_host = HERE.is_on_host
+    began_on_host = this_worker.is_on_host
     if kind == "trainer":
         _trainer(workers, after)
     elif kind == "script":

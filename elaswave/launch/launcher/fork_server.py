@@ -31,8 +31,8 @@ from types import CodeType
 from typing import Any, ClassVar, NoReturn
 
 from elaswave.base.processes import kill_session, open_process, parent, receive_message, send_message
-from elaswave.launch import bootstrap, last_words
-from elaswave.launch.last_words import NODE_SOCKET
+from elaswave.launch import bootstrap, exit_report
+from elaswave.launch.exit_report import NODE_SOCKET
 from elaswave.launch.launcher import started_script
 from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, ScriptImports
 
@@ -163,7 +163,7 @@ def become_worker(
     bootstrap.die_with_parent(agent)
     sys.excepthook = sys.__excepthook__
     if NODE_SOCKET in os.environ:
-        last_words.install()
+        exit_report.install()
     torch.default_generator.seed()  # else all workers would draw the same random numbers
     numpy.random.seed()
 

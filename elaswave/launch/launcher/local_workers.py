@@ -22,10 +22,10 @@ from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.processes import kill_session, open_process
 from elaswave.base.topology import View
 from elaswave.control.protocol.messages import Failed
-from elaswave.launch import bootstrap, last_words
+from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.arrival import EVERY_OPERATION, SPARE
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_ORPHAN, EXIT_REFUSED
-from elaswave.launch.last_words import ERROR_FILE, LastWords
+from elaswave.launch.exit_report import ERROR_FILE, ExitReport
 from elaswave.launch.launch_settings import JOURNAL
 from elaswave.launch.launcher import copies, fork_server, started_script
 from elaswave.launch.launcher.output import Destination, ToldErrors, WaitNotice, WorkerLogs
@@ -196,7 +196,7 @@ class LocalWorkers:
         self.end_newcomers()
         for local_rank in self._context._running_local_ranks:
             handler = self._context.subprocess_handlers[local_rank]
-            words = last_words.read(self._context.error_files[local_rank]) if wait_end(handler, deadline) else None
+            words = exit_report.read(self._context.error_files[local_rank]) if wait_end(handler, deadline) else None
             if words is not None and words.trace:
                 self._errors.show(f"local rank {local_rank} (pid {handler.proc.pid})", words)
         self.end_all()
@@ -255,12 +255,12 @@ class LocalWorkers:
     def _handle_exit(self, local_rank: int, rank: _Rank, exit_code: int) -> None:
         pid = self._context.subprocess_handlers[local_rank].proc.pid
         self._service.forget(rank.worker_id)
-        words = last_words.read(self._context.error_files[local_rank]) if exit_code else None
+        words = exit_report.read(self._context.error_files[local_rank]) if exit_code else None
         death = Death(
             exit_code=exit_code,
             joined=rank.joined and (words is None or not words.lacks_state),
             finished=self._finished or (exit_code > 0 and self._service.has_finished(rank.worker_id)),
-            raised=last_words.failed_at_the_end(exit_code, words),
+            raised=exit_report.failed_at_the_end(exit_code, words),
         )
         verdict = decide(death, rank.history, self._max_restarts)
         rank.history = verdict.history
@@ -296,25 +296,25 @@ class LocalWorkers:
             log.warning("elaswave: local rank %d is crash-looping; restart in %.1f s", local_rank, verdict.delay_s)
         self._check_rank(local_rank)
 
-    def _learn_from(self, words: LastWords | None) -> None:
+    def _learn_from(self, words: ExitReport | None) -> None:
         """If a process has failed in its replay, so would its copies: the next begins anew, without shortcuts."""
-        if words is not None and (words.replays or words.is_on_host):
+        if words is not None and (words.is_replaying or words.is_on_host):
             self._adopts_copies = False
             for environment in self._context.envs.values():
                 environment[EVERY_OPERATION] = "1"
 
-    def _report(self, worker_id: str, exit_code: int, words: LastWords | None) -> None:
+    def _report(self, worker_id: str, exit_code: int, words: ExitReport | None) -> None:
         is_behind = words is not None and words.lacks_state and exit_code != EXIT_REFUSED
         if is_behind or exit_code in (EXIT_FENCED, EXIT_ORPHAN, EXIT_DIFFERS):
             return
         if words is None:
             error = f"it ended with {describe_exit(exit_code)}; see its messages above" if exit_code > 0 else ""
-            words = LastWords(error=error)
+            words = ExitReport(error=error)
         details = {"worker_id": worker_id, "error": words.error, "step": words.step, "epoch": words.epoch}
         self._service.failed(Failed(**details, lasting=exit_code == EXIT_REFUSED))
 
     def _record_failure(
-        self, local_rank: int, pid: int, exit_code: int, why: str, words: LastWords | None = None
+        self, local_rank: int, pid: int, exit_code: int, why: str, words: ExitReport | None = None
     ) -> None:
         failure = ProcessFailure(
             local_rank=local_rank, pid=pid, exitcode=exit_code, error_file=self._context.error_files[local_rank]
@@ -421,7 +421,7 @@ class LocalWorkers:
     def _handle_end_of_spare(self, spare: _Spare, exit_code: int) -> None:
         self._spares.remove(spare)
         self._service.forget(spare.worker_id)
-        words = last_words.read(spare.destination.error_file)
+        words = exit_report.read(spare.destination.error_file)
         if words is not None and words.trace and self._spare_history.failures:  # the next one may do better
             self._errors.show(f"a spare (pid {spare.handler.proc.pid})", words)
         self._learn_from(words)
@@ -431,7 +431,7 @@ class LocalWorkers:
             return
         self._spares_wanted = 0
         is_unneeded = self._service.view is None or (not exit_code and self._service.has_finished(spare.worker_id))
-        if words is not None and words.replays:
+        if words is not None and words.is_replaying:
             log.warning("elaswave: lost workers probably can't be replaced; a spare has ended: %s", words.error)
         elif not is_unneeded:
             log.warning("elaswave: spares end before they are activated; starting no more")

@@ -16,7 +16,7 @@ from torch.distributed.elastic.multiprocessing.api import SubprocessContext
 from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
 from elaswave.base.topology import View
-from elaswave.launch.last_words import LastWords
+from elaswave.launch.exit_report import ExitReport
 
 TERMINAL = ""  # torch's value for "not redirected"
 
@@ -123,7 +123,7 @@ def kind_of(error: str) -> str:
 class ToldErrors:
     _counts: Counter[str] = field(default_factory=Counter)
 
-    def line(self, who: str, words: LastWords) -> str:
+    def line(self, who: str, words: ExitReport) -> str:
         kind = kind_of(words.error)
         self._counts[kind] += 1
         count = self._counts[kind]
@@ -133,7 +133,7 @@ class ToldErrors:
             return f"{who} ended with an error: {words.error}"
         return f"{who} ended with an error:\n{words.trace or words.error}".rstrip()
 
-    def show(self, who: str, words: LastWords) -> None:
+    def show(self, who: str, words: ExitReport) -> None:
         sys.stderr.write(f"elaswave: {self.line(who, words)}\n")
         sys.stderr.flush()
 

@@ -7,7 +7,7 @@ Imports no torch, as a script may set variables before it does so.
 """
 
 from elaswave.launch.seal.descriptors import move_to_ends, open_descriptors, replace_descriptor
-from elaswave.launch.seal.process import begin, begin_copy, end, is_sealed, show_output, tell, tighten
+from elaswave.launch.seal.process import begin, begin_copy, end, is_sealed, print_line, show_output, tighten
 
 __all__ = [
     "begin",
@@ -16,8 +16,8 @@ __all__ = [
     "is_sealed",
     "move_to_ends",
     "open_descriptors",
+    "print_line",
     "replace_descriptor",
     "show_output",
-    "tell",
     "tighten",
 ]

@@ -120,7 +120,7 @@ def begin_copy(stdout: int, stderr: int) -> None:
         descriptors.replace_descriptor(_streams.get(stream, stream), descriptor)
 
 
-def tell(text: str) -> None:
+def print_line(text: str) -> None:
     """Print a line of elaswave's own, which a sealed process doesn't hide."""
     if _streams:
         os.write(_streams[2], f"elaswave: {text}\n".encode(errors="replace"))

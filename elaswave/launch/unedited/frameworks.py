@@ -18,8 +18,8 @@ from typing import Any
 
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.launch.arrival import is_spare
+from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
-from elaswave.launch.last_words import HERE, is_worker
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING
 from elaswave.launch.launcher import started_script
 from elaswave.launch.unedited import progress
@@ -124,7 +124,7 @@ def _watch_groups(name: str) -> None:
     default_group = module._get_default_group
 
     def rendezvous(*arguments: Any, **options: Any) -> Any:
-        if is_worker() and HERE.epoch < 0:
+        if is_worker() and this_worker.epoch < 0:
             _refuse_group_if_elastic()
             _creates_group()
         return find_others(*arguments, **options)

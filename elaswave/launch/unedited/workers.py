@@ -18,8 +18,8 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.topology import View
 from elaswave.errors import LaunchError
-from elaswave.launch import last_words
-from elaswave.launch.last_words import LastWords
+from elaswave.launch import exit_report
+from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING, free_port
 from elaswave.launch.launcher.local_workers import LocalWorkers, end, wait_end
 from elaswave.launch.supervise import Action, describe_exit
@@ -50,7 +50,7 @@ class Workers(LocalWorkers):
         self._is_running = True  # false between two rounds
         self._has_restarted = self._was_refused = self._has_looked = False
         self._ended: dict[int, int] = {}  # exit codes by local rank
-        self._words: LastWords | None = None  # of the loss that this node has announced
+        self._words: ExitReport | None = None  # of the loss that this node has announced
         self._patience = Deadline(0.0)  # with processes that stop
         self._shortage: Deadline | None = None  # while there are too few nodes
         self._news = ""  # what to tell as soon as all have begun again
@@ -100,7 +100,7 @@ class Workers(LocalWorkers):
     def _refusal(self, local_rank: int) -> str:
         """Why an elastic class, which the script has not asked for, can't do what it wants; empty if it can."""
         rank = self._ranks[local_rank]
-        words = last_words.read(self._context.error_files[local_rank])
+        words = exit_report.read(self._context.error_files[local_rank])
         if words is None or not words.refused or not mark_of(rank.worker_id).with_suffix(ELASTIC).exists():
             return ""
         has_joined = rank.joined or words.epoch >= 0  # perhaps too briefly for this agent to see it
@@ -190,12 +190,12 @@ class Workers(LocalWorkers):
     def _first_loss(self) -> Loss:
         losses = {local_rank: self._loss_of(local_rank) for local_rank, code in self._ended.items() if code}
         first = min(losses, key=lambda local_rank: losses[local_rank].order)
-        self._words = last_words.read(self._context.error_files[first])
+        self._words = exit_report.read(self._context.error_files[first])
         return losses[first]
 
     def _loss_of(self, local_rank: int) -> Loss:
         file = self._context.error_files[local_rank]
-        words = last_words.read(file)
+        words = exit_report.read(file)
         return Loss(
             rank=int(self._context.envs[local_rank]["RANK"]),
             pid=self._context.subprocess_handlers[local_rank].proc.pid,

@@ -96,10 +96,10 @@ class Newcomer:
 
         def let_go() -> None:
             member.mesh.close()
-            client.let_go()
+            client.close_in_fork()
 
         if not understudy.leave_copy(_prepare_fork, let_go):
-            client.place()
+            client.wait_for_local_rank()
             return False
         client.reconnect(Deadline(member.config.elasticity.wait_for_workers_s))
         member.mesh.open(client.worker_id)

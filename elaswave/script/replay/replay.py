@@ -12,7 +12,7 @@ import torch
 from elaswave.config import ScriptState
 from elaswave.errors import Differs
 from elaswave.launch import arrival, seal
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.script.replay import numbers
 from elaswave.script.replay.journal import Journal, Line
 from elaswave.script.replay.newcomer import Newcomer
@@ -114,7 +114,7 @@ class Replay:
     def is_on(self) -> bool:
         """Whether this process lives through steps, or waits for them."""
         if self._crew is None:
-            return HERE.replays
+            return this_worker.is_replaying
         return not self._crew.has_state or bool(self._events) or self.journal.has_unread
 
     @property
@@ -142,12 +142,12 @@ class Replay:
         """The script runs code whose effects it has had elsewhere, or in an earlier run."""
         assert self._crew is not None
         self.has_run = True
-        HERE.replays = not self._crew.has_state
+        this_worker.is_replaying = not self._crew.has_state
         seal.tighten(arrival.job_paths())
 
     def end(self) -> None:
         """This process has the state, and is where the others are."""
-        self.is_skipping = self.has_run = HERE.replays = False
+        self.is_skipping = self.has_run = this_worker.is_replaying = False
         self.numbers.give(None)
         seal.end()
 

@@ -147,10 +147,10 @@ class Changes:
             else:
                 lacking.append(change.path)
         if taken and who:
-            seal.tell(f"{who} gets what the script has computed: {listed(taken)}")
+            seal.print_line(f"{who} gets what the script has computed: {listed(taken)}")
         if lacking and who:
             remedy = "if the training needs any of it, give that to job.keep"
-            seal.tell(f"{who} keeps its own {listed(lacking)}, which differ and aren't sent; {remedy}")
+            seal.print_line(f"{who} keeps its own {listed(lacking)}, which differ and aren't sent; {remedy}")
 
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
         """A single other worker can't show what is the same on all.

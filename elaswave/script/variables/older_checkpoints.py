@@ -47,7 +47,7 @@ def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
             except Exception:
                 lacking.append(path)
     if lacking and tells:
-        seal.tell(f"the resumed run lacks what the script had changed of {listed(lacking)}")
+        seal.print_line(f"the resumed run lacks what the script had changed of {listed(lacking)}")
 
 
 def _follow(roots: Roots, path: str) -> Any:

@@ -97,12 +97,12 @@ def _make_up() -> None:
                 place = f"{frame.f_code.co_filename}:{statement.lineno}"
                 try:
                     if names := _run(frame, statement):
-                        seal.tell(
+                        seal.print_line(
                             f"the new main worker makes {names} anew ({place}): what the lost one held there is "
                             "gone. Make it on all workers if the training needs it, as with an average of the weights"
                         )
                 except Exception as error:  # of the script's code
-                    seal.tell(f"the new main worker lacks what {place} opens: {type(error).__name__}: {error}")
+                    seal.print_line(f"the new main worker lacks what {place} opens: {type(error).__name__}: {error}")
     finally:
         seal.end()
     seal.move_to_ends()

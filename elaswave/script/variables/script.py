@@ -111,7 +111,9 @@ class Script:
         if again and undo is not None:
             undo.put_back()
             if paths := undo.too_large():
-                seal.tell(f"the repeated step changes {listed(paths)} a second time: give such large ones to job.keep")
+                seal.print_line(
+                    f"the repeated step changes {listed(paths)} a second time: give such large ones to job.keep"
+                )
 
     # -- new workers and resumed runs ----------------------------------------------------------------------------
 

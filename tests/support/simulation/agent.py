@@ -25,7 +25,7 @@ class SimAgent:
         on_view: called with every new view.
     """
 
-    told_to_end = False
+    was_signalled = False
 
     def __init__(self, worker: SimWorker) -> None:
         self._worker, self.core = worker, NodeClientCore(worker.worker_id)

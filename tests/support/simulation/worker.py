@@ -20,7 +20,7 @@ from elaswave.control.detector import Evidence
 from elaswave.control.protocol.messages import Bye, Message, Pulse
 from elaswave.core.views import Course
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 from elaswave.links.inbox import LEFT_BEHIND_S
 
 if TYPE_CHECKING:
@@ -207,7 +207,7 @@ class SimWorker(Process):
 
     def _exit(self, error: ElasWaveError | None) -> None:
         """As the end of `with job`: hang up, say goodbye, end."""
-        self.error, HERE.done = error, False  # all workers are in this process
+        self.error, this_worker.has_finished = error, False  # all workers are in this process
         self.world.checker.left(self, error)
         self.mesh.close()
         self.say(Bye())

@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave import errors
-from elaswave.launch.last_words import status_of
+from elaswave.launch.exit_report import exit_status_of
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ from elaswave.launch.last_words import status_of
     ],
 )
 def test_status(error: Exception, status: int | None):
-    assert status_of(error) == status
+    assert exit_status_of(error) == status

@@ -14,14 +14,14 @@ from elaswave.launch.notices import ONE_NOTICE_S, Notice
 CODE = """
 import os, signal, sys
 from elaswave.launch import notices
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 asked = []
 if "own" in sys.argv:
     signal.signal(signal.SIGTERM, lambda *_: asked.append("own"))
-release = notices.heed(lambda number: asked.append(f"leave {number}"))
+release = notices.leave_at_notice(lambda number: asked.append(f"leave {number}"))
 if "over" in sys.argv:
     release()
-HERE.epoch = int(sys.argv[1])
+this_worker.epoch = int(sys.argv[1])
 os.kill(os.getpid(), signal.SIGTERM)
 if "twice" in sys.argv:
     os.kill(os.getpid(), signal.SIGTERM)
@@ -50,7 +50,7 @@ def test_the_first_signal_asks_for_a_leave_and_the_second_ends(arguments: list[s
 HELPERS = """
 import multiprocessing, os, signal, sys
 from elaswave.launch import notices
-from elaswave.launch.last_words import HERE
+from elaswave.launch.exit_report import this_worker
 
 def work(started, told, answer):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as torch does in a loader's process
@@ -62,8 +62,8 @@ def work(started, told, answer):
 
 if __name__ == "__main__":
     context = multiprocessing.get_context(sys.argv[1])
-    notices.heed(lambda number: None)
-    HERE.epoch = 1
+    notices.leave_at_notice(lambda number: None)
+    this_worker.epoch = 1
     started, (ours, theirs) = context.Event(), context.Pipe()
     helper = context.Process(target=work, args=(started, notices.worker(), theirs), daemon=True)
     helper.start()

@@ -9,7 +9,7 @@ from support.checkpoint_parts import part_of
 from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.errors import ConfigError
-from elaswave.launch import last_words
+from elaswave.launch import exit_report
 from elaswave.session import check_resume
 from elaswave.state.checkpoint import folders
 
@@ -54,6 +54,6 @@ def test_one_of_several_trainings_of_a_script_is_resumed_with_auto(tmp_path: Pat
     own.folder, own.is_later = folders.of_training(tmp_path, 1), True
     saved = written(own.folder, 5, own.run)
     assert own.stop_message(5).endswith("--checkpoint.resume=auto")
-    monkeypatch.setenv(last_words.NODE_SOCKET, "there")
+    monkeypatch.setenv(exit_report.NODE_SOCKET, "there")
     with pytest.raises(ConfigError, match="with 'auto', each finds its own"):
         check_resume(from_mapping({"checkpoint": {"resume": str(saved)}}), 0)

@@ -32,28 +32,28 @@ _STATUSES = (
 )
 
 
-def status_of(error: BaseException) -> int | None:
+def exit_status_of(error: BaseException) -> int | None:
     """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
-    if HERE.replays and isinstance(error, errors.ConfigError):  # the others have passed this place of the script
-        return bootstrap.EXIT_DIFFERS
+    if this_worker.is_replaying and isinstance(error, errors.ConfigError):
+        return bootstrap.EXIT_DIFFERS  # the others have passed this place of the script
     return next((status for kind, status in _STATUSES if isinstance(error, kind)), None)
 
 
 @dataclass(slots=True, kw_only=True)
-class Place:
+class WorkerStatus:
     step: int = -1  # the last committed one; -1 before the first
     epoch: int = -1  # of its view; -1 before any
-    done: bool = False  # it has seen the end of the job: only the script's own work is left
-    behind: bool = False  # it is a member without the state
-    replays: bool = False  # it lives through steps that the others have done
+    has_finished: bool = False  # it has seen the end of the job: only the script's own work is left
+    is_catching_up: bool = False  # it is a member without the state
+    is_replaying: bool = False  # it lives through steps that the others have done
     is_on_host: bool = False  # it only pretends to use its accelerator
 
     @property
     def lacks_state(self) -> bool:
-        return self.behind or self.replays
+        return self.is_catching_up or self.is_replaying
 
 
-HERE = Place()
+this_worker = WorkerStatus()
 
 
 ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
@@ -64,7 +64,7 @@ FILE_MAX = 1 << 20
 
 
 @dataclass(slots=True, kw_only=True)
-class LastWords(Place):
+class ExitReport(WorkerStatus):
     error: str  # the last line of the traceback; for an ElasWave error, only the message
     trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
     refused: bool = False  # the script asks for something that is not elastic; never that workers differ
@@ -86,12 +86,12 @@ def _hook(
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         seal.show_output()
-        status = status_of(error)
+        status = exit_status_of(error)
         if status is None:
-            if not tell(error):
+            if not send(error):
                 before(kind, error, trace)
             return
-        if status and not tell(error):
+        if status and not send(error):
             # torch's process groups collect what hooks print, and lose it when one exits
             stream = sys.__stderr__ if isinstance(sys.stderr, io.StringIO) and sys.__stderr__ else sys.stderr
             stream.write(f"elaswave: error: {error}\n")
@@ -101,19 +101,19 @@ def _hook(
     return show
 
 
-def tell(error: BaseException) -> bool:
+def send(error: BaseException) -> bool:
     """Report an error to the agent; false when the caller has to print it."""
     path = os.environ.get(ERROR_FILE)
     if not path or not is_worker():
         return False
     try:
-        _write(Path(path), words_of(error))
+        _write(Path(path), report_of(error))
     except OSError:
         return False
     return os.environ.get(bootstrap.SUPERVISED) != "1" and _shares_stderr()
 
 
-def end(error: BaseException) -> None:
+def exit_with(error: BaseException) -> None:
     """End this worker with an error where an exception can't be raised; returns in any other process."""
     if not is_worker():
         return
@@ -128,17 +128,17 @@ def end(error: BaseException) -> None:
         os._exit(status if isinstance(status, int) else 1)
 
 
-def words_of(error: BaseException) -> LastWords:
-    if status_of(error) is not None:
+def report_of(error: BaseException) -> ExitReport:
+    if exit_status_of(error) is not None:
         refused = isinstance(error, errors.ConfigError) and not isinstance(error, errors.WorkersDiffer)
-        return LastWords(error=str(error)[:TEXT_MAX], refused=refused, **asdict(HERE))
+        return ExitReport(error=str(error)[:TEXT_MAX], refused=refused, **asdict(this_worker))
     line = "".join(traceback.format_exception_only(error)).strip()
     trace = "".join(traceback.format_exception(error))
-    return LastWords(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(HERE))
+    return ExitReport(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(this_worker))
 
 
-def _write(path: Path, words: LastWords) -> None:
-    values = {"message": words.error, "timestamp": int(SYSTEM.wall()), "elaswave": asdict(words)}
+def _write(path: Path, report: ExitReport) -> None:
+    values = {"message": report.error, "timestamp": int(SYSTEM.wall()), "elaswave": asdict(report)}
     aside = path.with_name(f".{path.name}.{os.getpid()}")
     aside.write_text(json.dumps(values))
     aside.replace(path)
@@ -153,15 +153,15 @@ def _shares_stderr() -> bool:
     return (own.st_dev, own.st_ino) == (theirs.st_dev, theirs.st_ino)
 
 
-def read(path: str) -> LastWords | None:
+def read(path: str) -> ExitReport | None:
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         if path not in ("", os.devnull) and os.path.getsize(path) <= FILE_MAX:
-            return LastWords(**json.loads(Path(path).read_text())["elaswave"])
+            return ExitReport(**json.loads(Path(path).read_text())["elaswave"])
     return None
 
 
-def failed_at_the_end(exit_code: int, words: LastWords | None) -> bool:
+def failed_at_the_end(exit_code: int, report: ExitReport | None) -> bool:
     """Whether a script failed, or chose an exit status, after its training loop rather than inside it."""
     if exit_code <= 0 or exit_code in (bootstrap.EXIT_FENCED, bootstrap.EXIT_ORPHAN):
         return False
-    return exit_code != bootstrap.EXIT_REFUSED if words is None else words.done
+    return exit_code != bootstrap.EXIT_REFUSED if report is None else report.has_finished

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.launch import last_words
+from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_REFUSED, PARENT_PID
-from elaswave.launch.last_words import ERROR_FILE, NODE_SOCKET, LastWords
+from elaswave.launch.exit_report import ERROR_FILE, NODE_SOCKET, ExitReport
 from elaswave.launch.launcher.output import ToldErrors
 
 BUG = "import elaswave\nnothing_of_that_name"
@@ -30,7 +30,7 @@ def test_importing_elaswave_is_enough(
 ):
     file = tmp_path / "error.json"
     assert run(code, file).returncode == status
-    words = last_words.read(str(file))
+    words = exit_report.read(str(file))
     assert words is not None
     assert words.error.startswith(error)
     assert words.trace.startswith("Traceback") == (status == 1)
@@ -57,7 +57,7 @@ def test_a_script_between_agent_and_worker_changes_nothing(tmp_path: Path, capfd
     inner = f"import os, subprocess, sys; subprocess.run([sys.executable, '-c', {BUG!r}])"
     code = f"import elaswave, subprocess, sys\nsubprocess.run([sys.executable, '-c', {BUG!r}])"
     assert run(inner, file).returncode == 0
-    assert last_words.read(str(file)) is not None
+    assert exit_report.read(str(file)) is not None
     file.unlink()
     assert run(code, file).returncode == 0
     assert not file.exists(), "what a worker starts is none"
@@ -68,31 +68,31 @@ def test_a_script_between_agent_and_worker_changes_nothing(tmp_path: Path, capfd
 def test_what_cannot_be_read_says_nothing(tmp_path: Path, text: str):
     file = tmp_path / "error.json"
     file.write_text(text)
-    assert last_words.read(str(file)) is None
-    assert last_words.read(os.devnull) is None
+    assert exit_report.read(str(file)) is None
+    assert exit_report.read(os.devnull) is None
 
 
 def test_errors_that_differ_in_numbers_are_shown_once():
     told = ToldErrors()
     first = told.line(
-        "rank 0", LastWords(error="OSError: row 7 at 0xab1", trace="Traceback\nOSError: row 7 at 0xab1\n")
+        "rank 0", ExitReport(error="OSError: row 7 at 0xab1", trace="Traceback\nOSError: row 7 at 0xab1\n")
     )
     assert first == "rank 0 ended with an error:\nTraceback\nOSError: row 7 at 0xab1"
-    assert told.line("rank 1", LastWords(error="OSError: row 8 at 0xff", trace="x")) == (
+    assert told.line("rank 1", ExitReport(error="OSError: row 8 at 0xff", trace="x")) == (
         "rank 1 ended with the same error (2 times now)"
     )
-    assert "KeyError" in told.line("rank 1", LastWords(error="KeyError: 'a'"))
+    assert "KeyError" in told.line("rank 1", ExitReport(error="KeyError: 'a'"))
 
 
 @pytest.mark.parametrize(
     ("exit_code", "words", "failed"),
     [
-        (1, LastWords(error="x", trace="x", done=True), True),
-        (1, LastWords(error="x", trace="x"), False),  # it failed at work, and the others have finished without it
+        (1, ExitReport(error="x", trace="x", has_finished=True), True),
+        (1, ExitReport(error="x", trace="x"), False),  # it failed at work, and the others have finished without it
         (3, None, True),
         (EXIT_REFUSED, None, False),
         (-9, None, False),
     ],
 )
-def test_only_an_error_behind_the_loop_fails_a_job_that_is_done(exit_code: int, words: LastWords | None, failed: bool):
-    assert last_words.failed_at_the_end(exit_code, words) is failed
+def test_only_an_error_behind_the_loop_fails_a_job_that_is_done(exit_code: int, words: ExitReport | None, failed: bool):
+    assert exit_report.failed_at_the_end(exit_code, words) is failed
