@@ -20,7 +20,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.variables.changes import listed
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
-from elaswave.state.numerics.digests import Digests, digest_of_all, flat, weighed
+from elaswave.state.numerics.digests import Digests, digest_of_all, flat, start_digest_of_all
 from elaswave.state.numerics.sums import Sums, make_sums
 
 LOOSE = "loose"
@@ -214,7 +214,7 @@ class Kept:
         """As `digest`, without waiting: it is the `total` of the result."""
         weights = {name: flat(parameter) for name, parameter in self._of_modules().items()}
         others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
-        digests = weighed(weights, read)
+        digests = start_digest_of_all(weights, read)
         for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
             digests.add("", None, {name: weight.float()})
         return digests
@@ -412,11 +412,11 @@ class Gradients:
         assert self._sums is not None
         self._second = _digests(self._sums.parameters)
         self.proven = True
-        if not self.owed():
+        if not self.pending_reads():
             self.check()
 
-    def owed(self) -> list[Owed]:
-        return [*self._first.owed(), *self._second.owed()] if self._first and self._second else []
+    def pending_reads(self) -> list[Owed]:
+        return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []
 
     def check(self) -> None:
         """Raise ConfigError if both computations have given different gradients; it names the parameter."""

@@ -154,14 +154,14 @@ def _inner(value: Any, key: Any, trail: list[Any]) -> Any:
     return found
 
 
-def restored(value: Any) -> Any:
+def from_storable(value: Any) -> Any:
     """The inverse of `storable`."""
     if isinstance(value, dict) and KIND in value:
-        return FORMS[value[KIND]][2](*restored(value[BODY]))
-    return each(value, restored)
+        return FORMS[value[KIND]][2](*from_storable(value[BODY]))
+    return map_items(value, from_storable)
 
 
-def each(value: Any, of: Callable[[Any], Any]) -> Any:
+def map_items(value: Any, of: Callable[[Any], Any]) -> Any:
     """A dict, list or tuple like this one, with the results of a function for its values; any other value as it is."""
     if type(value) in (list, tuple):
         return type(value)(map(of, value))
@@ -211,18 +211,18 @@ class Leaf:
         return ROWS, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
 
 
-def joined(state: Any, make: Callable[[int, Leaf], Any]) -> Any:
+def replace_marks(state: Any, make: Callable[[int, Leaf], Any]) -> Any:
     """A copy of a state in which `make` has replaced the marks, given their number."""
     if type(state) is tuple and state[:1] == (ROWS,):
         _, number, shape, kind, *more = state
         return make(number, Leaf(tuple(shape), getattr(torch, kind), *more))
-    found = each(state, lambda one: joined(one, make))
-    return copied(state, torch.Tensor.clone) if found is state else found
+    found = map_items(state, lambda one: replace_marks(one, make))
+    return copy_state(state, torch.Tensor.clone) if found is state else found
 
 
-def leaves_of(state: Any) -> tuple[Leaf, ...]:
+def marked_leaves(state: Any) -> tuple[Leaf, ...]:
     found = dict[int, Leaf]()
-    joined(state, found.__setitem__)
+    replace_marks(state, found.__setitem__)
     return tuple(found[number] for number in sorted(found))
 
 
@@ -249,7 +249,7 @@ def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
 
 def unpack(value: Any, tensors: list[torch.Tensor]) -> Any:
     """The inverse of `pack`; removes tensors from the start of the list."""
-    return restored(_unpack(value, lambda *_: tensors.pop(0)))
+    return from_storable(_unpack(value, lambda *_: tensors.pop(0)))
 
 
 def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
@@ -365,11 +365,11 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
     return unpack(skeleton, [bring(room, device) if there else room for room, there in rooms])
 
 
-def copied(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
+def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """A copy of a state, which later changes of the state don't affect; `copy_of` copies a tensor."""
     if isinstance(value, torch.Tensor):
         return copy_of(value.detach() if value.requires_grad else value)
-    found = each(value, lambda one: copied(one, copy_of))
+    found = map_items(value, lambda one: copy_state(one, copy_of))
     return copy.deepcopy(value) if found is value else found
 
 

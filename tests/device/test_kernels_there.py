@@ -59,12 +59,12 @@ def test_means_of_gradients(numerics: Numerics):
         sums = Sums(numerics, parameters, [0, 3], device)
         sums.begin(3)
         for batch in range(3):
-            sums.settle()
+            sums.prepare_batch()
             for one in parameters:
                 one.grad = torch.randn(one.shape, generator=random).to(device)
-            sums.fold(1.0, more=batch < 2)
+            sums.accumulate(1.0, is_last=batch == 2)
         sums.reduce(SimpleNamespace(size=1, rank=0), 3.0)  # type: ignore[arg-type]
-        sums.give([True] * 2, [1.0] * 2)
+        sums.set_gradients([True] * 2, [1.0] * 2)
         found.append([one.grad.tolist() for one in parameters if one.grad is not None])
     assert found[0] == found[1]
 

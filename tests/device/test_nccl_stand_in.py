@@ -182,17 +182,17 @@ def test_sums_of_a_loop(numerics: Numerics, early: bool, group: TorchGroup):
     gradients = [torch.randn(one.shape, generator=torch.Generator().manual_seed(1)) for one in parameters]
     for more in (True, False):
         if early and not more:
-            sums.watch(group, lambda: 1.0)
+            sums.overlap_last_batch(group, lambda: 1.0)
         for one, gradient in zip(parameters, gradients, strict=True):
             (one * gradient.to(DEVICE)).sum().backward()
-        sums.fold(1.0, more=more)
-    assert sums.push(group if early else None) == (1.0 if early else None)
-    settle(sums.owed())
+        sums.accumulate(1.0, is_last=not more)
+    assert sums.overlap_remaining(group if early else None) == (1.0 if early else None)
+    settle(sums.pending_reads())
     if numerics is not Numerics.FAST:
         assert sums.largest == [float(one.abs().max()) for one in gradients]
     sums.reduce(group, 4.0)
     group.finish()
-    sums.give([True] * 4, [1.0] * 4)
+    sums.set_gradients([True] * 4, [1.0] * 4)
     offsets = [parameter.grad.data_ptr() % 16 // 4 for parameter in parameters]
     assert offsets == [0, 1, 1, 0], "as in one buffer for all, since the bits of a norm depend on it"
     for number, size in ((0, 2), (1, 150_000)):  # the other member makes the rest
@@ -205,14 +205,14 @@ def test_sums_of_a_loop(numerics: Numerics, early: bool, group: TorchGroup):
 def test_a_gradient_that_changes_unseen_is_found(changes: bool, group: TorchGroup):
     parameters = [nn.Parameter(torch.ones(size, device=DEVICE)) for size in (5, 300_000)]
     sums = Sums(Numerics.EXACT, parameters, [0, 0], DEVICE)
-    sums.watch(group, lambda: 1.0)
+    sums.overlap_last_batch(group, lambda: 1.0)
     sum(one.square().sum() for one in parameters).backward()
     if changes:
         parameters[1].grad.data[7] = 0  # type: ignore[union-attr]
-    sums.fold(1.0, more=False)
-    sums.push(group)
-    settle(sums.owed())
-    assert sums.changed is changes
+    sums.accumulate(1.0, is_last=True)
+    sums.overlap_remaining(group)
+    settle(sums.pending_reads())
+    assert sums.has_stale_overlap is changes
 
 
 def test_equal_parts_go_to_nccl_as_they_are(group: TorchGroup):

@@ -29,18 +29,18 @@ def new_sums(numerics: Numerics = Numerics.EXACT, dtype: torch.dtype = torch.flo
 def compute(sums: Sums, batches: Sequence[int]) -> None:
     """Every batch leaves another parameter out; the last one has no gradient in any."""
     for place, batch in enumerate(batches):
-        sums.settle()
+        sums.prepare_batch()
         random = torch.Generator().manual_seed(batch)
         for index, parameter in enumerate(sums.parameters[:-1]):
             gradient = torch.randn(parameter.shape, generator=random).to(parameter) / 4
             parameter.grad = None if index == batch else gradient
-        sums.fold(1.0 + batch, more=place + 1 < len(batches))
+        sums.accumulate(1.0 + batch, is_last=place + 1 == len(batches))
 
 
 def mean(sums: Sums, crew: Group) -> list[list[float] | None]:
     """The gradient of the whole step."""
     sums.reduce(crew, sum(1.0 + batch for batch in range(BATCHES)))
-    sums.give([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
+    sums.set_gradients([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
     return [None if one.grad is None else one.grad.view(-1).tolist() for one in sums.parameters]
 
 
@@ -113,20 +113,20 @@ def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, mo
             mine, weight = plan[me::size], 1.0
             sums.begin(len(plan))
             for number, (batch, weight) in enumerate(mine):
-                sums.settle()
+                sums.prepare_batch()
                 if carrier is not None and number + 1 == len(mine):
-                    sums.watch(carrier.present(group, CPU), lambda weight=weight: weight)
+                    sums.overlap_last_batch(carrier.present(group, CPU), lambda weight=weight: weight)
                 backward(sums, batch)
-                sums.fold(weight, more=number + 1 < len(mine))
+                sums.accumulate(weight, is_last=number + 1 == len(mine))
             told, total = None, sum(weight for _, weight in plan)
             if carrier is None:
                 sums.reduce(group, total)
             else:
-                told = [*dict.fromkeys(gather_json(group, sums.push(carrier.present(group, CPU))))]
+                told = [*dict.fromkeys(gather_json(group, sums.overlap_remaining(carrier.present(group, CPU))))]
                 if len(told) > 1:
-                    sums.leave()
+                    sums.discard_overlapped()
                 carrier.carry(group, [group], CPU, lambda via, total=total: sums.reduce(via(group), total))
-            sums.give([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
+            sums.set_gradients([True] * (len(SHAPES) - 1) + [False], [1.0] * len(SHAPES))
             found.append([told, [None if one.grad is None else one.grad.view(-1).tolist() for one in sums.parameters]])
         return found
 

@@ -326,7 +326,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
     if gradients.arriving:  # an attempt was interrupted before it read these losses
         engine.member.await_device()
         stage.take_losses(engine.member.step + 1)
-    owed = [*gradients.owed(), *checked.owed()]  # a single wait for the device
+    owed = [*gradients.pending_reads(), *checked.pending_reads()]  # a single wait for the device
     (squares,) = settle(owed, engine.member.mesh.read, squares)
     limbs = limbs_of(squares, _common_scale(engine))
     sizes = (engine.member.config.micro_batches, stage.layers.num_layers)

@@ -238,10 +238,10 @@ class Buffers:
         self._renormed.forget()
         self.first: dict[int, torch.Tensor | None] = {}
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         """What the host must read from a device before `moved`, `part` and `first` are used."""
         others = [(one, partial(self.first.__setitem__, index)) for index, one in self.first.items() if one is not None]
-        return [*(owed for statistics in self._statistics for owed in statistics.owed()), *others]
+        return [*(owed for statistics in self._statistics for owed in statistics.pending_reads()), *others]
 
     @property
     def moved(self) -> bool:
@@ -363,7 +363,7 @@ class Statistics:
         self.total = torch.zeros(2, len(self.base), dtype=torch.int64, device=self.base.device)
         self.told = self.total if self.total.is_cpu else torch.zeros(self.total.shape, dtype=torch.int64)
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         if isinstance(self.moved, bool):
             return []
 
@@ -457,8 +457,8 @@ class Alike:
             loop.kept.tell(self._found)
             loop.buffers.tell(self._found)
 
-    def owed(self) -> list[Owed]:
-        return self._found.owed()
+    def pending_reads(self) -> list[Owed]:
+        return self._found.pending_reads()
 
     def row(self) -> dict[str, Any]:
         """What workers compare; a new worker does not know the digest of its weights in its first step."""

@@ -57,7 +57,7 @@ def save(path: Path, state: Any) -> None:
 
 def load(path: Path) -> Any:
     with path.open("rb") as file:
-        return states.restored(torch.load(file, weights_only=True, map_location="cpu"))
+        return states.from_storable(torch.load(file, weights_only=True, map_location="cpu"))
 
 
 def read(folder: Path, *, whole: bool = True) -> dict[str, Any]:
@@ -74,7 +74,7 @@ def read(folder: Path, *, whole: bool = True) -> dict[str, Any]:
         found = load(path)
     except Exception as error:  # torch raises whatever its unpickler meets
         raise ConfigError(folders.KEY, str(folder), f"cannot be read: {error}") from error
-    return states.joined(found, partial(_read_whole, folder)) if is_cut and whole else found
+    return states.replace_marks(found, partial(_read_whole, folder)) if is_cut and whole else found
 
 
 def _read_whole(folder: Path, number: int, leaf: states.Leaf) -> torch.Tensor:
@@ -204,7 +204,7 @@ class Checkpoints:
         device = self._device
         state = self._state()
         whole = self._manifest(int(digest, 16) if digest else self._kept.digest(member.mesh.read), state)
-        copies = [states.copied(state, self._copier())]
+        copies = [states.copy_state(state, self._copier())]
         copied = mark(device)
         path = self._path()
         keep = member.config.checkpoint.keep
@@ -214,7 +214,7 @@ class Checkpoints:
             stream = torch.Stream(device)
             stream.wait_event(copied)
             with stream:
-                near = states.copied(copies.pop(), states.on_host)  # frees memory of the device
+                near = states.copy_state(copies.pop(), states.on_host)  # frees memory of the device
             outcome = _written(path, near, whole)
             folders.prune(path, keep)
             return outcome

@@ -19,7 +19,8 @@ from elaswave.script.replay.stand_ins import forms_in
 from elaswave.script.sparse import SparseGradients
 from elaswave.script.variables import openings
 from elaswave.state import states
-from elaswave.state.numerics.sums import Crew, Sums, as_json, largest_of
+from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
 
 if TYPE_CHECKING:
     from elaswave.engines.loop.loop import Loop
@@ -125,7 +126,7 @@ class Step(Shared):
         loop = self._loop
         for more in loop.shares.turns():
             number = loop.shares.current
-            sums.settle()
+            sums.prepare_batch()
             if loop.weighed.are_known:
                 loop.member.recorder.settle()
             loop.member.mesh.poll()
@@ -142,7 +143,7 @@ class Step(Shared):
                 loop.script.note()
             self._begin_batch()
             if not more and loop.computes_alone:
-                sums.watch(self._via(sums), lambda: self._weight)
+                sums.overlap_last_batch(self._via(sums), lambda: self._weight)
             yield from self._hand_out(number, batch)
             loop.buffers.fold(number if loop.shares.counts else -1)
             if is_proof:
@@ -151,10 +152,10 @@ class Step(Shared):
                 loop.hints.counted_in_batches(loop.gradients.carried)
             loop.script.put_back()
             if loop.shares.counts:
-                sums.fold(self._weight, more=more)
+                sums.accumulate(self._weight, is_last=not more)
                 loop.shares.done[number] = self._end_batch()
 
-    def _via(self, sums: Sums) -> Crew | None:
+    def _via(self, sums: Sums) -> Collectives | None:
         """What transports gradients of this step, as far as that is known; None if there is only one worker."""
         crew = self._loop.crew
         return self._loop.member.carrier.present(crew.group, sums.device) if len(crew.worker_ids) > 1 else None
@@ -178,14 +179,20 @@ class Step(Shared):
         """Reduce the results of all workers; false when something is left to compute."""
         loop = self._loop
         crew = self._loop.crew
-        behind = sums.push(self._via(sums)) if loop.computes_alone else None
-        parts = owed(loop.shares.done), sums.owed(), loop.buffers.owed(), loop.gradients.owed(), loop.alike.owed()
+        behind = sums.overlap_remaining(self._via(sums)) if loop.computes_alone else None
+        parts = (
+            owed(loop.shares.done),
+            sums.pending_reads(),
+            loop.buffers.pending_reads(),
+            loop.gradients.pending_reads(),
+            loop.alike.pending_reads(),
+        )
         settle([one for part in parts for one in part], loop.member.mesh.read)
         loop.gradients.check()
         row = {
             "done": {str(number): result for number, result in loop.shares.done.items()},
-            "largest": as_json(sums.largest),
-            "behind": CHANGED if loop.computes_alone and sums.changed else behind,
+            "largest": magnitudes_as_json(sums.largest),
+            "behind": CHANGED if loop.computes_alone and sums.has_stale_overlap else behind,
             "touched": [int(one) for one in sums.touched],
             "sparse": self._sparse.report(),
             "moved": loop.buffers.moved,
@@ -207,16 +214,16 @@ class Step(Shared):
             loop.alike.level()
             self._begin_anew(sums)
             return False
-        largest = largest_of([one["largest"] for one in rows])
+        largest = largest_of_workers([one["largest"] for one in rows])
         is_changed = any(one["behind"] == CHANGED for one in rows)
-        if is_changed or sums.misfit(largest):
+        if is_changed or sums.needs_rescaling(largest):
             if crew.agree():
                 if not is_changed:
                     sums.rescale(largest)
                 self._begin_anew(sums)
             return False
         if len({one["behind"] for one in rows}) > 1:
-            sums.leave()
+            sums.discard_overlapped()
         touched = [any(column) for column in zip(*(one["touched"] for one in rows), strict=True)]
         done = together(rows)
         weight = sum(batch["weight"] for batch in done.values()) or 1.0
@@ -236,7 +243,7 @@ class Step(Shared):
         loop.reports.ballot(self, sorted(loop.shares.done))
         if not crew.agree():
             return False
-        sums.give(touched, largest)
+        sums.set_gradients(touched, largest)
         self._sparse.make_sparse(sparse_rows)
         self.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)

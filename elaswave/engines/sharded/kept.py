@@ -77,7 +77,7 @@ class CutKept(Kept):
         if not isinstance(thing, torch.optim.Optimizer):
             return super()._load_one(thing, state)
         with self.by_row.of(thing):
-            return super()._load_one(thing, states.copied(state, lambda one: own_rows(one) if is_cut(one) else one))
+            return super()._load_one(thing, states.copy_state(state, lambda one: own_rows(one) if is_cut(one) else one))
 
     def names(self) -> dict[int, str]:
         self.reshard()

@@ -40,9 +40,9 @@ from elaswave.run.event_fields import Left
 from elaswave.run.run_folder import began
 from elaswave.script.kept import Gradients, is_cut
 from elaswave.state import states
+from elaswave.state.numerics.collectives import Collectives
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.numerics.sums import Crew
-from elaswave.state.states import Leaf, joined, leaves_of
+from elaswave.state.states import Leaf, marked_leaves, replace_marks
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import supply
 from elaswave.state.zero.remap import Part, Remap
@@ -158,7 +158,7 @@ class ShardedLoop(Loop):
         everyone = self.grid.stride(axes)[0] == self.grid.size
         return self.crew.group if everyone else self.member.mesh.group(axes)
 
-    def carry(self, device: torch.device, work: Callable[[Crew], object], axes: str = "replicas shards") -> bool:
+    def carry(self, device: torch.device, work: Callable[[Collectives], object], axes: str = "replicas shards") -> bool:
         """Run an operation that all workers do, each with those along some axes; false if that is in vain."""
 
         def run() -> None:
@@ -246,7 +246,7 @@ class ShardedLoop(Loop):
         Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
         """
         held = self._committed()
-        if leaves != leaves_of(held.rest) or any(tensor._version != version for tensor, version in self._versions):
+        if leaves != marked_leaves(held.rest) or any(tensor._version != version for tensor, version in self._versions):
             return True
         return not torch.equal(packed(tensors), held.shards[held.own])
 
@@ -296,7 +296,7 @@ class ShardedLoop(Loop):
     def load(self, state: Mapping[str, Any]) -> None:
         """Continue from a checkpoint, of any number of workers."""
         folder = self.member.checkpoints.origin
-        leaves = leaves_of(state)
+        leaves = marked_leaves(state)
         part = self.grid.part(self.crew.group.rank)
         assert folder is not None
         if not leaves:
@@ -311,7 +311,7 @@ class ShardedLoop(Loop):
         """Put a state into the objects of the script."""
         device = self._cut.units[0][1].fsdp_params[0].sharded_param.device
         rows = [one.to(device) for one in unpacked(shard, leaves, self.grid, self.crew.group.rank)]
-        super().load(joined(state, lambda number, leaf: torch_fsdp.cut_as(rows[number], leaf, self._kinds)))
+        super().load(replace_marks(state, lambda number, leaf: torch_fsdp.cut_as(rows[number], leaf, self._kinds)))
 
     def _as_made(self) -> Held:
         """The state with which the job begins, as the script has made it on this worker; `cut` is below 0."""
@@ -333,7 +333,7 @@ class ShardedLoop(Loop):
             self.crew.gather(f"begins training loop {self.index + 1}, with {len(self.kept.things)} kept objects", None)
             rest, tensors, _ = apart(self.kept.states(self.together), self.grid.partners)
             rest = states.broadcast(self.crew.group, rest if self.crew.is_first else None, 0)
-            self.kept.load(joined(rest, lambda number, _: tensors[number]), self.together)
+            self.kept.load(replace_marks(rest, lambda number, _: tensors[number]), self.together)
 
         if len(self.kept.things) > self.together:
             self.crew.together(begin)
@@ -431,7 +431,7 @@ class ShardedLoop(Loop):
         rest = held.rest if held else None
         if not all(have) or not key[0]:  # all begin with the values of the first worker
             rest = states.broadcast(group, rest, have.index(True))
-        leaves = leaves_of(rest)
+        leaves = marked_leaves(rest)
         partners = self.grid.partners
         old = layout(leaves, Grid(1, len(found.holders) // partners, partners))
         new = layout(leaves, self.grid)

@@ -40,7 +40,7 @@ def apart(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Leaf, ..
         leaves.append(leaf_of(tensor, partners))
         return leaves[-1].mark(len(leaves) - 1)
 
-    return states.copied(state, of), found, tuple(leaves)
+    return states.copy_state(state, of), found, tuple(leaves)
 
 
 @lru_cache(maxsize=4)

@@ -21,9 +21,10 @@ from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.guards import BatchGradients
 from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
+from elaswave.state.numerics.collectives import Collectives
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.scales import bound_of
-from elaswave.state.numerics.sums import Crew, Scaled, Sums
+from elaswave.state.numerics.sums import Scaled, Sums
 
 
 class CutSums(Scaled):
@@ -40,7 +41,7 @@ class CutSums(Scaled):
         numerics: Numerics,
         parts: Sequence[Any],
         exponents: Sequence[int],
-        carry: Callable[[torch.device, Callable[[Crew], None]], object],
+        carry: Callable[[torch.device, Callable[[Collectives], None]], object],
         weight: Callable[[], float | None],
     ) -> None:
         self._parts = list(parts)
@@ -78,16 +79,16 @@ class CutSums(Scaled):
         for parameter in self.parameters:
             parameter.grad = None
 
-    def fold(self, weight: float) -> None:
+    def accumulate(self, weight: float) -> None:
         if any(one != weight for one in self._used):
             why = "must come before backward(), which sums the gradients of a sharded model at once"
             raise ConfigError("step.weigh", weight, why)
         self._used = []
 
-    def settle(self) -> None:
+    def prepare_batch(self) -> None:
         """Sums are always complete."""
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
 
     def _take(self, values: torch.Tensor) -> None:
@@ -134,7 +135,7 @@ class CutSums(Scaled):
                 total.add_(sums[-1][start:stop])
 
     def _summed(
-        self, crew: Crew, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
+        self, crew: Collectives, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
     ) -> torch.Tensor:
         """This worker's rows, summed over all that have the same layers: fixed-point numbers, or float32 if fast.
 
@@ -191,10 +192,10 @@ class CutSums(Scaled):
                 self._note(index, loops.add_fixed(part[start:stop], found[start:stop], self.exponents[index]))
         return found
 
-    def reduce(self, crew: Crew, weight: float) -> None:
+    def reduce(self, crew: Collectives, weight: float) -> None:
         self._divisor = weight
 
-    def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+    def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean over the step as the gradient of this worker's rows."""
         divisor = cache(partial(bring, torch.tensor(self._divisor, dtype=torch.float32)))  # by device
         for index, one in enumerate(self._parts):
@@ -245,31 +246,31 @@ class BothSums:
         for one in self._both:
             one.begin(batches)
 
-    def fold(self, weight: float, *, more: bool = True) -> None:
-        self._both[0].fold(weight, more=more)
-        self.cut.fold(weight)
+    def accumulate(self, weight: float, *, is_last: bool = False) -> None:
+        self._both[0].accumulate(weight, is_last=is_last)
+        self.cut.accumulate(weight)
 
-    def settle(self) -> None:
-        self._both[0].settle()
+    def prepare_batch(self) -> None:
+        self._both[0].prepare_batch()
 
-    def owed(self) -> list[Owed]:
-        return [*self._both[0].owed(), *self.cut.owed()]
+    def pending_reads(self) -> list[Owed]:
+        return [*self._both[0].pending_reads(), *self.cut.pending_reads()]
 
-    def misfit(self, largest: Sequence[float]) -> bool:
-        return any(one.misfit(own) for one, own in self._parts(largest))
+    def needs_rescaling(self, largest: Sequence[float]) -> bool:
+        return any(one.needs_rescaling(own) for one, own in self._parts(largest))
 
     def rescale(self, largest: Sequence[float]) -> None:
         for one, own in self._parts(largest):
             one.rescale(own)
 
-    def reduce(self, crew: Crew, weight: float) -> None:
+    def reduce(self, crew: Collectives, weight: float) -> None:
         for one in self._both:
             if one.parameters:
                 one.reduce(crew, weight)
 
-    def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+    def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         for (one, had), (_, own) in zip(self._parts(touched), self._parts(largest), strict=True):
-            one.give(had, own)
+            one.set_gradients(had, own)
 
 
 class Reduce(ReduceScatter):

@@ -120,7 +120,7 @@ class Changes:
                 change = change._replace(is_sent=False, value=None)
                 size = 0
             room -= size
-            changes.append(tuple(change._replace(value=states.copied(change.value, _compact))))
+            changes.append(tuple(change._replace(value=states.copy_state(change.value, _compact))))
         return changes
 
     def restore(self, stored: Sequence[Any] | None, roots: Roots, kept: Collection[int], *, tells: bool) -> None:

@@ -44,10 +44,10 @@ def digest(ranges: Sequence[tuple[int, int]], tensors: Mapping[str, torch.Tensor
 
 def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> int:
     """Digest of flat tensors that all begin at position 0, on any device; `read` waits for the device once."""
-    return weighed(tensors, read).total
+    return start_digest_of_all(tensors, read).total
 
 
-def weighed(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
+def start_digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
     """As `digest_of_all`, without waiting: it is the `total` of the result."""
     found = Digests(read)
     here = {name: one for name, one in tensors.items() if one.is_cpu}
@@ -89,7 +89,7 @@ class Digests:
             found = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
             self._found.append((key, names, found))
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         """What `results` would wait for; the host can read it together with other values."""
         return [(torch.cat([one for *_, one in self._found]), self._take)] if self._found else []
 
@@ -102,7 +102,7 @@ class Digests:
 
     def begin(self) -> None:
         """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""
-        for found, _ in self.owed():
+        for found, _ in self.pending_reads():
             self._copied = begin_to_fetch(found), mark(found.device)
 
     @property
@@ -116,7 +116,7 @@ class Digests:
             self._copied = None
             arrived.synchronize()
             self._take(values)
-        settle(self.owed(), self._read)
+        settle(self.pending_reads(), self._read)
         return dict(self._here)
 
     @property

@@ -26,9 +26,10 @@ from elaswave.links.group import Group
 from elaswave.links.inline import Shown, table_of
 from elaswave.links.link import PIECES_MAX
 from elaswave.links.spans import equal_spans
-from elaswave.links.torch_group import DeviceGroup, TorchGroup
-from elaswave.state.numerics.behind import Behind, on
+from elaswave.links.torch_group import TorchGroup
+from elaswave.state.numerics.collectives import Collectives
 from elaswave.state.numerics.digests import flat
+from elaswave.state.numerics.overlapped_reduction import OverlappedReduction, on
 from elaswave.state.numerics.scales import COMPACT_BITS, SMALLEST, bound_of, compact_limits, exponent_for, top_of
 from elaswave.state.numerics.threads import has_idle_core
 
@@ -116,7 +117,6 @@ def to_float(
 BLOCK = 1 << 16  # elements that are summed at a time, so that they stay in the cache
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 WIDEST = 8  # largest size of an element in bytes
-Crew = Group | TorchGroup | DeviceGroup
 Largest = tuple[list[int], torch.Tensor]  # the largest magnitudes in the gradients of some parameters
 
 
@@ -175,7 +175,7 @@ class Scaled:
     def _note(self, index: int, largest: float) -> None:
         self.largest[index] = max(self.largest[index], largest) if largest == largest else math.inf
 
-    def misfit(self, largest: Sequence[float]) -> bool:
+    def needs_rescaling(self, largest: Sequence[float]) -> bool:
         """Whether some scale was wrong, given the largest gradients of all workers; infinite ones fit none."""
         scaled = [math.ldexp(one, exponent) for one, exponent in zip(largest, self.exponents, strict=True)]
         return any(0 < one < self._smallest or self._bound <= one < math.inf for one in scaled)
@@ -227,7 +227,7 @@ class Sums(Scaled):
         if self._is_compact and device != CPU:
             self._kind = torch.int32
         self._cuts: dict[tuple[range, int], list[Cut]] = {}
-        self._behind: Behind | None = None
+        self._behind: OverlappedReduction | None = None
         self._beside: Beside | None = None
         self._expected = {*self._every}
         self._is_early = True
@@ -247,7 +247,7 @@ class Sums(Scaled):
 
     def begin(self, batches: int = 1) -> None:
         """Discard all sums and gradients, as a script may call zero_grad() anywhere; `batches`: of all workers."""
-        self.leave()
+        self.discard_overlapped()
         self.largest = [0.0] * len(self.parameters)
         self.touched = [False] * len(self.parameters)
         self._bound = bound_of(batches)
@@ -262,7 +262,7 @@ class Sums(Scaled):
             parameter.grad = None
 
     @torch.no_grad()
-    def fold(self, weight: float, *, more: bool = True) -> None:
+    def accumulate(self, weight: float, *, is_last: bool = False) -> None:
         """Add the parameters' gradients, times a weight, and remove them; `more`: further batches follow here."""
         found = dict[int, torch.Tensor]()
         early = self._behind.taken(weight) if self._behind else {}
@@ -272,7 +272,7 @@ class Sums(Scaled):
             if gradient is None:
                 continue
             found[index] = early[index] if index in early else self._flat(gradient, weight, in_place=True)
-        self._add(found, keep=not more and (self.device == CPU or self._behind is not None))
+        self._add(found, keep=is_last and (self.device == CPU or self._behind is not None))
         self._expected = {*found}
         for index in found:
             self.touched[index] = True
@@ -303,7 +303,7 @@ class Sums(Scaled):
         for index in gradients:
             self._summed[index] = True
         if self.device == CPU:
-            settle(self.owed())
+            settle(self.pending_reads())
 
     def _put(self, gradients: Mapping[int, torch.Tensor], out: torch.Tensor, start: int) -> list[Largest]:
         """Write the sums with some flat gradients added to `out`, which begins with element `start`."""
@@ -325,14 +325,14 @@ class Sums(Scaled):
             torch._foreach_add_(*map(list, zip(*some, strict=True)))
         return []
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         found: list[Owed] = [(torch.cat([one for _, one in self._open]), self._take)] if self._open else []
         if self._behind is not None and not self._behind.changed.is_cpu:
             found.append((self._behind.changed, partial(setattr, self._behind, "changed")))
         return found
 
     @property
-    def changed(self) -> bool:
+    def has_stale_overlap(self) -> bool:
         """Whether the script has changed gradients unseen after their reduction began: the step must be repeated."""
         found = self._behind is not None and bool(self._behind.changed)
         self._is_early &= not found
@@ -344,9 +344,9 @@ class Sums(Scaled):
         for index, largest in zip(found, values.tolist(), strict=True):
             self._note(index, largest)
 
-    def settle(self) -> None:
+    def prepare_batch(self) -> None:
         """Called before a further batch: accumulate gradients that were kept as they are."""
-        self.leave()
+        self.discard_overlapped()
         self._accumulate_held()
 
     def _accumulate_held(self) -> None:
@@ -356,7 +356,7 @@ class Sums(Scaled):
 
     # -- behind the last batch, see `numerics.behind` ---------------------------------------------------------------
 
-    def watch(self, via: Crew | None, weight: Callable[[], float]) -> None:
+    def overlap_last_batch(self, via: Collectives | None, weight: Callable[[], float]) -> None:
         """This worker's last batch follows: reduce each gradient as soon as it is there, if that is possible.
 
         `via` transports it, if there are other workers; `weight` returns that of the batch.
@@ -365,7 +365,7 @@ class Sums(Scaled):
         if self._behind is not None and self._is_early:
             self._behind.listen(self.parameters, self._expected, weight)
 
-    def push(self, via: Crew | None) -> float | None:
+    def overlap_remaining(self, via: Collectives | None) -> float | None:
         """All batches are computed here: reduce what isn't yet, while the workers vote.
 
         Returns what the results are divided by; None if there are none, or a gradient has changed since it was reduced.
@@ -383,14 +383,14 @@ class Sums(Scaled):
             self._open += self._early
         return self._behind.divisor
 
-    def leave(self) -> None:
+    def discard_overlapped(self) -> None:
         """Discard what was reduced behind the batches."""
         behind = self._behind
         self._behind = None
         if behind is not None:
             behind.close()
 
-    def _open_behind(self, via: Crew | None) -> Behind | None:
+    def _open_behind(self, via: Collectives | None) -> OverlappedReduction | None:
         """What reduces gradients while workers compute others; the same on all workers."""
         crew: Any = via if isinstance(via, TorchGroup) and via.device == self.device else None
         if isinstance(via, Group) and self._beside is not None and self._beside.serves(via):
@@ -399,12 +399,14 @@ class Sums(Scaled):
             return None
         self._early = list[Largest]()
         divisor = float(self._batches) if self._is_plain else 1.0  # nobody knows the weights of later batches
-        return Behind(via, self._bounds, divisor, self._flat, partial(self._reduce, crew, divisor), self._stream)
+        return OverlappedReduction(
+            via, self._bounds, divisor, self._flat, partial(self._reduce, crew, divisor), self._stream
+        )
 
     # -- the sums of all workers -----------------------------------------------------------------------------------
 
     @torch.no_grad()
-    def reduce(self, crew: Crew, weight: float) -> None:
+    def reduce(self, crew: Collectives, weight: float) -> None:
         """Compute the mean over the batches of all workers, of this weight. After PeerLost, sums are unchanged."""
         behind = self._behind
         self._behind = None
@@ -418,7 +420,9 @@ class Sums(Scaled):
             self._means = self._reduce(crew, weight, self._every, self._held)
         self._is_plain = weight == self._batches
 
-    def _reduce(self, crew: Crew, weight: float, some: range, held: Mapping[int, torch.Tensor]) -> list[torch.Tensor]:
+    def _reduce(
+        self, crew: Collectives, weight: float, some: range, held: Mapping[int, torch.Tensor]
+    ) -> list[torch.Tensor]:
         """The means of some neighbouring parameters; `held`: the gradients of this worker's last batch."""
         if self.device != CPU:
             return self._reduce_apart(crew, weight, some, held)
@@ -487,7 +491,7 @@ class Sums(Scaled):
             loops.mean(pieces[first:last], weight)
 
     def _reduce_apart(
-        self, crew: Crew, weight: float, some: range, held: Mapping[int, torch.Tensor]
+        self, crew: Collectives, weight: float, some: range, held: Mapping[int, torch.Tensor]
     ) -> list[torch.Tensor]:
         stream = self._stream if held is not self._held else None
         total = self._packed(some, held, crew.size)
@@ -541,7 +545,7 @@ class Sums(Scaled):
         return bring(torch.tensor(weight, dtype=torch.float32), self.device)
 
     @torch.no_grad()
-    def give(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
+    def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean as every parameter's gradient; None if no batch of any worker had one."""
         self._held = {}
         for index, parameter in enumerate(self.parameters):
@@ -564,12 +568,12 @@ def _like(parameter: nn.Parameter, mean: torch.Tensor) -> torch.Tensor:
     return torch.empty_like(parameter, requires_grad=False).copy_(mean.view(parameter.shape))
 
 
-def as_json(magnitudes: Sequence[float]) -> list[Any]:
+def magnitudes_as_json(magnitudes: Sequence[float]) -> list[Any]:
     """Encode magnitudes for JSON, which has no infinity."""
     return [None if math.isinf(magnitude) else magnitude for magnitude in magnitudes]
 
 
-def largest_of(rows: Sequence[Sequence[Any]]) -> list[float]:
+def largest_of_workers(rows: Sequence[Sequence[Any]]) -> list[float]:
     return [max(math.inf if one is None else one for one in column) for column in zip(*rows, strict=True)]
 
 
@@ -586,7 +590,7 @@ class WideSums(Sums):
         super().__init__(Numerics.EXACT, parameters, exponents)
         self._pairs = torch.zeros(self._size, 2, dtype=torch.int64)
 
-    def _open_behind(self, via: Crew | None) -> None:
+    def _open_behind(self, via: Collectives | None) -> None:
         """All is reduced at the end."""
 
     def _add(self, gradients: Mapping[int, torch.Tensor], *, keep: bool) -> None:
@@ -599,7 +603,7 @@ class WideSums(Sums):
             pair = torch.stack([high, ((scaled - high) * 2.0**BITS).round()], 1).long()
             place.copy_(place + pair if self.touched[index] else pair)
 
-    def reduce(self, crew: Crew, weight: float) -> None:
+    def reduce(self, crew: Collectives, weight: float) -> None:
         for (start, stop), touched in zip(self._bounds, self.touched, strict=True):
             if not touched:
                 self._pairs[start:stop] = 0

@@ -17,7 +17,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Alone, Batches, connected
 from elaswave.script.kept import Gradients, Kept
 from elaswave.state.numerics.scales import BOUND
-from elaswave.state.numerics.sums import Sums, as_json, largest_of
+from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
 
 ALONE = SimpleNamespace(size=1, rank=0)
 
@@ -28,7 +28,7 @@ def summed(gradients, weights, exponents=(0,), numerics=Numerics.EXACT):
     sums = Sums(numerics, [parameter], exponents)
     for gradient, weight in zip(gradients, weights, strict=True):
         parameter.grad = gradient.clone()
-        sums.fold(weight)
+        sums.accumulate(weight)
     return parameter, sums
 
 
@@ -37,15 +37,15 @@ def test_gradients_of_any_size_are_summed_exactly_once_the_scale_is_known(size):
     random_gradients = [size * torch.randn(4, 5, generator=torch.Generator().manual_seed(i)) for i in range(6)]
     weights = [1, 2, 3, 4, 5, 6]
     _, first = summed(random_gradients, weights)
-    assert first.misfit(first.largest) == (size != 1.0 and size != 1e-3)
+    assert first.needs_rescaling(first.largest) == (size != 1.0 and size != 1e-3)
     first.rescale(first.largest)
     results = []
     for order in (range(6), reversed(range(6))):
         picked = list(order)
         parameter, sums = summed([random_gradients[i] for i in picked], [weights[i] for i in picked], first.exponents)
-        assert not sums.misfit(sums.largest)
+        assert not sums.needs_rescaling(sums.largest)
         sums.reduce(ALONE, sum(weights))
-        sums.give(sums.touched, sums.largest)
+        sums.set_gradients(sums.touched, sums.largest)
         results.append(parameter.grad)
     assert torch.equal(*results)
     exact = sum(w * g.double() for w, g in zip(weights, random_gradients, strict=True)) / sum(weights)
@@ -56,17 +56,17 @@ def test_fast_sums_are_plain_means():
     gradients = [torch.randn(4, 5, generator=torch.Generator().manual_seed(i)) for i in range(3)]
     parameter, sums = summed(gradients, [2, 1, 1], numerics=Numerics.FAST)
     sums.reduce(ALONE, 4)
-    sums.give(sums.touched, sums.largest)
+    sums.set_gradients(sums.touched, sums.largest)
     torch.testing.assert_close(parameter.grad, (2 * gradients[0] + gradients[1] + gradients[2]) / 4)
 
 
 def test_infinite_gradients_travel_and_need_no_other_scale():
     parameter, sums = summed([torch.tensor([1.0, math.inf])], [1.0])
-    assert largest_of([as_json(sums.largest), as_json([3.0])]) == [math.inf]
-    assert not sums.misfit([math.inf])
-    assert sums.misfit([BOUND])
+    assert largest_of_workers([magnitudes_as_json(sums.largest), magnitudes_as_json([3.0])]) == [math.inf]
+    assert not sums.needs_rescaling([math.inf])
+    assert sums.needs_rescaling([BOUND])
     sums.reduce(ALONE, 1.0)
-    sums.give([True], [math.inf])
+    sums.set_gradients([True], [math.inf])
     assert parameter.grad.isnan().all()
 
 

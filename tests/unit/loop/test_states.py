@@ -46,7 +46,7 @@ def stored(value):
     file = io.BytesIO()
     torch.save(states.storable(value), file)
     file.seek(0)
-    return states.restored(torch.load(file, weights_only=True))
+    return states.from_storable(torch.load(file, weights_only=True))
 
 
 def sent(value):
@@ -95,8 +95,8 @@ def test_what_cannot_be_stored_is_named_by_its_place(value, place):
 
 def test_states_without_such_values_are_returned_as_they_are():
     old = {"kept": [OrderedDict(weight=torch.ones(2)), {"milestones": Counter([3])}], "step": 3}
-    assert str(states.restored(old)) == str(old)
-    assert str(states.copied(old, torch.clone)) == str(old)
+    assert str(states.from_storable(old)) == str(old)
+    assert str(states.copy_state(old, torch.clone)) == str(old)
 
 
 def test_a_packed_state_is_json_beside_its_tensors():

@@ -23,14 +23,14 @@ def mean_of(
     for _ in range(2):
         sums.begin()
         for one in gradients:
-            sums.settle()
+            sums.prepare_batch()
             parameter.grad = one.clone(memory_format=torch.preserve_format)
-            sums.fold(1.0)
+            sums.accumulate(1.0)
         largest = list(sums.largest)
-        misfit = sums.misfit(largest)
+        misfit = sums.needs_rescaling(largest)
         if not misfit:
             sums.reduce(ALONE, len(gradients))
-            sums.give([True], largest)
+            sums.set_gradients([True], largest)
         sums.rescale(largest)
     assert not misfit
     assert parameter.grad is not None
@@ -77,11 +77,11 @@ def test_compact_sums_find_what_would_overflow():
     for largest, fits in ((bound.nextafter(torch.tensor(0.0)), True), (bound, False)):
         sums.begin(batches)
         for _ in range(batches):
-            sums.settle()
+            sums.prepare_batch()
             model.weight.grad = torch.stack([largest, -largest])
-            sums.fold(1.0)
-        assert sums.misfit(sums.largest) is not fits
+            sums.accumulate(1.0)
+        assert sums.needs_rescaling(sums.largest) is not fits
         if fits:
             sums.reduce(ALONE, batches)
-            sums.give([True], sums.largest)
+            sums.set_gradients([True], sums.largest)
             assert torch.allclose(model.weight.grad, torch.tensor([1.0, -1.0]))

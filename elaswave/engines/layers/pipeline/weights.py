@@ -299,7 +299,7 @@ class Gradients:
             raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
         self.largest[target.index] = max(magnitude, self.largest.get(target.index, 0.0))
 
-    def owed(self) -> list[Owed]:
+    def pending_reads(self) -> list[Owed]:
         """Magnitudes and renormalised rows that are still on a device; taking them in raises as `note` does."""
         found = [(rows, partial(self.shortened.__setitem__, index)) for index, rows in self.shortened.items()]
         magnitudes = [one.double() for *_, one in self._open]

@@ -61,7 +61,7 @@ def _norms(gradients: list[torch.Tensor]) -> torch.Tensor:
     return torch.stack([one.double() for one in torch._foreach_norm(gradients)]).view(torch.int64)
 
 
-class Behind:
+class OverlappedReduction:
     """The reduction of one step.
 
     Args:
