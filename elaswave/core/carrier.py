@@ -15,9 +15,10 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device import serial
 from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost, ProtocolError
+from elaswave.links.device_group import DeviceGroup, HostStaging
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh
-from elaswave.links.torch_group import FORMING_MAX, DeviceGroup, TorchGroup, Ways, check, resolve, why_slow
+from elaswave.links.torch_group import FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.run.event_fields import CommitFields, Error
 from elaswave.run.events import Recorder
 
@@ -28,9 +29,9 @@ SIZE_BYTES = 8
 
 def gather_rows(group: Group, row: Sequence[int]) -> list[list[int]]:
     """Every member's row of signed 64-bit values, in order of member; all rows have the same length."""
-    mine = torch.tensor(list(row), dtype=torch.int64)
+    local_row = torch.tensor(list(row), dtype=torch.int64)
     table = torch.empty(group.size * len(row), dtype=torch.int64)
-    group.all_gather(mine, table)
+    group.all_gather(local_row, table)
     return table.reshape(group.size, len(row)).tolist()
 
 
@@ -43,10 +44,10 @@ def gather_json(group: Group, value: Any) -> list[Any]:
     group.all_gather(_bytes(row), table)
     raw = table.numpy().tobytes()
     rows = [raw[start : start + len(row)] for start in range(0, len(raw), len(row))]
-    sizes = [int.from_bytes(one[:SIZE_BYTES], "little") for one in rows]
+    sizes = [int.from_bytes(sent[:SIZE_BYTES], "little") for sent in rows]
     if max(sizes) > ROW_BYTES_MAX:
         raise ProtocolError(f"a member sent a row of {max(sizes)} bytes; the bound is {ROW_BYTES_MAX}")
-    heads = [one[SIZE_BYTES : SIZE_BYTES + size] for one, size in zip(rows, sizes, strict=True)]
+    heads = [sent[SIZE_BYTES : SIZE_BYTES + size] for sent, size in zip(rows, sizes, strict=True)]
     tails = _tails(group, data[room:], [max(0, size - room) for size in sizes])
     return [read_row(head + tail) for head, tail in zip(heads, tails, strict=True)]
 
@@ -85,8 +86,8 @@ Result = TypeVar("Result")
 Carrying = Group | TorchGroup | DeviceGroup
 Via = Callable[[Group], Carrying]  # group -> what transports its tensors
 
-TRIES = 3  # failed process groups after which members stay with the links, until a worker joins or leaves
-TRUSTED = 100  # successful operations in a row after which earlier failures are forgotten
+FAILURES_MAX = 3  # failed process groups after which members stay with the links, until a worker joins or leaves
+SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier failures are forgotten
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
 LOOPBACK = "127.0.0.1"
 
@@ -98,14 +99,14 @@ class Carrier:
         self._kind = kind
         self._mesh = mesh
         self._recorder = recorder
-        self._is_wanted = kind is not Collectives.AUTO
+        self._is_explicit = kind is not Collectives.AUTO
         self.used = Collectives.LINKS
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
-        self._ways: Ways | None = None
+        self._staging: HostStaging | None = None
         self._agreed = False
         self._failures = 0
-        self._carried = 0
+        self._successes = 0
         self._edits = -1
 
     def carry(
@@ -121,53 +122,57 @@ class Carrier:
         self.used = Collectives.LINKS
         self._kind = resolve(self._kind, device)
         if self._kind is not Collectives.LINKS and everyone.size > 1:
-            self._meet(everyone, groups, device)
-            if self._agreed and (found := self._carry(everyone, device, work)):
-                return found[0]
-        return work(lambda group: self._over(group, device))
+            self._form_and_agree(everyone, groups, device)
+            if self._agreed and (outcome := self._run_checked(everyone, device, work)):
+                return outcome[0]
+        return work(lambda group: self._for_device(group, device))
 
     def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
         """The same for the new weights of a step, over the transport of its gradients."""
-        if self.is_on and (found := self._carry(everyone, device, work)):
-            return found[0]
-        return work(lambda group: self._over(group, device))
+        if self.is_on and (outcome := self._run_checked(everyone, device, work)):
+            return outcome[0]
+        return work(lambda group: self._for_device(group, device))
 
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
         """What is going to carry the tensors of this step, as far as that is known already."""
-        found = (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edits else None
-        return group if found is None or found.device != device else found
+        process_group = (
+            (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edits else None
+        )
+        return group if process_group is None or process_group.device != device else process_group
 
     @property
     def is_on(self) -> bool:
         """Whether process groups have carried the gradients of this step, and the members are still the same."""
         return self.used is not Collectives.LINKS and self._edits == self._mesh.edits
 
-    def _over(self, group: Group | TorchGroup, device: torch.device) -> Carrying:
+    def _for_device(self, group: Group | TorchGroup, device: torch.device) -> Carrying:
         """A group for tensors on this device, through one that may be limited to host memory."""
         if group.device == device:
             return group
-        if self._ways is None:
-            self._ways = Ways(device, self._mesh)
-        return DeviceGroup(group, self._ways)
+        if self._staging is None:
+            self._staging = HostStaging(device, self._mesh)
+        return DeviceGroup(group, self._staging)
 
-    def _carry(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> tuple[Result] | None:
+    def _run_checked(
+        self, everyone: Group, device: torch.device, work: Callable[[Via], Result]
+    ) -> tuple[Result] | None:
         everyone.barrier()  # the links, unlike a process group, tell which member is late
-        found, why = self._try(device, work)
+        outcome, why = self._attempt(device, work)
         if any(failed for (failed,) in gather_rows(everyone, [bool(why)])):
             self._fail(why)
             return None
         self.used = self._kind
-        self._carried = self._carried + 1
-        if self._carried >= TRUSTED:
+        self._successes = self._successes + 1
+        if self._successes >= SUCCESSES_TO_FORGET:
             self._failures = 0
-        return found
+        return outcome
 
-    def _try(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
+    def _attempt(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
         groups = self._groups or {}
         try:
-            found = work(lambda group: self._over(groups.get(group.members, group), device))
-            for one in groups.values():
-                one.finish()
+            result = work(lambda group: self._for_device(groups.get(group.members, group), device))
+            for process_group in groups.values():
+                process_group.finish()
         except PeerLost:
             self.end()
             raise
@@ -176,9 +181,9 @@ class Carrier:
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"
-        return (found,), ""
+        return (result,), ""
 
-    def _meet(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
+    def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
         """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
         if self._edits != self._mesh.edits:
             self.end()
@@ -186,43 +191,46 @@ class Carrier:
             self._failures = 0
             gpus = gather_json(everyone, serial(device)) if self._kind is Collectives.NCCL else []
             if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
-                self._failures = TRIES
-                self._fail("two workers share a GPU" if self._is_wanted else "")
-        if self._agreed or self._failures >= TRIES:
+                self._failures = FAILURES_MAX
+                self._fail("two workers share a GPU" if self._is_explicit else "")
+        if self._agreed or self._failures >= FAILURES_MAX:
             return
         if self._groups is None:
-            self._begin(groups, device)
-        mine = {",".join(members): group for members, group in (self._groups or {}).items()}
-        states = [group.state for group in mine.values()] if self._groups is not None else [""]
-        row = {"news": {name: group.news() for name, group in mine.items()}, "states": sorted(set(states))}
+            self._start_forming(groups, device)
+        local_groups = {",".join(members): group for members, group in (self._groups or {}).items()}
+        states = [group.state for group in local_groups.values()] if self._groups is not None else [""]
+        row = {
+            "news": {name: group.new_entries() for name, group in local_groups.items()},
+            "states": sorted(set(states)),
+        }
         rows: list[Mapping[str, Any]] = gather_json(everyone, row)
         for member, report in enumerate(rows):
             for name, news in report["news"].items():
-                if member != everyone.rank and name in mine:
-                    mine[name].hear(news)
-        found = {state for report in rows for state in report["states"]}
-        if found - {"", TorchGroup.READY}:
+                if member != everyone.rank and name in local_groups:
+                    local_groups[name].add_entries(news)
+        all_states = {state for report in rows for state in report["states"]}
+        if all_states - {"", TorchGroup.READY}:
             self._fail("; ".join(sorted(set(states) - {"", TorchGroup.READY})))
-        self._agreed = self._groups is not None and found <= {TorchGroup.READY}
+        self._agreed = self._groups is not None and all_states <= {TorchGroup.READY}
 
-    def _begin(self, groups: Sequence[Group], device: torch.device) -> None:
+    def _start_forming(self, groups: Sequence[Group], device: torch.device) -> None:
         """Start to form process groups, unless too many failed ones still have running threads."""
-        self._ending = [one for one in self._ending if one.thread.is_alive()]
+        self._ending = [group for group in self._ending if group.thread.is_alive()]
         if len(self._ending) >= FORMING_MAX:
             return
         check(self._kind, device)
         tcp = self._mesh.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         wanted = {group.members: group for group in groups if group.size > 1}
-        self._groups = {members: TorchGroup(one, self._kind, device, host) for members, one in wanted.items()}
+        self._groups = {members: TorchGroup(group, self._kind, device, host) for members, group in wanted.items()}
 
     def _fail(self, why: str) -> None:
         self.end()
         self.used = Collectives.LINKS
         self._failures = self._failures + 1
-        self._carried = 0
+        self._successes = 0
         if why:
-            then = "tries again" if self._failures < TRIES else "stays with them until a worker comes or goes"
+            then = "tries again" if self._failures < FAILURES_MAX else "stays with them until a worker comes or goes"
             fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
             self._recorder.emit(Error, message=f"{fails}. The job goes on over its links, and {then}")
 
@@ -231,14 +239,14 @@ class Carrier:
 
     def end(self) -> None:
         """Abandon all process groups, without waiting."""
-        for one in (self._groups or {}).values():
-            one.end()
-            self._ending.append(one)
+        for group in (self._groups or {}).values():
+            group.end()
+            self._ending.append(group)
         self._groups = None
         self._agreed = False
 
     def close(self) -> None:
         self.end()
         deadline = Deadline(CLOSE_S)
-        for one in self._ending:
-            one.thread.join(deadline.left_s())
+        for group in self._ending:
+            group.thread.join(deadline.left_s())

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 
 from elaswave.base.device import CPU
-from elaswave.links import inline
+from elaswave.links import collectives
 from elaswave.links.inbox import Handle
 from elaswave.links.spans import Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
@@ -88,7 +88,7 @@ class Group:
         self.mesh.poll()
 
     def wait(self, handles: Handle | Sequence[Handle]) -> None:
-        inline.wait(self, [handles] if isinstance(handles, Handle) else handles)
+        collectives.wait(self, [handles] if isinstance(handles, Handle) else handles)
 
     def send(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> None:
         self.wait(self.isend(tensor, dst, tag))
@@ -111,11 +111,11 @@ class Group:
         if self.size == 1:
             result[:] = source
         elif len(result) <= STAR_BYTES_MAX:
-            inline.all_reduce(self, source, result, dtype)
+            collectives.all_reduce(self, source, result, dtype)
         elif self._reads_in_place(len(result)):
-            inline.all_reduce_in_place(self, source, result, dtype)
+            collectives.all_reduce_in_place(self, source, result, dtype)
         else:
-            inline.all_reduce_large(self, source, result, dtype)
+            collectives.all_reduce_large(self, source, result, dtype)
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         """Sum flat tensors over the members; `out` receives this member's spans of the sum, concatenated.
@@ -132,46 +132,53 @@ class Group:
         `x` must not change until all members have left the `with`; `blocks` has the `spans` of each part, in order.
         """
         source = flat(x)
-        coming = iter(blocks)
-        with inline.opened(self, source) if self._reads_in_place(len(source)) else nullcontext() as places:
-            yield lambda out: self._reduce_scatter(x, source, places, out, next(coming))
+        remaining = iter(blocks)
+        with collectives.opened(self, source) if self._reads_in_place(len(source)) else nullcontext() as addresses:
+            yield lambda out: self._reduce_scatter(x, source, addresses, out, next(remaining))
 
     @contextmanager
-    def showing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[inline.Shown | None]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[collectives.ExposedTensors | None]:
         """Let all members read each other's tensors in place; yields None when they can't.
 
-        Every member shows the same number. They must not change until all have left the block, or have called `meet`.
+        Every member exposes the same number. They must not change until all have left the block, or have called `meet`.
         """
-        if self.size > 1 and self._all_read():
-            table = inline.table_of(tensors)
-            with inline.opened(self, table) as places:
-                found = [places.get(member, 0) for member in self.members]
-                yield inline.Shown(self.rank, table, found, partial(inline.copy, self), partial(inline.meet, self))
+        if self.size > 1 and self._all_can_read():
+            table = collectives.table_of(tensors)
+            with collectives.opened(self, table) as addresses:
+                table_addresses = [addresses.get(member, 0) for member in self.members]
+                yield collectives.ExposedTensors(
+                    self.rank, table, table_addresses, partial(collectives.copy, self), partial(collectives.meet, self)
+                )
         else:
             yield None
 
     def _reduce_scatter(
-        self, x: torch.Tensor, source: np.ndarray, places: inline.Places | None, out: torch.Tensor, spans: Spans | None
+        self,
+        x: torch.Tensor,
+        source: np.ndarray,
+        addresses: collectives.Addresses | None,
+        out: torch.Tensor,
+        spans: Spans | None,
     ) -> None:
         result = flat(out)
         cuts = self._cuts(x.numel(), x.element_size(), spans, len(result))
         if self.size == 1:
             gather(source, cuts[0], result)
-        elif places is not None:
-            inline.reduce(self, source, places, result, cuts[self.rank], x.dtype)
+        elif addresses is not None:
+            collectives.reduce(self, source, addresses, result, cuts[self.rank], x.dtype)
         else:
-            inline.reduce_scatter(self, source, result, cuts, x.dtype)
+            collectives.reduce_scatter(self, source, result, cuts, x.dtype)
 
     def _reads_in_place(self, num_bytes: int) -> bool:
-        return self.size > 1 and num_bytes >= IN_PLACE_BYTES_MIN and self._all_read()
+        return self.size > 1 and num_bytes >= IN_PLACE_BYTES_MIN and self._all_can_read()
 
-    def _all_read(self) -> bool:
+    def _all_can_read(self) -> bool:
         """Whether all members can read each other's memory; they agree on it once in an epoch."""
         if self._in_place is None:
             links = [self.mesh.links.get(peer) for peer in self.peers]
             near = all(link is not None and link.near for link in links)  # the same on all members, as it is mutual
             reads = all(link is not None and link.memory is not None for link in links)
-            self._in_place = near and inline.agree(self, reads)
+            self._in_place = near and collectives.agree(self, reads)
         return self._in_place
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
@@ -182,25 +189,25 @@ class Group:
         if self.size == 1:
             scatter(source, cuts[0], result)
         elif len(result) <= STAR_BYTES_MAX:
-            inline.all_gather_small(self, source, result, cuts)
+            collectives.all_gather_small(self, source, result, cuts)
         elif self._reads_in_place(len(result)):
-            with inline.opened(self, source) as places:
+            with collectives.opened(self, source) as addresses:
                 scatter(source, cuts[self.rank], result)
-                inline.gather_in_place(self, places, result, cuts)
+                collectives.gather_in_place(self, addresses, result, cuts)
         else:
-            inline.all_gather(self, source, result, cuts)
+            collectives.all_gather(self, source, result, cuts)
 
     def _cuts(self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int) -> list[np.ndarray]:
         cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
         if len(cuts) != self.size:
             raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")
-        own = size_of(cuts[self.rank])
-        if own != own_bytes:
-            raise ValueError(f"group {self.name}: this member's spans have {own} bytes, its tensor {own_bytes}")
+        span_bytes = size_of(cuts[self.rank])
+        if span_bytes != own_bytes:
+            raise ValueError(f"group {self.name}: this member's spans have {span_bytes} bytes, its tensor {own_bytes}")
         return cuts
 
     def broadcast(self, x: torch.Tensor, src: int = 0) -> None:
-        inline.broadcast(self, flat(x), src)
+        collectives.broadcast(self, flat(x), src)
 
     def barrier(self) -> None:
-        inline.agree(self, True)
+        collectives.agree(self, True)

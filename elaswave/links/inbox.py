@@ -123,10 +123,10 @@ class Outbox:
 
     def push(self) -> None:
         blocked: set[str] = set()
-        self._urgent = self._pushed(self._urgent, blocked)
-        self._patient = self._pushed(self._patient, blocked)
+        self._urgent = self._push_each(self._urgent, blocked)
+        self._patient = self._push_each(self._patient, blocked)
 
-    def _pushed(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
+    def _push_each(self, sends: deque[Send], blocked: set[str]) -> deque[Send]:
         waiting: deque[Send] = deque()
         for send in sends:
             link = self._links.get(send.peer)
@@ -146,7 +146,7 @@ STASH_BYTES_MAX = 1 << 30
 NOTES_MAX = 1 << 14
 
 Payload = bytes | memoryview
-Early = tuple[Link, Frame, Payload | None]
+EarlyFrame = tuple[Link, Frame, Payload | None]
 """A frame that arrived before its receive was posted, and its payload."""
 T = TypeVar("T")
 
@@ -155,11 +155,12 @@ class Inbox:
     """Received frames of this epoch and newer ones; `ahead`: the newest of which one of `members` has sent a frame."""
 
     def __init__(self) -> None:
-        self.epoch = self.ahead = 0
+        self.epoch = 0
+        self.ahead = 0
         self.members: set[str] = set()
         self.notes: dict[Key, Payload] = {}
         self._posted: dict[Key, deque[Receive]] = {}
-        self._early: dict[Key, deque[Early]] = {}
+        self._early: dict[Key, deque[EarlyFrame]] = {}
         self._early_bytes = 0
         self._asked: dict[str, Link] = {}
 
@@ -205,7 +206,7 @@ class Inbox:
                 self._tell_epoch(link)
             return
         if kind == Kind.TAKEN:
-            _take_back(link, frame.place)
+            _release_offer(link, frame.place)
             return
         if epoch > self.epoch and epoch > self.ahead and link.peer in self.members:
             self.ahead = epoch
@@ -219,7 +220,7 @@ class Inbox:
         elif (receive := self._expected(key)) is not None:
             self._deliver(link, frame, payload, key, receive)
         else:
-            self._keep(link, frame, payload, key)
+            self._stash(link, frame, payload, key)
 
     def _tell_epoch(self, link: Link) -> None:
         """Tell a worker that waits for this one in an older epoch that it waits in vain."""
@@ -231,7 +232,7 @@ class Inbox:
         if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
             raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
         if frame.kind in (Kind.OFFER, Kind.LOAN):
-            if not _take(link, frame, receive.buffer[start:stop]):
+            if not _read_offer(link, frame, receive.buffer[start:stop]):
                 return  # the peer has ended or is about to: the offered data is lost
         elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
             receive.view[start:stop] = payload
@@ -240,10 +241,10 @@ class Inbox:
             receive.done = True
             _pop(self._posted, key)
 
-    def _keep(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
+    def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
         if frame.kind == Kind.LOAN:  # a peer that has too many loans could not send what this worker waits for
             copy = np.empty(frame.size, np.uint8)
-            if not _take(link, frame, copy):
+            if not _read_offer(link, frame, copy):
                 return
             frame = frame._replace(kind=Kind.DATA)
             payload = copy.data
@@ -268,7 +269,7 @@ def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
     return first
 
 
-def _take(link: Link, frame: Frame, out: np.ndarray) -> bool:
+def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
     """Read what a peer has offered, and confirm it; false when that can't be read any more."""
     if not link.fetch(frame.place, out):
         return False
@@ -276,7 +277,7 @@ def _take(link: Link, frame: Frame, out: np.ndarray) -> bool:
     return True
 
 
-def _take_back(link: Link, place: int) -> None:
+def _release_offer(link: Link, place: int) -> None:
     if link.loans.pop(place, None) is not None:
         return
     if not link.offers:
@@ -288,7 +289,7 @@ LEFT_BEHIND_S = 1.0  # how long a wait that can't complete in this epoch waits f
 
 
 @dataclass(slots=True)
-class Patience:
+class EpochWatch:
     """The signs that the current epoch is over."""
 
     epoch: int = 0  # of the worker's view

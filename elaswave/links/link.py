@@ -69,9 +69,9 @@ def attach(sock: socket.socket, probe: bytes) -> PeerMemory | None:
     if len(probe) != PROBE_BYTES:
         return None
     memory = PeerMemory(credentials(sock)[0])
-    found = np.empty(_TOKEN_BYTES, np.uint8)
+    token = np.empty(_TOKEN_BYTES, np.uint8)
     (address,) = struct.unpack_from("<Q", probe)
-    return memory if memory.read(address, found) and found.tobytes() == probe[-_TOKEN_BYTES:] else None
+    return memory if memory.read(address, token) and token.tobytes() == probe[-_TOKEN_BYTES:] else None
 
 
 def address_of(array: np.ndarray) -> int:
@@ -102,7 +102,7 @@ class Kind:
 
 
 KINDS = frozenset(range(Kind.HELLO, Kind.EPOCH + 1))
-CARRIERS = frozenset((Kind.DATA, Kind.NOTE))  # frames that are followed by a payload
+WITH_PAYLOAD = frozenset((Kind.DATA, Kind.NOTE))  # frames that are followed by a payload
 
 
 class Frame(NamedTuple):
@@ -126,7 +126,7 @@ def parse(buffer: bytes, offset: int) -> Frame:
     kind, flags, _, group, epoch, tag, size, place = HEADER.unpack_from(buffer, offset)
     if kind not in KINDS:
         raise ProtocolError(f"unknown frame kind {kind}")
-    if kind in CARRIERS and size > (bound := FRAME_BYTES_MAX if kind == Kind.DATA else INLINE_BYTES_MAX):
+    if kind in WITH_PAYLOAD and size > (bound := FRAME_BYTES_MAX if kind == Kind.DATA else INLINE_BYTES_MAX):
         raise ProtocolError(f"the peer sent a frame of {size} bytes; the limit is {bound}")
     if kind in (Kind.OFFER, Kind.LOAN) and size > FRAME_BYTES_MAX:
         raise ProtocolError(f"the peer sent an offer of {size} bytes; the limit is {FRAME_BYTES_MAX}")
@@ -156,7 +156,7 @@ class Owner(Protocol):
     def want_write(self, link: "Link", wanted: bool) -> None: ...
 
 
-class _Out:
+class _QueuedFrame:
     """A queued frame; `started` once the kernel has accepted its first byte."""
 
     __slots__ = ("rest", "started")
@@ -196,7 +196,7 @@ class Link:
         self.loans: dict[int, np.ndarray] = {}
         self._late_loans = self.loans  # of the epoch before: a peer that is still in it may read them
         self._probe = b""
-        self._queue: deque[_Out] = deque()
+        self._queue: deque[_QueuedFrame] = deque()
         self._wants_write = False
         self._buffer = b""
         self._frame: Frame | None = None
@@ -209,7 +209,7 @@ class Link:
 
     def _introduce_with(self, data: bytes) -> None:
         """Send a part of the introduction, which belongs to no epoch and is never dropped."""
-        self._enqueue(_Out([memoryview(data)], started=True))
+        self._enqueue(_QueuedFrame([memoryview(data)], started=True))
 
     def open_memory(self) -> None:
         """From now on read the peer's memory in place, if that is permitted, and notify the peer."""
@@ -225,7 +225,7 @@ class Link:
         """Queue a frame, and send as much as the kernel accepts; `payload` must not change until all is sent."""
         if self.dead or self.write_closed:
             return
-        out = _Out([memoryview(header)] if payload is None else [memoryview(header), payload])
+        out = _QueuedFrame([memoryview(header)] if payload is None else [memoryview(header), payload])
         if self._queue:
             self._enqueue(out)
             return
@@ -251,7 +251,7 @@ class Link:
         state, _, retries = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
         return retries >= (DIAL_RETRIES_MAX if state == SYN_SENT else RETRIES_MAX)
 
-    def _enqueue(self, out: _Out) -> None:
+    def _enqueue(self, out: _QueuedFrame) -> None:
         if not self.write_closed:
             self._queue.append(out)
             self.flush()
@@ -343,22 +343,22 @@ class Link:
         while end - offset >= HEADER_BYTES and not self.dead:
             frame = parse(data, offset)
             offset += HEADER_BYTES
-            if frame.kind not in CARRIERS:
+            if frame.kind not in WITH_PAYLOAD:
                 self._owner.arrived(self, frame, None)
                 continue
-            have = end - offset
-            if have >= frame.size:
+            available = end - offset
+            if available >= frame.size:
                 payload = data[offset : offset + frame.size]
                 offset += frame.size
                 self._owner.arrived(self, frame, payload)
                 continue
             target = self._owner.payload_target(self, frame)
-            target[:have] = data[offset:]
+            target[:available] = data[offset:]
             self._frame = frame
             self._payload = target
             offset = end
-            self._target = target[have:]
-            self._missing = frame.size - have
+            self._target = target[available:]
+            self._missing = frame.size - available
             break
         self._buffer = data[offset:] if not self._missing else b""
 
@@ -398,7 +398,7 @@ class Link:
         self.sock.close()
 
 
-def _advance(out: _Out, sent: int) -> int:
+def _advance(out: _QueuedFrame, sent: int) -> int:
     """Remove `sent` bytes from a frame; returns the rest of `sent`, or -1 if the frame isn't complete."""
     while out.rest and sent >= len(out.rest[0]):
         sent -= len(out.rest.pop(0))

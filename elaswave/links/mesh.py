@@ -9,132 +9,21 @@ import os
 import select
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Protocol
 
 import numpy as np
 import torch
 
-from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.clock import SYSTEM
 from elaswave.base.device import DeviceNotifier, fetch_all
 from elaswave.config import Transport
 from elaswave.control.protocol.handshake import Handshake
-from elaswave.errors import DeadlineExceeded, LaunchError, PeerLost, ProtocolError
+from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.links.group import Group, GroupSpec
-from elaswave.links.inbox import LEFT_BEHIND_S, Inbox, Outbox, Patience
+from elaswave.links.inbox import LEFT_BEHIND_S, EpochWatch, Inbox, Outbox
 from elaswave.links.link import PROBE_BYTES, Kind, Link, ReadProbe, pack
-
-STRANGERS_MAX = 512
-STRANGER_TIMEOUT_S = 10.0
-BACKLOG = 512
-TCP_BUFFER_BYTES = 4 << 20
-KEEPALIVE = {socket.TCP_KEEPIDLE: 2, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 4}
-"""TCP keep-alive: probes an idle connection after 2 s, and closes it after 4 unanswered probes."""
-
-
-class Doors:
-    """Listeners for this host (unix socket) and others (TCP at `bind`); `strangers` have not authenticated yet."""
-
-    def __init__(self, worker_id: str, host_id: str, transport: Transport, bind: str) -> None:
-        self._host_id = host_id
-        self._transport = transport
-        self.address: dict[str, object] = {"host_id": host_id}
-        self.strangers: dict[int, Deadline] = {}
-        listeners = []
-        if transport is not Transport.TCP:
-            listeners.append(here := socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
-            here.bind(f"\0elaswave-{worker_id}-{os.urandom(6).hex()}")
-            self.address["unix"] = here.getsockname()[1:].decode()
-        if transport is not Transport.SHM:
-            listeners.append(self._listen_afar(bind))
-        for listener in listeners:
-            listener.listen(BACKLOG)
-            listener.setblocking(False)
-        self.listeners = {listener.fileno(): listener for listener in listeners}
-
-    def _listen_afar(self, bind: str) -> socket.socket:
-        try:
-            listener = socket.create_server((bind, 0), family=_family(bind), backlog=BACKLOG)
-            _enlarge_buffers(listener)
-        except OSError as error:
-            raise LaunchError(f"elasticity.bind = {bind!r}: {error.strerror}") from error
-        self.address["tcp"] = [bind, listener.getsockname()[1]]
-        return listener
-
-    def accept(self, fd: int) -> socket.socket | None:
-        """A new connection at the listener `fd`; None when it has closed already, or there are too many strangers."""
-        try:
-            sock, _ = self.listeners[fd].accept()
-        except OSError:
-            return None
-        if len(self.strangers) < STRANGERS_MAX:
-            return sock
-        sock.close()
-        return None
-
-    def dial(self, peer: str, address: Mapping[str, object]) -> socket.socket:
-        near = self._transport is not Transport.TCP and address.get("host_id") == self._host_id
-        unix = address.get("unix")
-        tcp = address.get("tcp")
-        if near and isinstance(unix, str):
-            sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-            target = f"\0{unix}"
-        elif isinstance(tcp, list | tuple) and len(tcp) == 2:
-            sock = socket.socket(_family(str(tcp[0])), socket.SOCK_STREAM)
-            target = (str(tcp[0]), int(tcp[1]))
-            _enlarge_buffers(sock)
-        else:
-            raise ProtocolError(
-                f"worker {peer} cannot be reached with elasticity.transport = {str(self._transport)!r}: its address is "
-                f"{dict(address)}"
-            )
-        sock.setblocking(False)
-        try:
-            sock.connect(target)
-        except BlockingIOError:
-            pass
-        except OSError:
-            sock.close()
-            raise
-        return sock
-
-    def admit(self, sock: socket.socket) -> None:
-        if sock.family != socket.AF_UNIX:
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            for option, value in KEEPALIVE.items():
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
-        self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
-
-    def overdue(self) -> list[int]:
-        return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
-
-    def close(self) -> None:
-        for listener in self.listeners.values():
-            listener.close()
-
-
-def _family(address: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in address else socket.AF_INET
-
-
-def _enlarge_buffers(sock: socket.socket) -> None:
-    """Enlarge the socket's buffers before connecting, so that the kernel accepts a whole piece at once.
-
-    Only where all of the size is granted: the kernel cuts it to net.core.wmem_max and rmem_max, and then stops growing
-    the buffer (tcp(7)). The usual limit of 208 KiB makes a link with a round trip of 10 ms 11 times slower.
-    """
-    for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
-        if _is_granted(option, TCP_BUFFER_BYTES):
-            sock.setsockopt(socket.SOL_SOCKET, option, TCP_BUFFER_BYTES)
-
-
-@cache
-def _is_granted(option: int, num_bytes: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, option, num_bytes)
-        return probe.getsockopt(socket.SOL_SOCKET, option) >= num_bytes
-
+from elaswave.links.listeners import Listeners
 
 NO_GROUP = 0  # in place of the id of a group
 REPORT_S = 1.0  # interval at which a wait is reported to the watcher
@@ -179,10 +68,11 @@ class Mesh:
     ) -> None:
         self.timeout_s = timeout_s
         self.inbox = Inbox()
-        self._patience = Patience()
+        self._epoch_watch = EpochWatch()
         self.links: dict[str, Link] = {}
         self.outbox = Outbox(self.links)
-        self.payload_target, self.arrived = self.inbox.payload_target, self.inbox.arrived  # links call these
+        self.payload_target = self.inbox.payload_target  # links call these two
+        self.arrived = self.inbox.arrived
         self._secret = secret
         self._on_broken = on_broken
         self._reads_peers = transport is Transport.AUTO
@@ -191,47 +81,48 @@ class Mesh:
         self._scratch = np.empty(0, np.uint8)
         self.watcher: Watcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
-        self._events = self.edits = 0
+        self._events = 0
+        self.edits = 0
         self._known: Mapping[str, object] = {}  # workers of this view; others may have connected from a later one
-        self._others: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
+        self._attached: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
         self._notifier: DeviceNotifier | None = None
-        self._open_doors = partial(Doors, host_id=host_id, transport=transport, bind=bind)
+        self._listen = partial(Listeners, host_id=host_id, transport=transport, bind=bind)
         self.open(worker_id)
 
     def open(self, worker_id: str) -> None:
         """Listen for other workers. A fork of a process without links may `close` this mesh, and open it anew."""
         self.worker_id = worker_id
-        self._others.clear()
+        self._attached.clear()
         self._probe = ReadProbe()
         self._epoll = select.epoll()
-        self._doors = self._open_doors(worker_id)
-        self.address = self._doors.address
-        for fd in self._doors.listeners:
+        self._listeners = self._listen(worker_id)
+        self.address = self._listeners.address
+        for fd in self._listeners.sockets:
             self._epoll.register(fd, select.EPOLLIN)
 
     @property
     def epoch(self) -> int:
-        return self._patience.epoch
+        return self._epoch_watch.epoch
 
     def attach(self, fd: int, on_readable: Callable[[], None]) -> None:
         """Watch another descriptor in every wait, such as the control channel; `on_readable` may call `interrupt`."""
-        self._others[fd] = on_readable
+        self._attached[fd] = on_readable
         self._epoll.register(fd, select.EPOLLIN)
 
     def detach(self) -> None:
         """Stop watching everything but the links."""
-        while self._others:
-            self._epoll.unregister(self._others.popitem()[0])
+        while self._attached:
+            self._epoll.unregister(self._attached.popitem()[0])
 
     def interrupt(self, epoch: int) -> None:
         """Make every wait raise PeerLost until an edit reaches `epoch`."""
-        self._patience.interrupted = max(self._patience.interrupted, epoch)
+        self._epoch_watch.interrupted = max(self._epoch_watch.interrupted, epoch)
 
     def poll(self, timeout_s: float = 0.0) -> None:
         """Make progress, waiting at most `timeout_s` for an event; raises PeerLost when a newer view interrupts."""
         self._progress(timeout_s)
-        if self._patience.interrupted > self.epoch:
-            raise PeerLost(self._patience.interrupted)
+        if self._epoch_watch.interrupted > self.epoch:
+            raise PeerLost(self._epoch_watch.interrupted)
 
     def await_device(self, event: torch.Event) -> None:
         """Wait for an event of a device, and process messages meanwhile; raises PeerLost as `poll` does."""
@@ -273,18 +164,18 @@ class Mesh:
     def close(self) -> None:
         for link in list(self._by_fd.values()):
             self._drop(link)
-        self._doors.close()
+        self._listeners.close()
         if self._notifier is not None:
             self._notifier.close()
         self._epoll.close()
 
     def listeners(self) -> list[int]:
         """Inodes of this process's listening sockets; no process may hold them after its end."""
-        return [os.fstat(fd).st_ino for fd in self._doors.listeners]
+        return [os.fstat(fd).st_ino for fd in self._listeners.sockets]
 
     def edit(self, epoch: int, addresses: Mapping[str, Mapping[str, object]], groups: Mapping[str, GroupSpec]) -> None:
         """Enter an epoch in place: keep healthy links, open missing ones, drop links and groups not named here."""
-        self._patience.enter(epoch)
+        self._epoch_watch.enter(epoch)
         links = self.links
         for peer in links.keys() - addresses.keys():
             if peer in self._known:
@@ -355,13 +246,13 @@ class Mesh:
         start = SYSTEM.monotonic()
         waited_s = 0.0
         report_s = REPORT_S
-        moved_s = 0.0
+        last_event_s = 0.0
         events = self._events
         reported = ""
         asked = set[Link]()
         try:
             while True:
-                newer = self._patience.verdict(start + waited_s, self.inbox.ahead, needs)
+                newer = self._epoch_watch.verdict(start + waited_s, self.inbox.ahead, needs)
                 if newer is not None:
                     raise PeerLost(newer)
                 if waited_s >= limit_s:
@@ -373,7 +264,7 @@ class Mesh:
                 waited_s = SYSTEM.monotonic() - start
                 if self._events != events:
                     events = self._events
-                    moved_s = waited_s
+                    last_event_s = waited_s
                 if waited_s < report_s:
                     continue
                 report_s = waited_s + REPORT_S
@@ -381,7 +272,7 @@ class Mesh:
                 self._close_unanswered()
                 self._ask_epoch(needs(), asked)
                 if self.watcher is not None:
-                    self.watcher.waits(needs(), reported, waited_s - moved_s)
+                    self.watcher.waits(needs(), reported, waited_s - last_event_s)
         finally:
             if reported and self.watcher is not None:
                 self.watcher.goes_on()
@@ -399,14 +290,14 @@ class Mesh:
             if link is not None:
                 self._events += 1
                 link.on_event(mask)
-            elif fd in self._doors.listeners:
+            elif fd in self._listeners.sockets:
                 self._accept(fd)
-            elif fd in self._others:
-                self._others[fd]()
+            elif fd in self._attached:
+                self._attached[fd]()
         if self.outbox:
             self.outbox.push()
-        if self._doors.strangers:
-            for fd in self._doors.overdue():
+        if self._listeners.strangers:
+            for fd in self._listeners.overdue():
                 self._drop(self._by_fd[fd])
 
     def _close_unanswered(self) -> None:
@@ -417,20 +308,20 @@ class Mesh:
                 self._suspect(link.peer, "its host does not answer")
 
     def _accept(self, fd: int) -> None:
-        sock = self._doors.accept(fd)
+        sock = self._listeners.accept(fd)
         if sock is not None:
             self._add_link(sock, initiator=False)
 
     def _dial(self, peer: str, address: Mapping[str, object]) -> None:
         try:
-            sock = self._doors.dial(peer, address)
+            sock = self._listeners.dial(peer, address)
         except OSError as error:
             self._suspect(peer, str(error))
             return
         self._add_link(sock, initiator=True).peer = peer
 
     def _add_link(self, sock: socket.socket, *, initiator: bool) -> Link:
-        self._doors.admit(sock)
+        self._listeners.admit(sock)
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         probe = self._probe.published if sock.family == socket.AF_UNIX else bytes(PROBE_BYTES)
         shake = Handshake(self._secret, initiator=initiator, context=b"link")
@@ -441,12 +332,12 @@ class Mesh:
 
     def came_up(self, link: Link) -> None:
         """A link is ready; of two links to the same worker, keep the newer one."""
-        self._doors.strangers.pop(link.fd, None)
+        self._listeners.strangers.pop(link.fd, None)
         older = self.links.get(link.peer)
         if older is not None:
             self._drop(older)
         self.links[link.peer] = link
-        self._patience.broken.pop(link.peer, None)
+        self._epoch_watch.broken.pop(link.peer, None)
         if self._reads_peers:
             link.open_memory()
 
@@ -456,7 +347,7 @@ class Mesh:
         self.outbox.push()  # what the kernel has taken counts as sent, even if the peer has left since
         self._drop(link)
         if current:
-            self._patience.broken[link.peer] = SYSTEM.monotonic()
+            self._epoch_watch.broken[link.peer] = SYSTEM.monotonic()
         if link.up:
             self._suspect(link.peer, why)
 
@@ -472,7 +363,7 @@ class Mesh:
         if link.dead:
             return
         self._by_fd.pop(link.fd, None)
-        self._doors.strangers.pop(link.fd, None)
+        self._listeners.strangers.pop(link.fd, None)
         try:
             self._epoll.unregister(link.fd)
         except OSError:

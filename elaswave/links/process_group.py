@@ -81,9 +81,9 @@ class ElasticProcessGroup(dist.ProcessGroup):
 
     # pyrefly: ignore [bad-override]
     def allgather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any = None) -> dist.Work:
-        for parts, own in zip(outputs, inputs, strict=True):
-            whole = own.new_empty(self.group.size * own.numel())
-            self.group.all_gather(own.contiguous().view(-1), whole)
+        for parts, local_part in zip(outputs, inputs, strict=True):
+            whole = local_part.new_empty(self.group.size * local_part.numel())
+            self.group.all_gather(local_part.contiguous().view(-1), whole)
             for part, got in zip(parts, whole.chunk(self.group.size), strict=True):
                 part.copy_(got.view_as(part))
         return done([part for parts in outputs for part in parts])
@@ -92,7 +92,9 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def gather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any) -> dist.Work:
         if self.group.rank == int(opts.rootRank):
             return self.allgather(outputs, inputs)
-        self.allgather([[torch.empty_like(own) for _ in range(self.group.size)] for own in inputs], inputs)
+        self.allgather(
+            [[torch.empty_like(local_part) for _ in range(self.group.size)] for local_part in inputs], inputs
+        )
         return done([])
 
     # pyrefly: ignore [bad-override]
@@ -114,7 +116,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
     ) -> dist.Work:
         average = _averages(opts)
         x = inputTensor.contiguous().view(-1)
-        _in_place(outputTensor, lambda own: self.group.reduce_scatter(x, own.view(-1)))
+        _in_place(outputTensor, lambda local_part: self.group.reduce_scatter(x, local_part.view(-1)))
         if average:
             outputTensor.div_(self.group.size)
         return done([outputTensor])
@@ -125,7 +127,8 @@ class ElasticProcessGroup(dist.ProcessGroup):
             self._reduce_scatter_base(output, torch.cat([part.reshape(-1) for part in parts]), opts)
         return done(list(outputs))
 
-    all_gather_single, reduce_scatter_single = _allgather_base, _reduce_scatter_base  # names in newer releases of torch
+    all_gather_single = _allgather_base  # names in newer releases of torch
+    reduce_scatter_single = _reduce_scatter_base
 
     # pyrefly: ignore [bad-override]
     def barrier(self, opts: Any = None) -> dist.Work:

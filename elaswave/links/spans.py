@@ -47,10 +47,10 @@ def pieces(cuts: np.ndarray, num_bytes: int) -> list[np.ndarray]:
 
 def blocks(spans: Spans, num_elements: int) -> list[Spans]:
     """Cut the spans of every member into blocks of at most this many elements each."""
-    found = [pieces(np.array(member, np.int64).reshape(-1, 2), num_elements) for member in spans]
+    runs_by_member = [pieces(np.array(member, np.int64).reshape(-1, 2), num_elements) for member in spans]
     return [
-        [run[number].tolist() if number < len(run) else [] for run in found]
-        for number in range(max(map(len, found), default=0))
+        [run[number].tolist() if number < len(run) else [] for run in runs_by_member]
+        for number in range(max(map(len, runs_by_member), default=0))
     ]
 
 

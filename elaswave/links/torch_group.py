@@ -8,12 +8,10 @@ import base64
 import os
 import select
 import threading
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
 from functools import partial
-from itertools import accumulate, pairwise
 from typing import Any
 
 import torch
@@ -21,26 +19,25 @@ import torch.distributed as dist
 from torch.torch_version import TorchVersion
 
 from elaswave.base.clock import Deadline
-from elaswave.base.device import CPU, HostCopies, mark, pinned
+from elaswave.base.device import CPU, mark
 from elaswave.base.encoding import count
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.links.group import Group
 from elaswave.links.link import Link
-from elaswave.links.mesh import Mesh
 from elaswave.links.spans import Spans, blocks, collect, equal_spans, spread
 
 FORM_S = 60.0  # timeout for a process group to form
 OPERATION_S = 30.0  # timeout of one operation, from when all members have begun it
-UNWATCHED = timedelta(days=1)
+WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 GUARD_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
-TELL_S = 2.0  # timeout for this member's first entries, without which others can't connect
-LOOK_S = 1e-3  # interval of checks whether an operation is complete
+FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
+POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
 FORMING_MAX = 4
 """Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_S`."""
-OF_ONE_GROUP = {
+GROUP_SETTINGS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on over the links
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
     "TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC": "0",  # otherwise, after an error, it sleeps a minute for each operation
@@ -52,8 +49,8 @@ NCCL_SETTINGS = {
 }
 
 ALGORITHM = "NCCL_ALGO"
-_MAKING = threading.Lock()  # several groups form at once, and the environment is one
-OLDEST = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
+_ENVIRONMENT_LOCK = threading.Lock()  # several groups form at once, and the environment is one
+OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
 
 
 def resolve(kind: Collectives, device: torch.device) -> Collectives:
@@ -68,8 +65,8 @@ def why_slow(device: torch.device) -> str:
     if device.type != "cuda" or not _problem(Collectives.NCCL, device):
         return ""
     return (
-        f"gradients travel through the host's memory, which may take most of a step: NCCL needs torch {OLDEST} or "
-        f"newer, built with it, and this is {torch.__version__}"
+        f"gradients travel through the host's memory, which may take most of a step: NCCL needs torch "
+        f"{OLDEST_TORCH} or newer, built with it, and this is {torch.__version__}"
     )
 
 
@@ -84,7 +81,7 @@ def _problem(kind: Collectives, device: torch.device) -> str:
     if by_nccl and device.type != "cuda":
         return f"needs gradients on CUDA devices, and here they are on {device.type!r}; use 'links' or 'gloo'"
     available = dist.is_available() and (dist.is_nccl_available() if by_nccl else dist.is_gloo_available())
-    is_old = by_nccl and TorchVersion(torch.__version__) < OLDEST
+    is_old = by_nccl and TorchVersion(torch.__version__) < OLDEST_TORCH
     if is_old or not available or not hasattr(dist.HashStore, "list_keys"):
         return f"is missing in torch {torch.__version__}, or this torch is too old; use 'links'"
     return ""
@@ -108,27 +105,28 @@ def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
     options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking, options._timeout = 0, UNWATCHED  # pyrefly: ignore [missing-attribute]
-    with _MAKING:
-        added = OF_ONE_GROUP.keys() - os.environ
-        os.environ.update({name: OF_ONE_GROUP[name] for name in added})
-        made = dist.ProcessGroupNCCL(store, rank, size, options)
+    options.config.blocking = 0  # pyrefly: ignore [missing-attribute]
+    options._timeout = WATCHDOG_TIMEOUT
+    with _ENVIRONMENT_LOCK:
+        added = GROUP_SETTINGS.keys() - os.environ
+        os.environ.update({name: GROUP_SETTINGS[name] for name in added})
+        backend = dist.ProcessGroupNCCL(store, rank, size, options)
         for name in added:
             del os.environ[name]
         if ALGORITHM not in os.environ:  # torch has excluded the fastest one; it changes sums of floats, but not ours
             os.unsetenv(ALGORITHM)
-    return made
+    return backend
 
 
-class Apart:
+class NoMemoryAccess:
     """Members that can't read each other's memory; see `Group`."""
 
     @contextmanager
-    def showing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[None]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[None]:
         yield None
 
 
-class TorchGroup(Apart):
+class TorchGroup(NoMemoryAccess):
     """Collectives for gradients and weights; `state`: empty while it forms, then `READY` or why it can't be used."""
 
     READY = "ready"
@@ -182,36 +180,36 @@ class TorchGroup(Apart):
     def _form(self, make: Callable[[], Any]) -> None:
         try:
             self._backend = make()
-            found = self._try_out()
-            self.state = self.READY if found == [self.size] * self.size else f"{self.size} ones add up to {found}"
+            sums = self._connect()
+            self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
         except Exception as error:  # after any error, the job goes on over the links
             self.state = f"{type(error).__name__}: {error}"
             self._abort()
 
-    def _try_out(self) -> list[int]:
+    def _connect(self) -> list[int]:
         """Connect the members by first sums, on a stream of its own: they never end if one of them is lost."""
         with nullcontext() if self.device == CPU else torch.Stream(self.device):
             ones = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
-            every = ones.new_empty(self.size)
-            self._backend._allgather_base(every, self._sum(ones, lambda work: work.wait())).wait()
+            gathered = ones.new_empty(self.size)
+            self._backend._allgather_base(gathered, self._sum(ones, lambda work: work.wait())).wait()
             if self.device != CPU:
-                self._look(mark(self.device).query, FORM_S, "another member has not taken part in the first sum")
-            return every.tolist()
+                self._poll_until(mark(self.device).query, FORM_S, "another member has not taken part in the first sum")
+            return gathered.tolist()
 
-    def news(self) -> dict[str, str]:
+    def new_entries(self) -> dict[str, str]:
         """New entries of this member's store, to be sent to the others as JSON, who need the first ones to connect.
 
         With NCCL only the first member makes some. Others would wait for the next step to hear of late ones.
         """
         if not self._known and (self.device == CPU or self.rank == 0):
             with suppress(DeadlineExceeded):
-                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), TELL_S, look_s=LOOK_S)
-        found = [key for key in self._store.list_keys() if key not in self._known]
-        self._known.update(found)
-        return {key: base64.b64encode(self._store.get(key)).decode() for key in found}
+                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, look_s=POLL_S)
+        new_keys = [key for key in self._store.list_keys() if key not in self._known]
+        self._known.update(new_keys)
+        return {key: base64.b64encode(self._store.get(key)).decode() for key in new_keys}
 
-    def hear(self, news: Mapping[str, str]) -> None:
-        for key, value in news.items():
+    def add_entries(self, entries: Mapping[str, str]) -> None:
+        for key, value in entries.items():
             if key not in self._known:
                 self._known.add(key)
                 self._store.set(key, base64.b64decode(value))  # pyrefly: ignore [bad-argument-type]
@@ -223,15 +221,15 @@ class TorchGroup(Apart):
         at = 0
         for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK):
             width = max(map(count, cuts))
-            mine = count(cuts[self.rank])
+            local_size = count(cuts[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
             for row, cut in zip(rows, cuts, strict=True):
                 collect(x, cut, row)
-            part = self._sum(rows, self._wait)[:mine]
+            part = self._sum(rows, self._wait)[:local_size]
             if out.device != part.device:
                 self.finish()
-            out[at : at + mine].copy_(part)
-            at += mine
+            out[at : at + local_size].copy_(part)
+            at += local_size
 
     def _is_one_piece(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
         """Whether NCCL takes both as they are, without copies in blocks: the members' parts are equal, and in order."""
@@ -242,9 +240,9 @@ class TorchGroup(Apart):
     def _sum(self, rows: torch.Tensor, wait: Callable[[dist.Work], object]) -> torch.Tensor:
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
-            theirs = torch.empty_like(rows)
-            wait(self._live_backend.alltoall_base(theirs.view(-1), rows.view(-1), [], []))
-            return torch.sum(theirs, 0, out=part)
+            received = torch.empty_like(rows)
+            wait(self._live_backend.alltoall_base(received.view(-1), rows.view(-1), [], []))
+            return torch.sum(received, 0, out=part)
         wait(self._live_backend._reduce_scatter_base(part, rows.view(-1)))
         return part
 
@@ -255,44 +253,44 @@ class TorchGroup(Apart):
         at = 0
         for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK):
             width = max(map(count, cuts))
-            mine = count(cuts[self.rank])
+            local_size = count(cuts[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
-            part[:mine].copy_(x[at : at + mine])
+            part[:local_size].copy_(x[at : at + local_size])
             rows = part.new_empty(self.size, width)
             self._wait(self._live_backend._allgather_base(rows.view(-1), part))
             for row, cut in zip(rows, cuts, strict=True):
                 spread(row, cut, out)
-            at += mine
+            at += local_size
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
-        coming = iter(blocks)
-        yield lambda out: self.reduce_scatter(x, out, next(coming))
+        remaining = iter(blocks)
+        yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
     def finish(self) -> None:
         if self.device != CPU:
-            self._until(mark(self.device).query)
+            self._wait_until(mark(self.device).query)
             _ = self._live_backend
 
     def _wait(self, work: dist.Work) -> None:
         """Order later work on the device after an operation; for gloo, block until it is complete."""
         if self.device == CPU:
-            self._until(work.is_completed)
+            self._wait_until(work.is_completed)
         work.wait()
 
-    def _until(self, done: Callable[[], bool]) -> None:
+    def _wait_until(self, done: Callable[[], bool]) -> None:
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
             # torch doesn't report which member is missing; the links detect a lost one
-            self.mesh.wait(done, self._timeout_s, lambda: what, look_s=LOOK_S)
+            self.mesh.wait(done, self._timeout_s, lambda: what, look_s=POLL_S)
         else:
-            self._look(done, self._timeout_s, what)
+            self._poll_until(done, self._timeout_s, what)
 
-    def _look(self, done: Callable[[], bool], timeout_s: float, what: str) -> None:
+    def _poll_until(self, done: Callable[[], bool], timeout_s: float, what: str) -> None:
         """Wait in a thread beside the main one, which alone may use the links."""
         deadline = Deadline(timeout_s)
         while not done():
-            if self._ended.wait(LOOK_S) or self._edits != self.mesh.edits or deadline.passed():
+            if self._ended.wait(POLL_S) or self._edits != self.mesh.edits or deadline.passed():
                 raise DeadlineExceeded(what)
 
     def end(self) -> None:
@@ -311,169 +309,3 @@ class TorchGroup(Apart):
         if backend is not None:
             with suppress(RuntimeError):  # it has failed already
                 backend.abort()
-
-
-# Collectives for tensors on an accelerator, through a group that only transfers host memory. A side stream copies the
-# next block to pinned memory while one is reduced; the host needs pinned memory for four blocks.
-
-TRANSFER_BLOCK = 1 << 18
-BLOCKS = 1 << 22
-"""Limits of elements in one block: of each member, and of all members together."""
-TURNS = 2  # buffers per direction: one is reduced while the other is copied
-_IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
-
-
-def block_of(num_members: int) -> int:
-    """Elements of each member in one block; equal on all members."""
-    return max(1, min(TRANSFER_BLOCK, BLOCKS // num_members))
-
-
-class Bounce:
-    def __init__(self, device: torch.device, mesh: Mesh) -> None:
-        self._device = device
-        self._mesh = mesh
-        self._turn = 0
-        self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(TURNS)]
-        self._copied: list[torch.Event | None] = [None] * TURNS
-
-    def take(self, size: int, dtype: torch.dtype) -> torch.Tensor:
-        turn = self._turn = (self._turn + 1) % TURNS
-        if (copied := self._copied[turn]) is not None:
-            self._mesh.await_device(copied)
-            self._copied[turn] = None
-        num_bytes = size * dtype.itemsize
-        if len(self._buffers[turn]) < num_bytes:
-            self._buffers[turn] = pinned(num_bytes, torch.uint8, device=self._device)
-        return self._buffers[turn][:num_bytes].view(dtype)
-
-    def used(self, copied: torch.Event) -> None:
-        self._copied[self._turn] = copied
-
-    def __del__(self) -> None:
-        """Never free memory that the device still uses, and never wait for a device that may hang."""
-        with suppress(Exception):  # at interpreter exit, or after a device error
-            _IN_USE.extend(
-                buffer
-                for buffer, copied in zip(self._buffers, self._copied, strict=True)
-                if copied and not copied.query()
-            )
-
-
-class Ways:
-    def __init__(self, device: torch.device, mesh: Mesh) -> None:
-        self.device = device
-        self.mesh = mesh
-        self.leaving = HostCopies(device)
-        self.out = Bounce(device, mesh)
-        self.home = Bounce(device, mesh)
-
-
-class DeviceGroup(Apart):
-    """The collectives of `Group`, for tensors on an accelerator; reductions can also write to host memory."""
-
-    def __init__(self, group: Group | TorchGroup, ways: Ways) -> None:
-        self._group = group
-        self._ways = ways
-        self.device = ways.device
-        self.rank = group.rank
-        self.size = group.size
-
-    @contextmanager
-    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
-        """See `Group.reducing`; a block has at most `block_of(size)` elements of each member."""
-        ways = self._ways
-        waiting = [one or equal_spans(x.numel(), self.size) for one in reversed(blocks)]
-        if self.size == 1:
-            yield lambda out: self._copy(x, waiting.pop()[0], out)
-            return
-        leaving = deque[tuple[torch.Event, torch.Tensor, Spans]]()
-
-        def leave() -> None:
-            if waiting:
-                leaving.append(self._leave(x, waiting.pop()))
-
-        def reduce_next(out: torch.Tensor) -> None:
-            arrived, near, spans = leaving.popleft()
-            ways.mesh.await_device(arrived)
-            total = out if out.is_cpu else ways.home.take(len(out), out.dtype)
-            self._group.reduce_scatter(near, total, spans)
-            leave()
-            if total is not out:
-                out.copy_(total, non_blocking=True)
-                ways.home.used(mark(self.device))
-
-        try:
-            for _ in range(TURNS):
-                leave()
-            yield reduce_next
-        finally:
-            ways.leaving.join()
-
-    def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        parts = blocks(spans or equal_spans(x.numel(), self.size), block_of(self.size))
-        at = 0
-        with self.reducing(x, parts) as reduce_next:
-            for part in parts:
-                size = count(part[self.rank])
-                reduce_next(out[at : at + size])
-                at += size
-
-    def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        if self.size == 1:
-            spans = spans or equal_spans(out.numel(), 1)
-            spread(x, spans[0], out)
-            return
-        ways = self._ways
-        at = 0
-        waiting = blocks(spans or equal_spans(out.numel(), self.size), block_of(self.size))[::-1]
-        leaving = deque[tuple[torch.Event, torch.Tensor, Spans]]()
-
-        def leave() -> None:
-            nonlocal at
-            if waiting:
-                part = waiting.pop()
-                start = at
-                at += count(part[self.rank])
-                arrived, near, _ = self._leave(x, [[(start, at)]])
-                leaving.append((arrived, near, part))
-
-        done = 0
-        try:
-            for _ in range(TURNS):
-                leave()
-            while leaving:
-                arrived, near, part = leaving.popleft()
-                ways.mesh.await_device(arrived)
-                places = _packed(part)
-                whole = ways.home.take(places[-1][0][1], out.dtype)
-                self._group.all_gather(near, whole, places)
-                leave()
-                for rank, (member, ((start, stop),)) in enumerate(zip(part, places, strict=True)):
-                    own = x[done:] if rank == self.rank else whole[start:stop]  # it never left the device
-                    spread(own, member, out)
-                ways.home.used(mark(self.device))
-                done += len(near)
-        finally:
-            ways.leaving.join()
-
-    def _leave(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
-        places = _packed(spans)
-        near = self._ways.out.take(places[-1][0][1], x.dtype)
-        at = 0
-        pairs = list[tuple[torch.Tensor, torch.Tensor]]()
-        for start, stop in (span for member in spans for span in member):
-            pairs.append((near[at : at + stop - start], x[start:stop]))
-            at += stop - start
-        arrived = self._ways.leaving.begin(pairs)
-        self._ways.out.used(arrived)
-        return arrived, near, places
-
-    def _copy(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
-        if out.is_cpu:
-            self._ways.mesh.await_device(mark(self.device))
-        collect(x, spans, out)
-
-
-def _packed(spans: Spans) -> list[list[tuple[int, int]]]:
-    bounds = list(accumulate(map(count, spans), initial=0))
-    return [[bound] for bound in pairwise(bounds)]

@@ -17,9 +17,9 @@ from elaswave.engines.layers.pipeline.table import Buckets, Slot, tabulate
 from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights
 from elaswave.engines.layers.step import gather_weights
 from elaswave.errors import PeerLost
-from elaswave.links import torch_group
+from elaswave.links import device_group
+from elaswave.links.device_group import DeviceGroup, HostStaging
 from elaswave.links.spans import collect, spread
-from elaswave.links.torch_group import DeviceGroup, Ways
 from elaswave.state.zero.layout import cut
 from elaswave.state.zero.schema import MASTER
 
@@ -50,7 +50,7 @@ class Twins:
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    monkeypatch.setattr(torch_group, "TRANSFER_BLOCK", BLOCK)
+    monkeypatch.setattr(device_group, "TRANSFER_BLOCK", BLOCK)
     return []
 
 
@@ -59,15 +59,15 @@ def group(told: list[str]) -> DeviceGroup:
     def await_device(event: torch.Event) -> None:
         event.synchronize()
 
-    ways = Ways(DEVICE, SimpleNamespace(await_device=await_device))  # type: ignore[arg-type]
-    begin = ways.leaving.begin
+    staging = HostStaging(DEVICE, SimpleNamespace(await_device=await_device))  # type: ignore[arg-type]
+    begin = staging.leaving.begin
 
     def leave(pairs: Any) -> torch.Event:
         told.append("leaves")
         return begin(pairs)
 
-    ways.leaving.begin = leave  # type: ignore[method-assign]
-    return DeviceGroup(Twins(told), ways)  # type: ignore[arg-type]
+    staging.leaving.begin = leave  # type: ignore[method-assign]
+    return DeviceGroup(Twins(told), staging)  # type: ignore[arg-type]
 
 
 def is_ahead(told: Sequence[str], done: str) -> bool:
@@ -119,7 +119,7 @@ def test_who_waits_for_a_block_hears_of_a_lost_member(hanging: Callable[[], None
         job.member.mesh.attach(heard, lambda: job.member.mesh.interrupt(99))
         hanging()
         with pytest.raises(PeerLost):
-            DeviceGroup(Twins([]), Ways(job.device, job.member.mesh)).reduce_scatter(x, out)  # type: ignore[arg-type]
+            DeviceGroup(Twins([]), HostStaging(job.device, job.member.mesh)).reduce_scatter(x, out)  # type: ignore[arg-type]
         pretend.hang(hangs=False)
     os.close(heard)
 

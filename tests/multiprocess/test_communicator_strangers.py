@@ -11,7 +11,7 @@ from support.ranks import SECRET, Rank, Ranks, start, worker_id
 
 from elaswave.control.protocol.handshake import HELLO_BYTES, MAGIC, TAG_BYTES, Handshake
 from elaswave.links import link as link_module
-from elaswave.links import mesh
+from elaswave.links import listeners
 from elaswave.links.link import HEADER_BYTES, Kind, pack
 
 MEMBERS = 2
@@ -22,7 +22,7 @@ FAMILIES = ("unix", "tcp")
 
 def body(me: Rank) -> dict:
     """Sum in every view; between views only strangers talk. Says whose bytes were parsed."""
-    mesh.STRANGERS_MAX, mesh.STRANGER_TIMEOUT_S = STRANGERS_MAX, 0.5
+    listeners.STRANGERS_MAX, listeners.STRANGER_TIMEOUT_S = STRANGERS_MAX, 0.5
     parsed: list[link_module.Link] = []
     for name in ("_parse", "_accept_hello"):
         _spy(name, parsed)
@@ -35,7 +35,7 @@ def body(me: Rank) -> dict:
             group.all_reduce(x)
             assert int(x.sum()) == size * 3
         me.tell(turn=turn)
-        most = max(most, len(me.mesh._doors.strangers))
+        most = max(most, len(me.mesh._listeners.strangers))
     strangers = [link.peer for link in parsed if link not in me.mesh.links.values()]
     return {"strangers parsed": strangers, "broken": broken, "links": sorted(me.mesh.links), "most": most}
 

@@ -147,7 +147,7 @@ def body(me: Rank, *, repeat: bool) -> dict:
         held.pool.finish()
         with pytest.raises(PeerLost):
             train_until_lost(me, held, repeat=repeat)
-        held.pool.settle()
+        held.pool.stop_transfer()
         held.catch_up()
         held, moved = restore(me.enter(), held)
         assert held.optimizer.committed == FATAL_STEP

@@ -33,7 +33,7 @@ MODULES = (
     "elaswave.links.inbox",
 )
 QUICK = (
-    *("unit/control/test_*.py", "unit/communicator/test_*.py", "unit/*/test_views.py", "unit/*/test_replacement.py"),
+    *("unit/control/test_*.py", "unit/links/test_*.py", "unit/*/test_views.py", "unit/*/test_replacement.py"),
     *("simulation/test_decisions.py", "multiprocess/test_node_client.py"),
 )
 TESTS = (

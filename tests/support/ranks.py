@@ -66,11 +66,11 @@ class Rank:
 
     def enter(self) -> Group:
         """Wait for the parent's next view and enter the newest: one group `world` of all members."""
-        self.mesh._patience.epoch, before = 1 << 30, self.mesh.epoch  # no view interrupts the wait for a view
+        self.mesh._epoch_watch.epoch, before = 1 << 30, self.mesh.epoch  # no view interrupts the wait for a view
         try:
             self.mesh.wait(lambda: bool(self._orders), 30)
         finally:
-            self.mesh._patience.epoch = before
+            self.mesh._epoch_watch.epoch = before
         order = self._orders[-1]
         self._orders.clear()
         self.mesh.edit(order["epoch"], order["addresses"], {"world": GroupSpec(tuple(order["members"]))})

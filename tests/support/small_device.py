@@ -6,9 +6,9 @@ tensors travel in many blocks, as those of larger models do.
 
 import torch
 
-from elaswave.links import torch_group
+from elaswave.links import device_group
 from elaswave.state.zero import optimizer
 
 torch.backends.cuda.enable_flash_sdp(False)
-torch_group.TRANSFER_BLOCK = 999
+device_group.TRANSFER_BLOCK = 999
 optimizer.BLOCK = 500

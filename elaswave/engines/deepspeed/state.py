@@ -285,7 +285,7 @@ class State:
     def settle(self) -> None:
         """A member was lost: stop waiting for copies; those that have arrived count."""
         for kept in self.kept:
-            kept.pool.settle()
+            kept.pool.stop_transfer()
 
     def keep(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
         """Copy the engine's state after a step; when this returns, the step is committed on all members.

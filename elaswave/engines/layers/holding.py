@@ -52,23 +52,23 @@ def proofs(
     Args:
         dtype: of the weights used in computation.
     """
-    found = Digests(read)
+    digests = Digests(read)
     starts = [start for start, _ in bounds]
-    found.add("before", ranges, before)
-    others = {name: one for name, one in after.items() if name != MASTER or dtype is not one.dtype}
-    found.add("after", ranges, others)
+    digests.add("before", ranges, before)
+    non_weights = {name: tensor for name, tensor in after.items() if name != MASTER or dtype is not tensor.dtype}
+    digests.add("after", ranges, non_weights)
     weights = after[MASTER].to(dtype)
     local = 0
     for start, stop in ranges:
         while start < stop:
             unit = bisect_right(starts, start) - 1
             size = min(stop, bounds[unit][1]) - start
-            found.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
+            digests.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
             start = start + size
             local = local + size
-    results = found.results()
+    results = digests.results()
     units = tuple(results.get(unit, 0) for unit in range(len(bounds)))
-    state = results.get("after", 0) if MASTER in others else combine([results.get("after", 0), *units])
+    state = results.get("after", 0) if MASTER in non_weights else combine([results.get("after", 0), *units])
     return results.get("before", 0), Proof(state=state, units=units)
 
 
@@ -154,10 +154,10 @@ class Holding:
         before = optimizer.there(committed).tensors if checks.verify else {}
         after = optimizer.there(slot.version).tensors
         bounds = stage.layers.table.unit_bounds
-        found = proofs(optimizer.ranges, before, after, bounds, dtype, self.pool.read)
+        old_digest, proof = proofs(optimizer.ranges, before, after, bounds, dtype, self.pool.read)
         if update is not None:
             self.pool.start_update(slot.version, slot.scalars, update, scale)
-        return slot, *found
+        return slot, old_digest, proof
 
     def renew_copies(self, mode: SnapshotMode) -> None:
         """After a commit, bring all copies to the new version, so that the next update can follow."""
@@ -206,7 +206,7 @@ def collect(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
 # ElasWave, https://arxiv.org/abs/2510.00606, "non-blocking migration": weights come first and are waited for; master
 # weights and optimizer state are sent while the interrupted step is computed.
 
-Chore = Callable[[], object]
+Task = Callable[[], object]
 
 NICENESS = 5  # added to the worker's niceness for this thread, so that training gets the processors first
 
@@ -215,18 +215,18 @@ def make_thread() -> ThreadPoolExecutor:
     def lower_priority() -> None:
         os.setpriority(os.PRIO_PROCESS, 0, os.getpriority(os.PRIO_PROCESS, 0) + NICENESS)
 
-    return ThreadPoolExecutor(1, "chores", lower_priority)
+    return ThreadPoolExecutor(1, "tasks", lower_priority)
 
 
-class Chores:
+class TaskQueue:
     """A queue of background tasks, done in order."""
 
     def __init__(self, thread: Executor) -> None:
         self._thread = thread
-        self._begun = deque[tuple[Future[object], Chore]]()
+        self._begun = deque[tuple[Future[object], Task]]()
 
-    def add(self, *chores: Chore) -> None:
-        self._begun.extend((self._thread.submit(chore), chore) for chore in chores)
+    def add(self, *tasks: Task) -> None:
+        self._begun.extend((self._thread.submit(task), task) for task in tasks)
 
     @property
     def done(self) -> bool:
@@ -234,22 +234,22 @@ class Chores:
 
     def finish(self, between: Callable[[], object] = lambda: None) -> None:
         """Complete all tasks now; those that the thread has not started are done here, with `between` after each."""
-        left = self.take_back()
+        left = self.cancel_unstarted()
         while self._begun:
             self._begun.popleft()[0].result()
-        for chore in left:
-            chore()
+        for task in left:
+            task()
             between()
 
     def drop(self) -> None:
         """Discard all tasks; none is running any more when this returns."""
-        self.take_back()
+        self.cancel_unstarted()
         wait([future for future, _ in self._begun])
         self._begun.clear()
 
-    def take_back(self) -> list[Chore]:
+    def cancel_unstarted(self) -> list[Task]:
         """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
-        left: list[Chore] = []
+        left: list[Task] = []
         while self._begun and self._begun[-1][0].cancel():
             left.append(self._begun.pop()[1])
         return left[::-1]
@@ -291,10 +291,15 @@ class Migration:
         self.pending = True
         self.digest = 0
         self.waited_s = 0.0
-        self._begun = self._packed = self._sent = self._taking = self._arrived = False
-        self._chores = Chores(thread)
-        self._to_copy = list[Chore]()
-        self._touches, self._to_touch = Chores(thread), held.rooms()  # apart, as the shard doesn't wait for them
+        self._begun = False
+        self._packed = False
+        self._sent = False
+        self._taking = False
+        self._arrived = False
+        self._tasks = TaskQueue(thread)
+        self._to_copy = list[Task]()
+        self._touches = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
+        self._to_touch = held.rooms()
 
     @property
     def bytes_received(self) -> int:
@@ -308,8 +313,8 @@ class Migration:
         """
         if not self._begun:
             self._begin()
-        elif not self._arrived and self._goes_on():
-            self._settle()
+        elif not self._arrived and self._advance():
+            self._complete()
 
     def _begin(self) -> None:
         self._begun = True
@@ -319,18 +324,18 @@ class Migration:
                 self._pack()
                 self._send()
             else:
-                self._chores.add(self._pack)
+                self._tasks.add(self._pack)
             self._to_copy = self._shards.keeping()
 
-    def _goes_on(self) -> bool:
-        self._start_chores()
+    def _advance(self) -> bool:
+        self._start_tasks()
         if self._shards is None:
             return True
         self._send()
         if self._sent and not self._taking and self._shards.ready:
             self._taking = True
-            self._chores.add(self._take)
-        return self._taking and self._chores.done
+            self._tasks.add(self._take)
+        return self._taking and self._tasks.done
 
     def arrive(self) -> None:
         """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
@@ -339,14 +344,14 @@ class Migration:
         start = SYSTEM.monotonic()
         if not self._begun:
             self._begin()
-        self._start_chores()
+        self._start_tasks()
         if self._shards is not None:
-            self._chores.finish(self._travel)
+            self._tasks.finish(self._send_and_poll)
             self._send()
             if not self._taking:
                 self._shards.wait()
                 self._take()
-        self._settle()
+        self._complete()
         self.waited_s += SYSTEM.monotonic() - start
 
     def finish(self) -> None:
@@ -358,11 +363,11 @@ class Migration:
 
     def abandon(self) -> None:
         """Give up after a member was lost. No background work writes any more when this returns."""
-        self._chores.drop()
+        self._tasks.drop()
         self._touches.drop()
 
-    def _start_chores(self) -> None:
-        self._chores.add(*self._to_copy)
+    def _start_tasks(self) -> None:
+        self._tasks.add(*self._to_copy)
         self._touches.add(*self._to_touch)
         self._to_copy = []
         self._to_touch = []
@@ -378,7 +383,7 @@ class Migration:
             self._sent = True
             self._shards.send()
 
-    def _travel(self) -> None:
+    def _send_and_poll(self) -> None:
         assert self._shards is not None
         self._send()
         self._shards.poll()
@@ -391,7 +396,7 @@ class Migration:
         self._held.optimizer.adopt(self._version, self._scalars)
         self.digest = self._held.digest(self._held.index, self._version)
 
-    def _settle(self) -> None:
+    def _complete(self) -> None:
         if self._shards is None:
             self.digest = self._held.digest(self._held.index, self._version)
         self._arrived = True
@@ -402,10 +407,10 @@ class Migration:
         if self._sums is None:
             return None
         self._sums.finish()
-        found = self._extra
+        sums = self._extra
         self._sums = None
         self._extra = None
-        return found
+        return sums
 
 
 def bring_together(
@@ -418,8 +423,8 @@ def bring_together(
     bounds = stage.layers.table.unit_bounds
     ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in aside.items()}
     wanted = {worker_id: held.layout.ranges(i) for i, worker_id in enumerate(group.members)}
-    own = sorted(gradients.aside)
-    parts = [gradients.aside[unit] for unit in own]
+    local_units = sorted(gradients.aside)
+    parts = [gradients.aside[unit] for unit in local_units]
     source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
     extra = torch.zeros(held.layout.size(held.index), dtype=gradients.dtype)
     remap = Remap(
@@ -476,7 +481,7 @@ class ShardedState:
         if self._migration is not None:
             self._migration.abandon()
         for held in self.holdings():
-            held.pool.settle()
+            held.pool.stop_transfer()
 
     def enter(
         self, held: Holding, migration: Migration, state_digest: int, truth: tuple[int, ...], source: Holding | None
@@ -495,8 +500,8 @@ class ShardedState:
         """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
         held = self.holding
         held.optimizer.commit()
-        held.record(step, [one.digest for one in reports])
-        self.truth = tuple(map(combine, zip(*(one.units for one in reports), strict=True)))
+        held.record(step, [report.digest for report in reports])
+        self.truth = tuple(map(combine, zip(*(report.units for report in reports), strict=True)))
         self._before = None
         return combine(held.digests[step])
 
@@ -521,7 +526,7 @@ class ShardedState:
 
     def check_commit(self, step: int, reports: Sequence[Finished]) -> None:
         """Check that no member made its new version from a damaged shard of `step`, the last committed one."""
-        if wrong := [shard for shard, one in enumerate(reports) if one.spoiled]:
+        if wrong := [shard for shard, report in enumerate(reports) if report.spoiled]:
             raise self._damage(step, f"the live state of shards {wrong} of step {step} is not what was committed")
 
     def check_arrived(self, step: int, digests: tuple[int, ...]) -> None:

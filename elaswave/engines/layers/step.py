@@ -22,8 +22,8 @@ from elaswave.engines.layers import vote as max_norm
 from elaswave.engines.layers.holding import collect
 from elaswave.engines.layers.pipeline.table import Key
 from elaswave.engines.layers.vote import Finished, Pending, Vote, ballot, count
+from elaswave.links.device_group import block_of
 from elaswave.links.spans import blocks, spread
-from elaswave.links.torch_group import block_of
 from elaswave.run import event_fields
 from elaswave.run.event_fields import Ballot, Commit
 from elaswave.run.events import StepPart

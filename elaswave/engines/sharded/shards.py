@@ -152,7 +152,7 @@ def copy_to_neighbours(
     found = {grid.part(group.rank): own}
     wanted = [owner for owner, others in enumerate(holders) if group.rank in others]
     rooms = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in wanted}
-    with group.showing([own]) as shown:
+    with group.exposing([own]) as shown:
         if shown is not None:
             for owner, room in rooms.items():
                 if len(room):

@@ -148,7 +148,7 @@ class CutSums(Scaled):
             return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
         if rows.is_cpu:
             mine = rows.view(-1) if counts else None
-            with crew.showing([mine]) as others:
+            with crew.exposing([mine]) as others:
                 if others is not None:
                     parts = []
                     for rank, ((address, width),) in enumerate(others.tables.tolist()):

@@ -25,7 +25,8 @@ from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.steps import Verdict, compare
 
 MODULE = "elaswave.lab.bench.accelerator_parts"
-ALL_S, PART_S = 570.0, 150.0  # timeouts of the whole bench and of each process that it starts
+ALL_S = 570.0  # timeout of the whole bench
+PART_S = 150.0  # timeout of each process that it starts
 FAULT = '[[fault]]\nwhat = "kill"\nranks = [1]\nphase = "reduce"\nstep = {step}\n'
 HALF = 0.5
 LAST = 5  # steps whose losses are compared
@@ -64,16 +65,16 @@ class Checks:
     def __init__(self, folder: Path, workers: int) -> None:
         self._folder = folder
         self._deadline = Deadline(ALL_S)
-        found: list[str] = self._part("devices")["found"]  # this process must not use any itself
-        if not found:
+        kinds: list[str] = self._part("devices")["found"]  # this process must not use any itself
+        if not kinds:
             raise ConfigError("accelerator", "none", "torch finds none on this machine; see `elaswave doctor`")
-        self._device = found[0]
-        self._shares = len(found) < 2
-        self._workers = workers if self._shares else min(workers, len(found))
+        self._device = kinds[0]
+        self._shares = len(kinds) < 2
+        self._workers = workers if self._shares else min(workers, len(kinds))
         by_nccl = not self._shares and self._device.startswith("cuda")
         self._by = Collectives.NCCL if by_nccl else Collectives.GLOO
         config = {"device": self._device, "workers": self._workers}
-        self.result = Result(bench="accelerator", config=config, notes=[f"device: {len(found)} x {self._device}"])
+        self.result = Result(bench="accelerator", config=config, notes=[f"device: {len(kinds)} x {self._device}"])
         if not by_nccl:
             self.result.notes.append("left out: NCCL, which needs two GPUs; gloo has taken its place")
 
@@ -88,9 +89,9 @@ class Checks:
             HERE.tell(str(error))
             self._tell(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
 
-    def _tell(self, name: str, found: bool, why: str = "") -> None:
-        self.result.targets.append(holds(name, found))
-        if not found:
+    def _tell(self, name: str, is_true: bool, why: str = "") -> None:
+        self.result.targets.append(holds(name, is_true))
+        if not is_true:
             self.result.notes.append(f"{name}: no{why and f', {why}'}")
 
     # -- in one process ----------------------------------------------------------------------------------------
@@ -105,16 +106,16 @@ class Checks:
                     ratio = contenders[name]["step_ms"].median / contenders[PLAIN]["step_ms"].median
                     self.result.ratios[f"{name} / {PLAIN}, step"] = spread(ratio)
             return
-        told = self._part(part)
-        found = told["found"]
+        output = self._part(part)
+        results = output["found"]
         if part == "copies":
-            contenders["copies"] = _metrics(found)
-            if not told["small"]:
-                targets.append(at_least("sums leave the device behind their reduction", found[HIDDEN], HALF))
+            contenders["copies"] = _metrics(results)
+            if not output["small"]:
+                targets.append(at_least("sums leave the device behind their reduction", results[HIDDEN], HALF))
         elif part == "learning":
-            exact, compact = (sum(losses[-LAST:]) for losses in found.values())
+            exact, compact = (sum(losses[-LAST:]) for losses in results.values())
             targets.append(at_most("loss with compact sums of gradients, beside exact ones", compact / exact, 1.01))
-        for name, is_so in found.items() if part == "bits" else ():
+        for name, is_so in results.items() if part == "bits" else ():
             if name.endswith(UNALIGNED):  # only good to know: elaswave aligns weights
                 self.result.notes.append(f"{name}: {'yes' if is_so else 'no'}")
             else:
@@ -184,5 +185,5 @@ class Checks:
         return read_history(folder / "runs" / "latest"), shown
 
 
-def _metrics(found: Mapping[str, float | None]) -> Metrics:
-    return {name: spread(value) for name, value in found.items() if value is not None}
+def _metrics(figures: Mapping[str, float | None]) -> Metrics:
+    return {name: spread(value) for name, value in figures.items() if value is not None}

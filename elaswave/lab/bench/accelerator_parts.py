@@ -33,7 +33,7 @@ from elaswave.engines.layers.models.based import build_model
 from elaswave.job import Job
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.exit_report import this_worker
-from elaswave.links import torch_group
+from elaswave.links import device_group
 from elaswave.links.group import Group
 from elaswave.links.spans import Spans
 from elaswave.state.numerics.threads import pin_threads
@@ -77,7 +77,7 @@ def config_for(*, small: bool, steps: int, collectives: str = Collectives.AUTO) 
 
 
 def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
-    found = {"training twice gives the same bits": _trained(device, small=small) == _trained(device, small=small)}
+    checks = {"training twice gives the same bits": _trained(device, small=small) == _trained(device, small=small)}
     generator = torch.Generator().manual_seed(1)
     x = torch.randn(512, 1024, generator=generator).to(device)
     flat = torch.randn(1024 * 1024 + 64, generator=generator).to(device)
@@ -89,19 +89,19 @@ def bits(device: torch.device, *, small: bool) -> dict[str, bool]:
             moved = flat.clone()
             moved[shift : size + shift] = flat[:size]
             equal = torch.equal(work(flat[:size]), work(moved[shift : size + shift]))
-            found[f"{name} has the same bits with weights {told}"] = equal
+            checks[f"{name} has the same bits with weights {told}"] = equal
     values = torch.randn(1 << 18, generator=generator) * torch.logspace(-12, 1.5, 1 << 18)
     here = torch.zeros(1 << 18, dtype=torch.int64)
     there = torch.zeros(1 << 18, dtype=torch.int64, device=device)
     for number in range(4):
         loops.add_fixed(values * (number - 2.3), here)
         in_torch.add_fixed((values * (number - 2.3)).to(device), there)
-    found["exact sums have the bits of the CPU's"] = torch.equal(here, there.cpu())
+    checks["exact sums have the bits of the CPU's"] = torch.equal(here, there.cpu())
     if device.type == "cuda":
-        found["attention over a padded batch needs no table of all pairs"] = _attends_in_blocks(device)
+        checks["attention over a padded batch needs no table of all pairs"] = _attends_in_blocks(device)
     if device.type in in_torch.KINDS:
-        found["Triton's kernels have the bits of torch's"] = not in_torch.why_not(device)
-    return found
+        checks["Triton's kernels have the bits of torch's"] = not in_torch.why_not(device)
+    return checks
 
 
 def _attends_in_blocks(device: torch.device, size: int = 4096, heads: int = 8) -> bool:
@@ -119,7 +119,7 @@ def _trained(device: torch.device, *, small: bool) -> list[bytes]:
     for _ in range(2):
         next(steps)
     model = next(steps)
-    return [one.detach().cpu().view(-1).view(torch.uint8).numpy().tobytes() for one in model.parameters()]
+    return [parameter.detach().cpu().view(-1).view(torch.uint8).numpy().tobytes() for parameter in model.parameters()]
 
 
 def copies(device: torch.device, *, small: bool) -> dict[str, float]:
@@ -129,7 +129,7 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
     near = torch.empty(size, pin_memory=True)
     plain = torch.empty(size)
     gigabytes = 4 * size / 1e9
-    found = {
+    figures = {
         "to pinned memory, GB/s": gigabytes / seconds(lambda: near.copy_(far, non_blocking=True)),
         "from pinned memory, GB/s": gigabytes / seconds(lambda: far.copy_(near, non_blocking=True)),
         "to plain memory, GB/s": gigabytes / seconds(lambda: plain.copy_(far)),
@@ -148,9 +148,9 @@ def copies(device: torch.device, *, small: bool) -> dict[str, float]:
             near.copy_(far, non_blocking=True)
         compute()
 
-    found["products alone, ms"] = 1e3 * seconds(compute)
-    found["products with a copy behind them, ms"] = 1e3 * seconds(both)
-    return {**found, **_over_links(device, 1 << 20 if small else 1 << 27)}
+    figures["products alone, ms"] = 1e3 * seconds(compute)
+    figures["products with a copy behind them, ms"] = 1e3 * seconds(both)
+    return {**figures, **_over_links(device, 1 << 20 if small else 1 << 27)}
 
 
 class Twins:
@@ -167,13 +167,13 @@ class Twins:
 
 def _over_links(device: torch.device, size: int) -> dict[str, float]:
     with ew.join(config_for(small=True, steps=1)) as job:
-        ways = torch_group.Ways(device, job.member.mesh)
+        staging = device_group.HostStaging(device, job.member.mesh)
         twins = Twins()
         sums = torch.ones(size, dtype=torch.int64, device=device)
-        group = torch_group.DeviceGroup(cast(Group, twins), ways)
+        group = device_group.DeviceGroup(cast(Group, twins), staging)
         part = sums.new_empty(size // 2)
-        block = min(size, 2 * torch_group.TRANSFER_BLOCK)
-        near, total = (devices.pinned(one, torch.int64, device=device) for one in (block, block // 2))
+        block = min(size, 2 * device_group.TRANSFER_BLOCK)
+        near, total = (devices.pinned(length, torch.int64, device=device) for length in (block, block // 2))
 
         def copy() -> None:
             for start in range(0, size, block):
@@ -185,7 +185,7 @@ def _over_links(device: torch.device, size: int) -> dict[str, float]:
                 twins.reduce_scatter(near, total, [[(0, block // 2)]])
 
         times = [seconds(work) for work in (copy, reduce, lambda: group.reduce_scatter(sums, part))]
-    copied, reduced, both = (1e3 * one for one in times)
+    copied, reduced, both = (1e3 * time_s for time_s in times)
     return {
         "sums copied to the host and back, ms": copied,
         "sums reduced there, ms": reduced,
@@ -222,11 +222,11 @@ def _waits(device: torch.device) -> Iterator[Callable[[], float | None]]:
     if device.type != "cuda":
         yield lambda: None
         return
-    with warnings.catch_warnings(record=True) as found:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         torch.cuda.set_sync_debug_mode("warn")
         try:
-            yield lambda: sum("synchroniz" in str(one.message) for one in found)
+            yield lambda: sum("synchroniz" in str(warning.message) for warning in caught)
         finally:
             torch.cuda.set_sync_debug_mode("default")
 
@@ -252,13 +252,13 @@ def _loop(config: Config, job: Job) -> Iterator[Any]:
     optimizer = workload.optimizer(workload.model)
     job.keep(workload.model, optimizer)
     numbers = DataLoader(TensorDataset(torch.arange(config.micro_batches)))
-    for one in job.steps(numbers, batches_per_step=config.micro_batches, epochs=config.training.steps):
-        for (micro_batch,) in one:
-            loss = workload.loss(workload.model, one.number, int(micro_batch)) / config.micro_batches
+    for step in job.steps(numbers, batches_per_step=config.micro_batches, epochs=config.training.steps):
+        for (micro_batch,) in step:
+            loss = workload.loss(workload.model, step.number, int(micro_batch)) / config.micro_batches
             loss.backward()
-            one.log(loss=loss)
+            step.log(loss=loss)
         optimizer.step()
-        yield one.total("loss")
+        yield step.total("loss")
 
 
 def _layers(config: Config, job: Job) -> Iterator[Any]:
@@ -273,12 +273,12 @@ def _layers(config: Config, job: Job) -> Iterator[Any]:
 
 def learning(steps: int = 60) -> dict[str, list[float]]:
     """The loss of each step of a small model, by how gradients are summed."""
-    found = dict[str, list[float]]()
+    losses = dict[str, list[float]]()
     for numerics in (Numerics.EXACT, Numerics.COMPACT):
         config = config_for(small=True, steps=steps)
         training = config.training.model_copy(update={"numerics": numerics})
-        found[numerics] = list(_joined(config.model_copy(update={"training": training}), _loop))
-    return found
+        losses[numerics] = list(_joined(config.model_copy(update={"training": training}), _loop))
+    return losses
 
 
 # What workers of a job run: its events have the bits of each step.
@@ -349,7 +349,7 @@ def _trainer(workers: int, after: Callable[[Job], None]) -> None:
         TrainingArguments("trained", **many, **often, **quiet),
         train_dataset=texts,
         eval_dataset=texts,
-        compute_metrics=lambda found: {"right": float((found[0].argmax(-1) == found[1]).mean())},
+        compute_metrics=lambda outputs: {"right": float((outputs[0].argmax(-1) == outputs[1]).mean())},
         callbacks=[After()],
     )
     trainer.evaluate()
@@ -375,12 +375,12 @@ def job(kind: str, workers: int, collectives: str) -> None:
     if kind == "trainer":
         _trainer(workers, after)
     elif kind == "script":
-        for one in _script(config):
-            after(one)
+        for joined in _script(config):
+            after(joined)
     else:
-        with ew.join(config) as one:
-            for _ in (_layers if kind == "layers" else _loop)(config, one):
-                after(one)
+        with ew.join(config) as joined:
+            for _ in (_layers if kind == "layers" else _loop)(config, joined):
+                after(joined)
     device = torch.device("cuda", torch.cuda.current_device()) if torch.cuda.is_available() else devices.CPU
     serial = devices.serial(device)
     used = ""
@@ -398,16 +398,16 @@ def main() -> None:
         job(kind, int(workers), collectives)
         return
     if part in ("devices", "learning"):
-        found = learning() if part == "learning" else [kind for kind, _ in devices.every()]
-        sys.stdout.write(json.dumps({"found": found}) + "\n")
+        results = learning() if part == "learning" else [kind for kind, _ in devices.every()]
+        sys.stdout.write(json.dumps({"found": results}) + "\n")
         return
     pin_threads(1)
     device = devices.choose(devices.AUTO, 0)
     devices.enter(device)
     matrix = torch.ones(1024, 1024, device=device)
     small = seconds(lambda: matrix @ matrix) > SLOW_S
-    found = {"bits": bits, "copies": copies, "step": step}[part](device, *rest, small=small)
-    sys.stdout.write(json.dumps({"device": devices.kind(device), "small": small, "found": found}) + "\n")
+    results = {"bits": bits, "copies": copies, "step": step}[part](device, *rest, small=small)
+    sys.stdout.write(json.dumps({"device": devices.kind(device), "small": small, "found": results}) + "\n")
 
 
 if __name__ == "__main__":

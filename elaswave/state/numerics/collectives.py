@@ -6,7 +6,7 @@ from typing import Protocol
 
 import torch
 
-from elaswave.links.inline import Shown
+from elaswave.links.collectives import ExposedTensors
 from elaswave.links.spans import Spans
 
 
@@ -20,6 +20,6 @@ class Collectives(Protocol):
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None: ...
 
-    def showing(self, tensors: Sequence[torch.Tensor | None]) -> AbstractContextManager[Shown | None]:
+    def exposing(self, tensors: Sequence[torch.Tensor | None]) -> AbstractContextManager[ExposedTensors | None]:
         """Let all workers read each other's tensors in place; gives None where they can't."""
         ...

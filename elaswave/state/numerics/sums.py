@@ -21,9 +21,9 @@ from elaswave.base.device import CPU, Owed, allocate, bring, pinned, scratch, se
 from elaswave.base.encoding import Range
 from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Numerics
-from elaswave.links.beside import Beside
+from elaswave.links.background_reader import BackgroundReader
+from elaswave.links.collectives import ExposedTensors, table_of
 from elaswave.links.group import Group
-from elaswave.links.inline import Shown, table_of
 from elaswave.links.link import PIECES_MAX
 from elaswave.links.spans import equal_spans
 from elaswave.links.torch_group import TorchGroup
@@ -187,7 +187,7 @@ class Scaled:
 
 
 def _places(cut: Cut, table: np.ndarray) -> np.ndarray:
-    """Memory of pieces in a worker's tensors, see `Shown`: (p, 2), address and number of bytes, 0 for none."""
+    """Memory of pieces in a worker's tensors, see `ExposedTensors`: (p, 2), address and number of bytes, 0 for none."""
     addresses, widths = table[cut.parameters].T
     return np.stack([np.where(addresses, addresses + widths * cut.offsets, 0), widths * cut.sizes], 1)
 
@@ -228,7 +228,7 @@ class Sums(Scaled):
             self._kind = torch.int32
         self._cuts: dict[tuple[range, int], list[Cut]] = {}
         self._behind: OverlappedReduction | None = None
-        self._beside: Beside | None = None
+        self._beside: BackgroundReader | None = None
         self._expected = {*self._every}
         self._is_early = True
         self._is_plain = False
@@ -439,7 +439,7 @@ class Sums(Scaled):
         if crew.size == 1:
             self._add_up(cuts[0], weight, some, table_of(shown)[None])
             return means
-        with crew.showing(shown) as others:
+        with crew.exposing(shown) as others:
             if others is None:
                 every = self._reduce_apart(crew, weight, some, held)
                 for mean, one in zip(means, every, strict=True):
@@ -453,13 +453,21 @@ class Sums(Scaled):
                     others.copy(rank, theirs[first : first + PIECES_MAX], mine[first : first + PIECES_MAX])
         if isinstance(crew, Group):
             boards = others.tables[:, -1, 0]  # none where all cores compute
-            self._beside = Beside(crew, board, boards.tolist()) if board is not None and boards.all() else None
+            self._beside = (
+                BackgroundReader(crew, board, boards.tolist()) if board is not None and boards.all() else None
+            )
         return means
 
     def _add_up(
-        self, cut: Cut, weight: float, some: range, tables: np.ndarray, others: Shown | None = None, me: int = 0
+        self,
+        cut: Cut,
+        weight: float,
+        some: range,
+        tables: np.ndarray,
+        others: ExposedTensors | None = None,
+        me: int = 0,
     ) -> None:
-        """Compute the mean of a range of elements; `tables` are those of `Shown`, from which `others` can read."""
+        """Compute the mean of a range of elements; `tables` are those of `others`, which can read from them."""
         size = len(some)
         reads = list[tuple[int, np.ndarray, np.ndarray]]()
         parts = list[tuple[np.ndarray, ...]]()

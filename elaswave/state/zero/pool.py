@@ -42,27 +42,27 @@ class Copy:
     ) -> None:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
-        self._whole = Slot(kinds, self.num_elements)
+        self._complete = Slot(kinds, self.num_elements)
         self.building = Slot(kinds, self.num_elements)
         self._make_optimizer = make_optimizer
         self._optimizer: ShardedOptimizer | None = None
-        self._given = torch.empty(0, 0)
+        self._update_rows = torch.empty(0, 0)
         self._update: tuple[int, Scalars, float] | None = None
 
     @property
     def versions(self) -> tuple[int, ...]:
-        both = (self._whole.version, self.building.version)
+        both = (self._complete.version, self.building.version)
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int) -> Slot:
-        for slot in (self._whole, self.building):
+        for slot in (self._complete, self.building):
             if slot.version == version:
                 return slot
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
     def rooms(self) -> list[Callable[[], object]]:
         """Functions that touch memory of a new copy which its first version does not fill."""
-        return [partial(touch, self._whole.raw)]
+        return [partial(touch, self._complete.raw)]
 
     def target(self) -> torch.Tensor:
         self.building.version = None
@@ -71,14 +71,14 @@ class Copy:
     def accept(self, version: int, scalars: Scalars) -> None:
         self.building.version = version
         self.building.scalars = dict(scalars)
-        self._whole, self.building = self.building, self._whole
+        self._complete, self.building = self.building, self._complete
 
     def update_target(self, rows: int) -> torch.Tensor:
         """Memory for an update, in place of the last one."""
         self._update = None
-        if len(self._given) != rows:
-            self._given = allocate(rows * self.num_elements, torch.float32).view(rows, self.num_elements)
-        return self._given
+        if len(self._update_rows) != rows:
+            self._update_rows = allocate(rows * self.num_elements, torch.float32).view(rows, self.num_elements)
+        return self._update_rows
 
     def accept_update(self, version: int, scalars: Scalars, scale: float) -> None:
         self._update = version, scalars, scale
@@ -94,9 +94,9 @@ class Copy:
         version, scalars, scale = self._update
         if self._optimizer is None:
             assert self._make_optimizer is not None
-            self._optimizer = self._make_optimizer((self._whole, self.building))
+            self._optimizer = self._make_optimizer((self._complete, self.building))
         self._optimizer.select(version - 1)
-        self._optimizer.step(self._given[0], scale, *self._given[1:])
+        self._optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
         self.accept(version, scalars)
 
 
@@ -105,7 +105,7 @@ UPDATE_TAG = 0x5A08
 
 
 @dataclass(slots=True, kw_only=True)
-class Ticket:
+class Transfer:
     """A version on its way to its holders, and versions of others on their way here.
 
     Attributes:
@@ -147,79 +147,88 @@ class Pool:
         self.layout_epoch = layout_epoch
         kept = [shard for shard, members in enumerate(holders) if self._index in members]
         self.copies: Mapping[int, Copy] = {shard: make_copy(shard) for shard in kept}
-        self._ticket: Ticket | None = None
+        self._transfer: Transfer | None = None
         self.bytes_sent = 0
 
     def rooms(self) -> list[Callable[[], object]]:
         return [room for copy in self.copies.values() for room in copy.rooms()]
 
-    def start(self, own: Slot, arrived: torch.Event | None = None) -> None:
+    def start(self, shard: Slot, arrived: torch.Event | None = None) -> None:
         """Start to send a complete version, which must not change until `finish`; every member sends the same one.
 
         The data is on the host after the event `arrived`, or already.
         """
-        if own.version is None:
+        if shard.version is None:
             raise ValueError("only a complete version can be sent")
-        self._ship(Ticket(version=own.version, scalars=own.scalars, payload=own.raw, arrived=arrived))
+        self._start_transfer(Transfer(version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived))
 
-    def start_update(self, version: int, scalars: Scalars, given: torch.Tensor, scale: float) -> None:
+    def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
         """Start to send the update that leads to a version, see `Copy`, to be multiplied by `scale`; as `start`."""
-        self._ship(Ticket(version=version, scalars=scalars, scale=scale, payload=given))
+        self._start_transfer(Transfer(version=version, scalars=scalars, scale=scale, payload=update))
 
     def progress(self) -> None:
         """Start to send once the host has the data; doesn't wait."""
-        ticket = self._ticket
-        if ticket is None or ticket.payload is None or not (ticket.arrived is None or ticket.arrived.query()):
+        transfer = self._transfer
+        if transfer is None or transfer.payload is None or not (transfer.arrived is None or transfer.arrived.query()):
             return
-        payload, ticket.payload, patient = ticket.payload, None, ticket.scale is None  # commits wait for updates
+        payload = transfer.payload
+        transfer.payload = None
+        patient = transfer.scale is None  # commits wait for updates
         for member in self.holders[self._index] if payload.numel() else ():
-            ticket.sends.append(self._group.isend(payload, member, ticket.tag, patient=patient))
+            transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.mesh.read(tensors)
 
-    def _ship(self, ticket: Ticket) -> None:
-        if self._ticket is not None:
-            raise ValueError(f"version {self._ticket.version} is still being sent; call finish() first")
-        assert ticket.payload is not None
-        self._ticket = ticket
+    def _start_transfer(self, transfer: Transfer) -> None:
+        if self._transfer is not None:
+            raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
+        assert transfer.payload is not None
+        self._transfer = transfer
         for shard, copy in self.copies.items():
-            target = copy.target() if ticket.scale is None else copy.update_target(len(ticket.payload))
-            ticket.receives[shard] = self._group.irecv(target, shard, ticket.tag) if target.numel() else None
-        self.bytes_sent += ticket.payload.nbytes * len(self.holders[self._index])
+            target = copy.target() if transfer.scale is None else copy.update_target(len(transfer.payload))
+            transfer.receives[shard] = self._group.irecv(target, shard, transfer.tag) if target.numel() else None
+        self.bytes_sent += transfer.payload.nbytes * len(self.holders[self._index])
         self.progress()
 
     def finish(self) -> None:
         """Wait until all messages of the last start are complete. After PeerLost, those that are complete count."""
-        ticket = self._ticket
-        if ticket is None:
+        transfer = self._transfer
+        if transfer is None:
             return
         try:
-            if ticket.payload is not None and ticket.arrived is not None:
-                self._group.mesh.await_device(ticket.arrived)
+            if transfer.payload is not None and transfer.arrived is not None:
+                self._group.mesh.await_device(transfer.arrived)
             self.progress()
-            self._group.wait([*ticket.sends, *filter(None, ticket.receives.values())])
+            self._group.wait([*transfer.sends, *filter(None, transfer.receives.values())])
         finally:
-            self.settle()
+            self.stop_transfer()
 
-    def settle(self) -> None:
+    def stop_transfer(self) -> None:
         """Stop sending without waiting, after a member was lost; complete messages count."""
-        ticket = self._ticket
-        self._ticket = None
-        if ticket is None:
+        transfer = self._transfer
+        self._transfer = None
+        if transfer is None:
             return
-        for shard, handle in ticket.receives.items():
+        for shard, handle in transfer.receives.items():
             if handle is None or handle.done:
-                copy = self.copies[shard]
-                what = (ticket.version, ticket.scalars)
-                copy.accept(*what) if ticket.scale is None else copy.accept_update(*what, ticket.scale)
+                self._accept(self.copies[shard], transfer)
 
-    def holdings(self, own: Iterable[int]) -> tuple[Holding, ...]:
+    @staticmethod
+    def _accept(copy: Copy, transfer: Transfer) -> None:
+        if transfer.scale is None:
+            copy.accept(transfer.version, transfer.scalars)
+        else:
+            copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
+
+    def holdings(self, shard_versions: Iterable[int]) -> tuple[Holding, ...]:
         """Every complete shard here: the own one at these versions, and all copies."""
-        found = {self._index: own} | {shard: copy.versions for shard, copy in self.copies.items()}
+        versions_by_shard = {self._index: shard_versions} | {
+            shard: copy.versions for shard, copy in self.copies.items()
+        }
         layout = {"layout_epoch": self.layout_epoch, "num_shards": len(self.holders)}
         return tuple(
             Holding(**layout, shard=shard, version=version, owner=shard == self._index)
-            for shard, versions in found.items()
+            for shard, versions in versions_by_shard.items()
             for version in versions
         )

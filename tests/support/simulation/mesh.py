@@ -9,7 +9,7 @@ from support.simulation.group import SimGroup
 from support.simulation.network import End
 from support.simulation.requests import Wait
 
-from elaswave.links.inbox import Patience
+from elaswave.links.inbox import EpochWatch
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
@@ -31,7 +31,7 @@ class SimMesh:
     """
 
     def __init__(self, worker: SimWorker) -> None:
-        self.worker, self.patience = worker, Patience()
+        self.worker, self.patience = worker, EpochWatch()
         self.links: dict[str, End] = {}
         self.members: tuple[str, ...] = ()
         self.ahead = self.edits = 0

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from elaswave.engines.layers.holding import NICENESS, Chore, Chores, make_thread
+from elaswave.engines.layers.holding import NICENESS, Task, TaskQueue, make_thread
 
 NICENESS_MAX = 19
 WAIT_S = 20.0
@@ -30,23 +30,23 @@ def test_what_the_thread_has_not_begun_is_done_here_and_in_order(thread, monkeyp
         assert go_on.wait(WAIT_S)
         note(0)
 
-    chores = Chores(thread)
-    chores.add(first, *(lambda n=n: note(n) for n in range(1, 5)))
+    tasks = TaskQueue(thread)
+    tasks.add(first, *(lambda n=n: note(n) for n in range(1, 5)))
     assert begun.wait(WAIT_S)
-    assert not chores.done
-    take_back = chores.take_back
+    assert not tasks.done
+    cancel_unstarted = tasks.cancel_unstarted
 
-    def then_go_on() -> list[Chore]:
-        left = take_back()
+    def then_go_on() -> list[Task]:
+        left = cancel_unstarted()
         go_on.set()
         return left
 
-    monkeypatch.setattr(chores, "take_back", then_go_on)
+    monkeypatch.setattr(tasks, "cancel_unstarted", then_go_on)
     between: list[int] = []
-    chores.finish(lambda: between.append(len(order)))
+    tasks.finish(lambda: between.append(len(order)))
     assert order == [(0, False), (1, True), (2, True), (3, True), (4, True)]
     assert between == [2, 3, 4, 5]
-    assert chores.done
+    assert tasks.done
 
 
 def test_nothing_is_under_way_once_it_is_dropped(thread):
@@ -57,22 +57,22 @@ def test_nothing_is_under_way_once_it_is_dropped(thread):
         assert go_on.wait(WAIT_S)
         done.append("first")
 
-    chores = Chores(thread)
-    chores.add(first, lambda: done.append("second"))
+    tasks = TaskQueue(thread)
+    tasks.add(first, lambda: done.append("second"))
     assert begun.wait(WAIT_S)
-    chores.take_back()
+    tasks.cancel_unstarted()
     go_on.set()
-    chores.drop()
+    tasks.drop()
     assert done == ["first"]
-    chores.finish()
+    tasks.finish()
     assert done == ["first"]
 
 
 def test_what_goes_wrong_is_told_to_who_needs_it(thread):
-    chores = Chores(thread)
-    chores.add(lambda: 1 // 0)
+    tasks = TaskQueue(thread)
+    tasks.add(lambda: 1 // 0)
     with pytest.raises(ZeroDivisionError):
-        chores.finish()
+        tasks.finish()
 
 
 def test_training_goes_first(thread):

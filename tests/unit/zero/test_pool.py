@@ -206,7 +206,7 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
             part()
         alive, committed = {0, 1, 2} - {lost}, members.optimizers[0].committed
         for pool in (members.pools[member] for member in alive):
-            pool.settle()
+            pool.stop_transfer()
             if lost in pool.copies and pool.copies[lost].is_behind:
                 pool.copies[lost].catch_up()
         decision = choose({f"w{member}": members.offer(member) for member in alive})

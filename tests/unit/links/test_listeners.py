@@ -7,8 +7,8 @@ import pytest
 
 from elaswave.config import Transport
 from elaswave.control.service import reactor
-from elaswave.links import mesh
-from elaswave.links.mesh import Doors
+from elaswave.links import listeners
+from elaswave.links.listeners import Listeners
 
 
 @pytest.fixture(autouse=True)
@@ -20,9 +20,9 @@ def _ipv6():
 
 
 def test_workers_reach_each_other():
-    here, there = (Doors(name, f"host of {name}", Transport.TCP, "::1") for name in ("a", "b"))
+    here, there = (Listeners(name, f"host of {name}", Transport.TCP, "::1") for name in ("a", "b"))
     sock = here.dial("b", there.address)
-    (listener,) = there.listeners
+    (listener,) = there.sockets
     assert select.select([listener], [], [], 20)[0]
     accepted = there.accept(listener)
     assert accepted is not None
@@ -55,9 +55,9 @@ def test_a_name_may_have_an_address_of_ipv6_only(monkeypatch):
 @pytest.mark.parametrize("wanted", [1 << 16, 1 << 30])
 def test_a_buffer_that_the_kernel_would_cut_is_left_to_it(wanted, monkeypatch):
     """1 GiB is above the limit of every machine, as 4 MiB is above that of most."""
-    monkeypatch.setattr(mesh, "TCP_BUFFER_BYTES", wanted)
-    here = Doors("a", "host", Transport.TCP, "127.0.0.1")
-    (listener,) = here.listeners.values()
+    monkeypatch.setattr(listeners, "TCP_BUFFER_BYTES", wanted)
+    here = Listeners("a", "host", Transport.TCP, "127.0.0.1")
+    (listener,) = here.sockets.values()
     with socket.create_server(("127.0.0.1", 0)) as untouched:
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
             found, default = (sock.getsockopt(socket.SOL_SOCKET, option) for sock in (listener, untouched))

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 YES = bytes([True])
-PLACE_BYTES = 8
+ADDRESS_BYTES = 8
 
 
 def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -> None:
@@ -80,7 +80,7 @@ def wait(group: "Group", handles: Iterable[Handle]) -> None:
     )
 
 
-def _others(group: "Group") -> list[int]:
+def _other_ranks(group: "Group") -> list[int]:
     """The other ranks, starting after this one, so that not all send to the same member at once."""
     return [(group.rank + i) % group.size for i in range(1, group.size)]
 
@@ -102,25 +102,25 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
     tag = group.next_tag()
     mesh = group.mesh
     if group.rank == src:
-        wait(group, [mesh.outbox.start(_key(group, rank, tag), data) for rank in _others(group)])
+        wait(group, [mesh.outbox.start(_key(group, rank, tag), data) for rank in _other_ranks(group)])
     else:
         wait(group, [mesh.inbox.post(_key(group, src, tag), data)])
 
 
-def _make_of_all(
-    group: "Group", own: bytes, sizes: Sequence[int], out: np.ndarray, make: Callable[[list[Payload]], object]
+def _combine_from_all(
+    group: "Group", payload: bytes, sizes: Sequence[int], out: np.ndarray, combine: Callable[[list[Payload]], object]
 ) -> None:
     """Every member gets the bytes of all, of these sizes, and makes `out`; in larger groups the first one for all."""
     tag = group.next_tag()
     direct = group.size <= DIRECT_MEMBERS_MAX
     if direct or group.rank:
-        send_notes(group, tag, group.peers if direct else group.members[:1], own)
+        send_notes(group, tag, group.peers if direct else group.members[:1], payload)
     if not direct and group.rank:
         out.data[:] = receive_notes(group, tag, group.members[:1], [len(out)])[0]
         return
     received = receive_notes(group, tag, group.peers, [sizes[rank] for rank in group.peer_ranks])
-    received.insert(group.rank, own)
-    make(received)
+    received.insert(group.rank, payload)
+    combine(received)
     if not direct:
         send_notes(group, tag, group.peers, out.tobytes())
 
@@ -129,7 +129,7 @@ def all_reduce(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch
     def make(parts: list[Payload]) -> None:
         add([np.frombuffer(part, np.uint8) for part in parts], out, dtype)
 
-    _make_of_all(group, source.tobytes(), [len(out)] * group.size, out, make)
+    _combine_from_all(group, source.tobytes(), [len(out)] * group.size, out, make)
 
 
 def all_gather_small(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
@@ -137,7 +137,7 @@ def all_gather_small(group: "Group", source: np.ndarray, out: np.ndarray, cuts: 
         for part, cut in zip(parts, cuts, strict=True):
             scatter(np.frombuffer(part, np.uint8), cut, out)
 
-    _make_of_all(group, source.tobytes(), [*map(size_of, cuts)], out, place)
+    _combine_from_all(group, source.tobytes(), [*map(size_of, cuts)], out, place)
 
 
 def reduce_scatter(
@@ -159,7 +159,7 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
     tag = group.next_tag()
     mesh = group.mesh
     receiving = []
-    for rank in _others(group):
+    for rank in _other_ranks(group):
         for run in pieces(cuts[rank], PIECE_BYTES):
             for start, stop in run.tolist():
                 receiving.append(mesh.inbox.post(_key(group, rank, tag), out[start:stop]))
@@ -168,7 +168,7 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
     for run in pieces(cuts[group.rank], PIECE_BYTES):
         for start, stop in run.tolist():
             part = source[done : done + stop - start]
-            sending += [mesh.outbox.start(_key(group, rank, tag), part) for rank in _others(group)]
+            sending += [mesh.outbox.start(_key(group, rank, tag), part) for rank in _other_ranks(group)]
             out[start:stop] = part
             done += stop - start
     wait(group, [*receiving, *sending])
@@ -187,7 +187,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
     mesh = group.mesh
     receiving = [
         mesh.inbox.post(_key(group, rank, tag), out[start:stop])
-        for rank in _others(group)
+        for rank in _other_ranks(group)
         for run in runs[rank]
         for start, stop in run.tolist()
     ]
@@ -197,7 +197,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
         start, stop = run.tolist()[0]
         summed = out[start:stop]
         add(exchange.take(number), summed, dtype)
-        sending.extend(mesh.outbox.start(_key(group, rank, tag), summed) for rank in _others(group))
+        sending.extend(mesh.outbox.start(_key(group, rank, tag), summed) for rank in _other_ranks(group))
     exchange.finish()
     wait(group, [*receiving, *sending])
 
@@ -222,14 +222,14 @@ class Exchange:
         self._source = source
         self._runs = runs
         self._tag = group.next_tag()
-        self._others = _others(group)
-        self._own = runs[group.rank]
+        self._other_ranks = _other_ranks(group)
+        self._local_runs = runs[group.rank]
         self._is_overwritten = group.rank > 0 and np.may_share_memory(source, out)  # a sum may replace its first part
-        self._room = max((size_of(run) for run in self._own), default=0)
+        self._buffer_bytes = max((size_of(run) for run in self._local_runs), default=0)
         self._posted: deque[tuple[list[Handle], list[np.ndarray]]] = deque()
         self._sending: deque[Handle] = deque()
-        self._scratch = group.mesh.scratch(self._room * len(self._others) * DEPTH)
-        for number in range(min(DEPTH, len(self._own))):
+        self._scratch = group.mesh.scratch(self._buffer_bytes * len(self._other_ranks) * DEPTH)
+        for number in range(min(DEPTH, len(self._local_runs))):
             self._post(number)
         for number in range(AHEAD):
             self._send(number)
@@ -241,22 +241,22 @@ class Exchange:
         self._send(number + AHEAD)
         handles, parts = self._posted.popleft()
         wait(self._group, handles)
-        own = piece_of(self._source, self._own[number])
-        parts.insert(self._group.rank, own.copy() if self._is_overwritten else own)
+        local_piece = piece_of(self._source, self._local_runs[number])
+        parts.insert(self._group.rank, local_piece.copy() if self._is_overwritten else local_piece)
         return parts
 
     def finish(self) -> None:
-        for number in range(len(self._own) + AHEAD, max(map(len, self._runs))):
+        for number in range(len(self._local_runs) + AHEAD, max(map(len, self._runs))):
             self._send(number)
         wait(self._group, self._sending)
 
     def _post(self, number: int) -> None:
-        if number >= len(self._own):
+        if number >= len(self._local_runs):
             return
         group = self._group
-        size = size_of(self._own[number])
-        first = number % DEPTH * len(self._others) * self._room
-        parts = [self._scratch[first + at * self._room :][:size] for at in range(len(self._others))]
+        size = size_of(self._local_runs[number])
+        first = number % DEPTH * len(self._other_ranks) * self._buffer_bytes
+        parts = [self._scratch[first + at * self._buffer_bytes :][:size] for at in range(len(self._other_ranks))]
         ranks = zip(group.peer_ranks, parts, strict=True)
         handles: list[Handle] = [group.mesh.inbox.post(_key(group, rank, self._tag), part) for rank, part in ranks]
         self._posted.append((handles, parts))
@@ -265,7 +265,7 @@ class Exchange:
         group = self._group
         while self._sending and self._sending[0].done:
             self._sending.popleft()
-        for rank in self._others:
+        for rank in self._other_ranks:
             if number < len(self._runs[rank]):
                 piece = piece_of(self._source, self._runs[rank][number])
                 self._sending.append(group.mesh.outbox.start(_key(group, rank, self._tag), piece))
@@ -282,17 +282,17 @@ def piece_of(source: np.ndarray, run: np.ndarray) -> np.ndarray:
 
 BLOCK_BYTES = 256 << 10  # size of the blocks that are read from each member and summed, small enough for the cache
 
-Places = Mapping[str, int]  # by worker id, the address of its tensor in its own memory
+Addresses = Mapping[str, int]  # by worker id, the address of its tensor in its own memory
 
 
 @contextmanager
-def opened(group: "Group", source: np.ndarray) -> Iterator[Places]:
+def opened(group: "Group", source: np.ndarray) -> Iterator[Addresses]:
     """Let all members read this one's tensor until all have left the block; yields the addresses of theirs.
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
     reach that round, so the others are interrupted, too, and never use a half-overwritten tensor.
     """
-    yield _places(group, source)
+    yield _exchange_addresses(group, source)
     for _ in range(2):
         meet(group)
 
@@ -300,27 +300,32 @@ def opened(group: "Group", source: np.ndarray) -> Iterator[Places]:
 def meet(group: "Group", place: int = 0) -> list[int]:
     """Wait until all members have called this; returns the numbers that the others have passed."""
     tag = group.next_tag()
-    send_notes(group, tag, group.peers, place.to_bytes(PLACE_BYTES))
-    return [int.from_bytes(note) for note in receive_notes(group, tag, group.peers, [PLACE_BYTES] * len(group.peers))]
+    send_notes(group, tag, group.peers, place.to_bytes(ADDRESS_BYTES))
+    return [int.from_bytes(note) for note in receive_notes(group, tag, group.peers, [ADDRESS_BYTES] * len(group.peers))]
 
 
-def _places(group: "Group", source: np.ndarray) -> Places:
+def _exchange_addresses(group: "Group", source: np.ndarray) -> Addresses:
     return dict(zip(group.peers, meet(group, address_of(source)), strict=True))
 
 
 def reduce(
-    group: "Group", source: np.ndarray, places: Places, out: np.ndarray, own: np.ndarray, dtype: torch.dtype
+    group: "Group",
+    source: np.ndarray,
+    addresses: Addresses,
+    out: np.ndarray,
+    local_spans: np.ndarray,
+    dtype: torch.dtype,
 ) -> None:
     """Sum the spans `own`, (spans, 2) byte offsets, of opened tensors over all members, in order of rank."""
     blocks = group.mesh.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
     done = 0
-    for first, last in own.tolist():
+    for first, last in local_spans.tolist():
         for start in range(first, last, BLOCK_BYTES):
             size = min(BLOCK_BYTES, last - start)
             parts = [block[:size] for block in blocks]
             parts[group.rank] = source[start : start + size]
             for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
-                _read(group, rank, places[peer] + start, parts[rank])
+                _read(group, rank, addresses[peer] + start, parts[rank])
             add(parts, out[done : done + size], dtype)
             done += size
 
@@ -330,46 +335,46 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
     width = torch.empty(0, dtype=dtype).element_size()
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     summed = np.empty(size_of(cuts[group.rank]), np.uint8)
-    with opened(group, source) as places:
-        reduce(group, source, places, summed, cuts[group.rank], dtype)
-        sums = _places(group, summed)  # now all have read the sources
+    with opened(group, source) as addresses:
+        reduce(group, source, addresses, summed, cuts[group.rank], dtype)
+        sums = _exchange_addresses(group, summed)  # now all have read the sources
         scatter(summed, cuts[group.rank], out)
         gather_in_place(group, sums, out, cuts)
 
 
-def gather_in_place(group: "Group", places: Places, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
+def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
     """Copy the others' opened parts to their spans of `out`; `cuts` has them per member, (spans, 2) byte offsets."""
     for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
         done = 0
         for start, stop in cuts[rank].tolist():
-            _read(group, rank, places[peer] + done, out[start:stop])
+            _read(group, rank, addresses[peer] + done, out[start:stop])
             done += stop - start
 
 
 Copy = Callable[[int, np.ndarray, np.ndarray], None]
 
 
-class Shown:
+class ExposedTensors:
     """Flat tensors of all members, the same number of each, which all can read.
 
     Attributes:
         tables: (members, tensors, 2) int64: the address of each tensor in its member's memory, and its bytes per
             element; zeros where a member has none.
-        copy: copies pieces of the memory of the member with a given rank to some places here.
+        copy: copies pieces of the memory of the member with a given rank to given addresses here.
         meet: waits until all members have called this: then their changes so far can be read.
     """
 
     def __init__(
-        self, rank: int, mine: np.ndarray, places: Sequence[int], copy: Copy, meet: Callable[[], object]
+        self, rank: int, local_table: np.ndarray, addresses: Sequence[int], copy: Copy, meet: Callable[[], object]
     ) -> None:
         self.copy = copy
         self.meet = meet
-        self.tables = np.empty((len(places), *mine.shape), np.int64)
-        self.tables[rank] = mine
-        for other, place in enumerate(places):
+        self.tables = np.empty((len(addresses), *local_table.shape), np.int64)
+        self.tables[rank] = local_table
+        for other, place in enumerate(addresses):
             if other != rank:
-                here = np.array([[address_of(self.tables[other]), mine.nbytes]])
-                copy(other, np.array([[place, mine.nbytes]]), here)
+                here = np.array([[address_of(self.tables[other]), local_table.nbytes]])
+                copy(other, np.array([[place, local_table.nbytes]]), here)
 
 
 def copy(group: "Group", rank: int, there: np.ndarray, here: np.ndarray) -> None:
@@ -382,7 +387,9 @@ def copy(group: "Group", rank: int, there: np.ndarray, here: np.ndarray) -> None
 
 
 def table_of(tensors: Sequence[torch.Tensor | None]) -> np.ndarray:
-    return np.array([(0, 0) if one is None else (one.data_ptr(), one.itemsize) for one in tensors], np.int64)
+    return np.array(
+        [(0, 0) if tensor is None else (tensor.data_ptr(), tensor.itemsize) for tensor in tensors], np.int64
+    )
 
 
 def _read(group: "Group", rank: int, address: int, out: np.ndarray) -> None:

@@ -1,0 +1,183 @@
+"""Collectives for tensors on an accelerator, through a group that only transfers host memory.
+
+A side stream copies the next block to pinned memory while one is reduced; the host needs pinned memory for four blocks.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import accumulate, pairwise
+
+import torch
+
+from elaswave.base.device import HostCopies, mark, pinned
+from elaswave.base.encoding import count
+from elaswave.links.group import Group
+from elaswave.links.mesh import Mesh
+from elaswave.links.spans import Spans, blocks, collect, equal_spans, spread
+from elaswave.links.torch_group import NoMemoryAccess, TorchGroup
+
+TRANSFER_BLOCK = 1 << 18  # limit of elements of each member in one block
+BLOCK_TOTAL = 1 << 22  # the same, of all members together
+TURNS = 2  # buffers per direction: one is reduced while the other is copied
+_IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
+
+
+def block_of(num_members: int) -> int:
+    """Elements of each member in one block; equal on all members."""
+    return max(1, min(TRANSFER_BLOCK, BLOCK_TOTAL // num_members))
+
+
+class BounceBuffers:
+    """Pinned buffers that are used in turn; one is free again when the device has finished its copy."""
+
+    def __init__(self, device: torch.device, mesh: Mesh) -> None:
+        self._device = device
+        self._mesh = mesh
+        self._turn = 0
+        self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(TURNS)]
+        self._copied: list[torch.Event | None] = [None] * TURNS
+
+    def take(self, size: int, dtype: torch.dtype) -> torch.Tensor:
+        turn = self._turn = (self._turn + 1) % TURNS
+        if (copied := self._copied[turn]) is not None:
+            self._mesh.await_device(copied)
+            self._copied[turn] = None
+        num_bytes = size * dtype.itemsize
+        if len(self._buffers[turn]) < num_bytes:
+            self._buffers[turn] = pinned(num_bytes, torch.uint8, device=self._device)
+        return self._buffers[turn][:num_bytes].view(dtype)
+
+    def release_after(self, copied: torch.Event) -> None:
+        self._copied[self._turn] = copied
+
+    def __del__(self) -> None:
+        """Never free memory that the device still uses, and never wait for a device that may hang."""
+        with suppress(Exception):  # at interpreter exit, or after a device error
+            _IN_USE.extend(
+                buffer
+                for buffer, copied in zip(self._buffers, self._copied, strict=True)
+                if copied and not copied.query()
+            )
+
+
+class HostStaging:
+    """The stream and the pinned memory through which a device's tensors reach the links, and come back."""
+
+    def __init__(self, device: torch.device, mesh: Mesh) -> None:
+        self.device = device
+        self.mesh = mesh
+        self.copies = HostCopies(device)
+        self.outgoing = BounceBuffers(device, mesh)
+        self.incoming = BounceBuffers(device, mesh)
+
+
+class DeviceGroup(NoMemoryAccess):
+    """The collectives of `Group`, for tensors on an accelerator; reductions can also write to host memory."""
+
+    def __init__(self, group: Group | TorchGroup, staging: HostStaging) -> None:
+        self._group = group
+        self._staging = staging
+        self.device = staging.device
+        self.rank = group.rank
+        self.size = group.size
+
+    @contextmanager
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+        """See `Group.reducing`; a block has at most `block_of(size)` elements of each member."""
+        staging = self._staging
+        remaining = [spans or equal_spans(x.numel(), self.size) for spans in reversed(blocks)]
+        if self.size == 1:
+            yield lambda out: self._copy(x, remaining.pop()[0], out)
+            return
+        in_flight = deque[tuple[torch.Event, torch.Tensor, Spans]]()
+
+        def copy_next() -> None:
+            if remaining:
+                in_flight.append(self._copy_to_host(x, remaining.pop()))
+
+        def reduce_next(out: torch.Tensor) -> None:
+            arrived, on_host, spans = in_flight.popleft()
+            staging.mesh.await_device(arrived)
+            total = out if out.is_cpu else staging.incoming.take(len(out), out.dtype)
+            self._group.reduce_scatter(on_host, total, spans)
+            copy_next()
+            if total is not out:
+                out.copy_(total, non_blocking=True)
+                staging.incoming.release_after(mark(self.device))
+
+        try:
+            for _ in range(TURNS):
+                copy_next()
+            yield reduce_next
+        finally:
+            staging.copies.join()
+
+    def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        parts = blocks(spans or equal_spans(x.numel(), self.size), block_of(self.size))
+        at = 0
+        with self.reducing(x, parts) as reduce_next:
+            for part in parts:
+                size = count(part[self.rank])
+                reduce_next(out[at : at + size])
+                at += size
+
+    def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        if self.size == 1:
+            spans = spans or equal_spans(out.numel(), 1)
+            spread(x, spans[0], out)
+            return
+        staging = self._staging
+        at = 0
+        remaining = blocks(spans or equal_spans(out.numel(), self.size), block_of(self.size))[::-1]
+        in_flight = deque[tuple[torch.Event, torch.Tensor, Spans]]()
+
+        def copy_next() -> None:
+            nonlocal at
+            if remaining:
+                part = remaining.pop()
+                start = at
+                at += count(part[self.rank])
+                arrived, on_host, _ = self._copy_to_host(x, [[(start, at)]])
+                in_flight.append((arrived, on_host, part))
+
+        done = 0
+        try:
+            for _ in range(TURNS):
+                copy_next()
+            while in_flight:
+                arrived, on_host, part = in_flight.popleft()
+                staging.mesh.await_device(arrived)
+                packed_spans = _packed(part)
+                whole = staging.incoming.take(packed_spans[-1][0][1], out.dtype)
+                self._group.all_gather(on_host, whole, packed_spans)
+                copy_next()
+                for rank, (member, ((start, stop),)) in enumerate(zip(part, packed_spans, strict=True)):
+                    source = x[done:] if rank == self.rank else whole[start:stop]  # it never left the device
+                    spread(source, member, out)
+                staging.incoming.release_after(mark(self.device))
+                done += len(on_host)
+        finally:
+            staging.copies.join()
+
+    def _copy_to_host(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
+        packed_spans = _packed(spans)
+        on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)
+        at = 0
+        pairs = list[tuple[torch.Tensor, torch.Tensor]]()
+        for start, stop in (span for member in spans for span in member):
+            pairs.append((on_host[at : at + stop - start], x[start:stop]))
+            at += stop - start
+        arrived = self._staging.copies.begin(pairs)
+        self._staging.outgoing.release_after(arrived)
+        return arrived, on_host, packed_spans
+
+    def _copy(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
+        if out.is_cpu:
+            self._staging.mesh.await_device(mark(self.device))
+        collect(x, spans, out)
+
+
+def _packed(spans: Spans) -> list[list[tuple[int, int]]]:
+    bounds = list(accumulate(map(count, spans), initial=0))
+    return [[bound] for bound in pairwise(bounds)]
