@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import PLACE, Batchwise, Loader, read_place, write_place
+from elaswave.integrations.batchwise import POSITION_FILE, BatchwiseTraining, Loader, read_position, write_position
 from elaswave.integrations.launched import role
 from elaswave.job import Job
 
@@ -61,10 +61,12 @@ class Accelerator(accelerate.Accelerator):
             if getattr(config, name):
                 text = "a step has whole batches of the loader; leave it out"
                 raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
-        self.job = self.__job = launched.held(job, seed)
+        self.job = self.__job = launched.hold_job(job, seed)
         old_seed = 0 if job is None and seed is None else self.__job.member.config.training.seed
-        self.__training = Batchwise(self.__job, self.gradient_accumulation_steps, "accelerator.backward", old_seed)
-        self.__training.skips = lambda: self.optimizer_step_was_skipped
+        self.__training = BatchwiseTraining(
+            self.__job, self.gradient_accumulation_steps, "accelerator.backward", old_seed
+        )
+        self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
         self.__trackers: tuple[Any, Any] | None = None
         role.follow(self.__job, self.__take_over)
 
@@ -101,7 +103,7 @@ class Accelerator(accelerate.Accelerator):
         Before the loop others get 1. If a script takes its part of the data by this number, the job notices that the
         workers have different data.
         """
-        return 0 if self.__training.inside or role.is_main() else 1
+        return 0 if self.__training.is_in_loop or role.is_main() else 1
 
     @property
     def is_last_process(self) -> bool:
@@ -110,12 +112,12 @@ class Accelerator(accelerate.Accelerator):
 
     def prepare(self, *args: Any, **more: Any) -> Any:
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
-        found = super().prepare(*args, **more)
+        prepared = super().prepare(*args, **more)
         kinds = torch.nn.Module | torch.optim.Optimizer | LRScheduler
-        self.__training.keep(*(one for one in args if isinstance(one, kinds)))
+        self.__training.keep(*(thing for thing in args if isinstance(thing, kinds)))
         if self.scaler is not None:
             self.__job.keep(self.scaler)
-        return found
+        return prepared
 
     def register_for_checkpointing(self, *objects: Any) -> None:
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
@@ -131,9 +133,9 @@ class Accelerator(accelerate.Accelerator):
         return Loader(self.__training, data_loader, lambda batch: send_to_device(batch, self.device))
 
     def prepare_scheduler(self, scheduler: LRScheduler) -> "Scheduler":
-        found = Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
-        self._schedulers.append(found)
-        return found
+        prepared = Scheduler(scheduler, self._optimizers, self.step_scheduler_with_optimizer)
+        self._schedulers.append(prepared)
+        return prepared
 
     def skip_first_batches(self, dataloader: "Loader", num_batches: int = 0) -> "Loader":
         return dataloader.skipping(num_batches)
@@ -145,12 +147,12 @@ class Accelerator(accelerate.Accelerator):
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
         """See accelerate. Pass the loss of the batch alone; the step's gradient is the mean over its batches."""
         (loss if self.scaler is None else self.scaler.scale(loss)).backward(**more)
-        self.__training.done(loss)
-        self.gradient_state._set_sync_gradients(self.__training.whole)
+        self.__training.after_backward(loss)
+        self.gradient_state._set_sync_gradients(self.__training.is_step_complete)
 
     def unscale_gradients(self, *args: Any, **more: Any) -> None:
         """See accelerate. A GradScaler accepts this once in a step, so nothing happens until the step is complete."""
-        if self.__training.whole:
+        if self.__training.is_step_complete:
             super().unscale_gradients(*args, **more)
 
     def gather(self, tensor: Any) -> Any:
@@ -178,9 +180,10 @@ class Accelerator(accelerate.Accelerator):
             self.project_configuration.iteration += 0 if role.is_hidden else 1
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
-        with role.alone(), launched.aside(Path(output_dir)) if is_new else nullcontext(output_dir) as place:
-            folder = Path(super().save_state(place and str(place), *args, **more))
-            write_place(folder, self.__training.state())
+        writing = launched.atomic_folder(Path(output_dir)) if is_new else nullcontext(output_dir)
+        with role.alone(), writing as target:
+            folder = Path(super().save_state(target and str(target), *args, **more))
+            write_position(folder, self.__training.state())
         return Path(output_dir) if is_new else folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **more: Any) -> None:
@@ -189,15 +192,15 @@ class Accelerator(accelerate.Accelerator):
         if self.__job.member.is_in_job:
             why = "must be loaded before the training loop; later the workers would have different states"
             raise ConfigError("a checkpoint", str(folder), why)
-        if (folder / PLACE).is_file():
-            self.__training.go_on(read_place(folder))
+        if (folder / POSITION_FILE).is_file():
+            self.__training.resume(read_position(folder))
         super().load_state(input_dir, *args, **more)
 
     def end_training(self) -> None:
         """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
         role.ask()  # a successor has to open the trackers that it closes
         super().end_training()
-        launched.release(self.__job)
+        launched.release_job(self.__job)
 
 
 class Scheduler(AcceleratedScheduler):

@@ -29,10 +29,11 @@ from elaswave.script.data import epochs
 from elaswave.script.data.batches import batches_of, share_list
 from elaswave.script.data.streams import NONE
 
-BYTES_PER_S, FIXED_S = 3e8, 2e-3  # estimated speed and fixed cost of exchanging outputs
+BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
+FIXED_S = 2e-3  # and its fixed cost
 PLAIN = bool | int | float | str | None
 """Types of values in a call that are the same for every batch, or else make it another call."""
-PLACE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
+POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 FORMAT = 1  # of that file
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
@@ -43,48 +44,48 @@ LEFT_TOO_SOON = (
 def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
     """Every part of a batch with its path, from the whole batch down to its tensors."""
     yield path, value
-    inner = value.items() if isinstance(value, Mapping) else ()
-    for key, one in enumerate(value) if isinstance(value, list | tuple) else inner:
-        yield from _parts(one, (*path, key))
+    if isinstance(value, Mapping | list | tuple):
+        for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
+            yield from _parts(part, (*path, key))
 
 
 def _call_of(arguments: Any, batch: Any) -> tuple[list[Any], TreeSpec]:
     """A call that can be repeated for other batches: paths in place of parts of this one."""
-    known = {id(part): path for path, part in _parts(batch) if not isinstance(part, PLAIN)}
+    paths = {id(part): path for path, part in _parts(batch) if not isinstance(part, PLAIN)}
     leaves, spec = tree_flatten(arguments)
-    return [one if isinstance(one, PLAIN) else known[id(one)] for one in leaves], spec
+    return [leaf if isinstance(leaf, PLAIN) else paths[id(leaf)] for leaf in leaves], spec
 
 
 def _arguments_for(batch: Any, call: tuple[list[Any], TreeSpec]) -> Any:
     """The arguments of a call for a batch; raises LookupError if it has another structure."""
     leaves, spec = call
-    return tree_unflatten([reduce(getitem, one, batch) if isinstance(one, tuple) else one for one in leaves], spec)
+    return tree_unflatten([reduce(getitem, leaf, batch) if isinstance(leaf, tuple) else leaf for leaf in leaves], spec)
 
 
-def called_by(module: torch.nn.Module) -> list[torch.nn.Module]:
+def callable_modules(module: torch.nn.Module) -> list[torch.nn.Module]:
     """A module and those of its parts that its steps may call; metrics are left out, as they count their calls."""
-    parts = [one for one in module.children() if not hasattr(one, "compute") and any(True for _ in one.parameters())]
-    return [module, *parts]
+    children = [child for child in module.children() if not hasattr(child, "compute")]
+    return [module, *(child for child in children if list(child.parameters()))]
 
 
-def pays(took_s: float, size: int) -> bool:
+def sending_pays(took_s: float, size: int) -> bool:
     return took_s > FIXED_S + size / BYTES_PER_S
 
 
 @dataclass(slots=True)
-class Known:
-    """The first output of a call; `cheap`: sending it takes less time than computing it.
+class OutputForm:
+    """The first output of a call; `is_cheap_to_send`: sending it takes less time than computing it.
 
-    Workers share such outputs if `agreed`; this is None until they have decided.
+    Workers share such outputs if `is_shared`; this is None until they have decided.
     """
 
     spec: TreeSpec
     devices: Sequence[torch.device | None]
-    cheap: bool
-    agreed: bool | None = None
+    is_cheap_to_send: bool
+    is_shared: bool | None = None
 
 
-class Outputs:
+class SharedOutputs:
     """The forward passes of an evaluation loop of a framework or script, shared by the workers.
 
     Every worker goes through all batches, so the loop has the same results everywhere, also when workers are lost. But
@@ -92,40 +93,40 @@ class Outputs:
     the model, then all get each other's outputs. If a call can't be derived from the batch, or outputs take longer to
     send than to compute, every worker computes them itself.
 
-    `together`: every worker takes part, which is certain once the loop has gathered something.
+    `all_take_part`: every worker takes part, which is certain once the loop has gathered something.
     """
 
     def __init__(
-        self, job: Job, modules: Sequence[torch.nn.Module], move: Callable[[Any], Any], *, together: bool
+        self, job: Job, modules: Sequence[torch.nn.Module], move: Callable[[Any], Any], *, all_take_part: bool
     ) -> None:
         self._job = job
         self._modules = modules
         self._move = move
-        self.together = together
+        self.all_take_part = all_take_part
         self._source: Iterator[Any] = iter(())
         self._ahead = deque[Any]()
         self._number = -1
         self._batch = NONE
-        self._busy = False
-        self._calls: dict[str, Known | None] = {}
-        self._found: dict[tuple[int, str], deque[Any]] = {}
+        self._is_in_forward = False
+        self._forms: dict[str, OutputForm | None] = {}
+        self._received: dict[tuple[int, str], deque[Any]] = {}
 
-    def through(self, batches: Iterable[Any]) -> Iterator[Any]:
+    def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
         self._source = iter(batches)
-        while self._coming(1):
+        while self._upcoming(1):
             self._number += 1
             yield self._ahead.popleft()
 
-    def _coming(self, most: int) -> list[Any]:
-        """The next batches, which stay here until `through` yields them."""
-        self._ahead.extend(islice(self._source, max(0, most - len(self._ahead))))
-        return list(islice(self._ahead, most))
+    def _upcoming(self, count: int) -> list[Any]:
+        """The next batches, which stay here until `iterate` yields them."""
+        self._ahead.extend(islice(self._source, max(0, count - len(self._ahead))))
+        return list(islice(self._ahead, count))
 
     @contextmanager
-    def of(self, batch: Any) -> Iterator[None]:
+    def for_batch(self, batch: Any) -> Iterator[None]:
         """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
         self._batch = batch
-        self._found = {place: found for place, found in self._found.items() if place[0] >= self._number}
+        self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._number}
         before = [(module, vars(module).get("forward", NONE)) for module in self._modules]
         for index, module in enumerate(self._modules):
             module.forward = partial(self._forward, index, module.forward)
@@ -139,69 +140,69 @@ class Outputs:
                     module.forward = forward
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        can = not (self._busy or torch.is_grad_enabled() or self._modules[index].training)
+        is_inference = not (self._is_in_forward or torch.is_grad_enabled() or self._modules[index].training)
         loop = loop_of(self._job)
-        if not can or loop.behind or not loop.is_between:
+        if not is_inference or loop.behind or not loop.is_between:
             return compute(*args, **more)
         try:
             call = _call_of([args, more], self._batch)
         except LookupError:
             return compute(*args, **more)
-        self._busy = True
+        self._is_in_forward = True
         name = f"{index} {call}"
         try:
             with loop.replay.unrecorded():  # a new worker computes all outputs itself
-                if name not in self._calls:
+                if name not in self._forms:
                     return self._learn(name, partial(compute, *args, **more))
-                known = self._calls[name]
-                leaves = self._shared(name, known, compute, call) if known is not None and self.together else None
-            if known is None or leaves is None:
+                form = self._forms[name]
+                leaves = self._shared(name, form, compute, call) if form is not None and self.all_take_part else None
+            if form is None or leaves is None:
                 return compute(*args, **more)
-            pairs = zip(leaves, known.devices, strict=True)
-            return tree_unflatten([one if at is None else one.to(at) for one, at in pairs], known.spec)
+            pairs = zip(leaves, form.devices, strict=True)
+            return tree_unflatten([leaf if device is None else leaf.to(device) for leaf, device in pairs], form.spec)
         finally:
-            self._busy = False
+            self._is_in_forward = False
 
     def _learn(self, name: str, compute: Callable[[], Any]) -> Any:
         """Compute the first output here, and find out whether such outputs can be shared."""
-        generators = [(one, one.state()) for one in GENERATORS]
+        generators = [(generator, generator.state()) for generator in GENERATORS]
         clock = self._job.member.recorder.clock
-        buffers = [(one, one._version) for module in self._modules for one in module.buffers()]
+        buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
         self._job.member.await_device()
         began_s = clock.monotonic()
-        found = compute()
+        output = compute()
         self._job.member.await_device()
         took_s = clock.monotonic() - began_s
-        leaves, spec = tree_flatten(found)
-        plain = all(isinstance(one, torch.Tensor | PLAIN) for one in leaves)
-        draws = any(not one.same(state, one.state()) for one, state in generators)
-        self._calls[name] = None
-        if plain and not draws and all(one._version == version for one, version in buffers):
-            devices = [one.device if isinstance(one, torch.Tensor) else None for one in leaves]
-            size = sum(one.nbytes for one in leaves if isinstance(one, torch.Tensor))
-            self._calls[name] = Known(spec, devices, pays(took_s, size))
-        return found
+        leaves, spec = tree_flatten(output)
+        plain = all(isinstance(leaf, torch.Tensor | PLAIN) for leaf in leaves)
+        draws = any(not generator.same(state, generator.state()) for generator, state in generators)
+        self._forms[name] = None
+        if plain and not draws and all(buffer._version == version for buffer, version in buffers):
+            devices = [leaf.device if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
+            size = sum(leaf.nbytes for leaf in leaves if isinstance(leaf, torch.Tensor))
+            self._forms[name] = OutputForm(spec, devices, sending_pays(took_s, size))
+        return output
 
-    def _shared(self, name: str, known: Known, compute: Callable[..., Any], call: Any) -> list[Any] | None:
+    def _shared(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> list[Any] | None:
         """The output for the current batch, flattened; None when it has to be computed here."""
-        place = self._number, name
-        if not self._found.get(place):
-            if known.agreed is None:
-                known.agreed = self._job.on_main(lambda: known.cheap)
-            if not known.agreed:
+        key = self._number, name
+        if not self._received.get(key):
+            if form.is_shared is None:
+                form.is_shared = self._job.on_main(lambda: form.is_cheap_to_send)
+            if not form.is_shared:
                 return None
-            generators = [(one, one.state()) for one in GENERATORS]
+            generators = [(generator, generator.state()) for generator in GENERATORS]
             try:
-                self._exchange(name, known, compute, call)
+                self._exchange(name, form, compute, call)
             finally:
                 for generator, state in generators:
                     generator.restore(state)
-        return self._found[place].popleft()
+        return self._received[key].popleft()
 
-    def _exchange(self, name: str, known: Known, compute: Callable[..., Any], call: Any) -> None:
+    def _exchange(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
         loop = loop_of(self._job)
         first = self._number
-        shared = share_list(loop, [*enumerate([self._batch, *self._coming(len(loop.crew.worker_ids) - 1)], first)])
+        shared = share_list(loop, [*enumerate([self._batch, *self._upcoming(len(loop.crew.worker_ids) - 1)], first)])
         for number, batch in shared:
             try:
                 args, more = _arguments_for(batch if number == first else self._move(batch), call)
@@ -209,12 +210,12 @@ class Outputs:
                 shared.collect(None)
                 continue
             leaves, spec = tree_flatten(compute(*args, **more))
-            shared.collect(leaves if spec == known.spec else None)
+            shared.collect(leaves if spec == form.spec else None)
         for number, leaves in enumerate(shared.collected, start=first):
-            self._found.setdefault((number, name), deque()).append(leaves)
+            self._received.setdefault((number, name), deque()).append(leaves)
 
 
-class Batchwise:
+class BatchwiseTraining:
     """Training loops over single batches of a job, for scripts that ask after each whether their optimizers may step.
 
     Args:
@@ -223,8 +224,8 @@ class Batchwise:
         old_seed: of the order of the data, for checkpoints that don't tell it.
 
     Attributes:
-        whole: the last backward pass has completed a step, so optimizers may use the gradients.
-        skips: returns whether an optimizer has left out the step, as a GradScaler has it do with infinite gradients.
+        is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
+        was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
 
     def __init__(self, job: Job, accumulate: int, call: str, old_seed: int = 0) -> None:
@@ -233,21 +234,22 @@ class Batchwise:
         self._call = call
         self._old_seed = old_seed
         self.modules: list[torch.nn.Module] = []
-        self.whole = True
-        self.skips = lambda: False
-        self.outputs: Outputs | None = None
+        self.is_step_complete = True
+        self.was_step_skipped = lambda: False
+        self.outputs: SharedOutputs | None = None
         self._epochs = 0
         self._saved: dict[str, Any] | None = None
-        self._trains = self._waits = False
+        self._is_training = False
+        self._awaits_backward = False
         self._step: Step | None = None
         self._batches: Iterator[Any] = iter(())
-        self._next: Any = NONE
+        self._next_batch: Any = NONE
         self._script_loop: ScriptLoop | None = None  # while that has a batch
         self._unfinished: Iterator[Any] | None = None  # the epoch of a loop that the script is about to enter again
 
     def keep(self, *things: Any) -> None:
         self.job.keep(*things)
-        self.modules += [one for one in things if isinstance(one, torch.nn.Module)]
+        self.modules += [thing for thing in things if isinstance(thing, torch.nn.Module)]
 
     def batches(self, loader: DataLoader, skipped: int, move: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
@@ -257,7 +259,7 @@ class Batchwise:
         self._unfinished = None
         for batch in epoch:
             if self._step is not None:
-                script_loop.count(self._turn(self._step) - skipped)
+                script_loop.count(self._batches_before(self._step) - skipped)
             self._script_loop = script_loop
             try:
                 yield move(batch)
@@ -268,7 +270,7 @@ class Batchwise:
             self._script_loop = None
             script_loop.release()
 
-    def _turn(self, step: Step) -> int:
+    def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
         return step.batches[loop.shares.current if loop.computing else 0] // launched.workers()
@@ -285,76 +287,79 @@ class Batchwise:
             start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._old_seed)}
             if goes_on and "place" in saved:
                 if saved["counted"] != [workers, self.accumulate]:
-                    self._check(saved["place"][1], skipped)
+                    self._check_skipped(saved["place"][1], skipped)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             epochs.resume(loader, start)
         self._epochs = epoch + 1
         loop_of(job).script.one_of = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
-        self._trains = True
+        self._is_training = True
         try:
             for self._step in steps:
                 yield from self._batches_of(self._step)
             if self._step is None:  # the others have finished this loop, but the script may use results of it later
-                self.whole = False
+                self.is_step_complete = False
                 yield copy.deepcopy(next(iter(loader)))
         finally:
             self._step = None
-            self._trains = False
-            self.whole = True
+            self._is_training = False
+            self.is_step_complete = True
             loop_of(job).script.one_of = 0
 
-    def _check(self, batch: int, skipped: int) -> None:
+    def _check_skipped(self, batch: int, skipped: int) -> None:
         """Check that a script which goes on with steps of another size has counted with that size.
 
         With the same size the saved place is right in any case: a worker has more batches after a loss.
         """
         workers = launched.workers()
-        known = math.ceil(batch / workers)
-        if skipped != known:
+        saved_batches = math.ceil(batch / workers)
+        if skipped != saved_batches:
             why = (
-                f"the checkpoint was saved after {known} batches of this epoch for each of {workers} workers. Go on "
-                "with gradient_accumulation_steps as before; if the run began with N workers, with ELASWAVE_WORKERS=N"
+                f"the checkpoint was saved after {saved_batches} batches of this epoch for each of {workers} workers. "
+                "Go on with gradient_accumulation_steps as before; if the run began with N workers, with "
+                "ELASWAVE_WORKERS=N"
             )
             raise ConfigError("skip_first_batches", skipped, why)
 
     @property
-    def inside(self) -> bool:
-        return self._trains or self.outputs is not None
+    def is_in_loop(self) -> bool:
+        return self._is_training or self.outputs is not None
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
         loop.stepped = False
-        self._next = next(self._batches, NONE)
-        while self._next is not NONE:
-            yield from self._offer(self._next)
-        if not loop.stepped and not self.skips():
+        self._next_batch = next(self._batches, NONE)
+        while self._next_batch is not NONE:
+            yield from self._offer(self._next_batch)
+        if not loop.stepped and not self.was_step_skipped():
             why = f"no optimizer has used the gradients of the whole step: call step() after every {self._call}"
             raise ConfigError("optimizer.step", f"step {step.number}", why)
 
     def _offer(self, batch: Any) -> Iterator[Any]:
         """Let the script compute a batch, and check that it has."""
-        self.whole, self._waits, rates = False, True, self._rates()
+        self.is_step_complete = False
+        self._awaits_backward = True
+        rates = self._rates()
         role.is_main()  # a successor takes over here at the latest
         yield batch
         role.meet()
-        if self._waits:
+        if self._awaits_backward:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "
                 f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._call}(0 * loss)"
             )
             raise ConfigError(self._call, "not called", why)
-        if self._next is not NONE and self._rates() != rates:
+        if self._next_batch is not NONE and self._rates() != rates:
             why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
             raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
 
     def _rates(self) -> list[Any]:
-        return [group.get("lr") for one in loop_of(self.job).kept.optimizers for group in one.param_groups]
+        return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
 
-    def done(self, loss: torch.Tensor) -> None:
-        if not self._trains:
+    def after_backward(self, loss: torch.Tensor) -> None:
+        if not self._is_training:
             why = "must be in a loop over a loader that the framework has prepared, after model.train()"
             raise ConfigError(self._call, "not in a training loop", why)
         if self._step is None:  # the others have finished this loop
@@ -362,12 +367,12 @@ class Batchwise:
                 parameter.grad = None
             return
         self._step.log(loss=loss)
-        if not self._waits:
+        if not self._awaits_backward:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
             raise ConfigError(self._call, "called twice", why)
-        self._waits = False
-        self._next = next(self._batches, NONE)
-        self.whole = self._next is NONE
+        self._awaits_backward = False
+        self._next_batch = next(self._batches, NONE)
+        self.is_step_complete = self._next_batch is NONE
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
@@ -376,34 +381,34 @@ class Batchwise:
     def mark_shared(self) -> None:
         """The script gathers something, which it must do on every worker: so all take part in this evaluation."""
         if self.outputs is not None:
-            self.outputs.together = True
+            self.outputs.all_take_part = True
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:
             self._step.weigh(count)
 
     def state(self) -> dict[str, Any]:
-        found = launched.place_in(self.job)
-        position = found.pop("position") or {"step": 0}
-        return {"epochs": self._epochs, "counted": [launched.workers(), self.accumulate], **found, **position}
+        job_state = launched.job_state(self.job)
+        position = job_state.pop("position") or {"step": 0}
+        return {"epochs": self._epochs, "counted": [launched.workers(), self.accumulate], **job_state, **position}
 
-    def go_on(self, state: dict[str, Any]) -> None:
+    def resume(self, state: dict[str, Any]) -> None:
         self._saved = state
         self._epochs = state["epochs"]
         loop_of(self.job).gradients.resume(state["exponents"])
         loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
-def write_place(folder: Path, state: dict[str, Any]) -> None:
-    (folder / PLACE).write_text(json.dumps({"format": FORMAT, **state}))
+def write_position(folder: Path, state: dict[str, Any]) -> None:
+    (folder / POSITION_FILE).write_text(json.dumps({"format": FORMAT, **state}))
 
 
-def read_place(folder: Path) -> dict[str, Any]:
-    place = json.loads((folder / PLACE).read_text())
-    if (number := place.get("format", FORMAT)) != FORMAT:
-        why = f"{PLACE} has format {number}; a newer release of elaswave reads it"
+def read_position(folder: Path) -> dict[str, Any]:
+    state = json.loads((folder / POSITION_FILE).read_text())
+    if (number := state.get("format", FORMAT)) != FORMAT:
+        why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"
         raise ConfigError("a checkpoint", str(folder), why)
-    return place
+    return state
 
 
 class Loader:
@@ -412,7 +417,9 @@ class Loader:
     `skipped`: batches to leave out at the start of an epoch, counted as in `len`.
     """
 
-    def __init__(self, training: Batchwise, loader: DataLoader, move: Callable[[Any], Any], skipped: int = 0) -> None:
+    def __init__(
+        self, training: BatchwiseTraining, loader: DataLoader, move: Callable[[Any], Any], skipped: int = 0
+    ) -> None:
         vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
         self.loader = loader
         self._training = training
@@ -446,13 +453,13 @@ class Loader:
             yield from training.batches(self.loader, self._skipped, self._move)
             return
         before = training.outputs
-        outputs = Outputs(training.job, training.modules, self._move, together=False)
+        outputs = SharedOutputs(training.job, training.modules, self._move, all_take_part=False)
         training.outputs = outputs
         try:
-            for raw in outputs.through(self.loader):
+            for raw in outputs.iterate(self.loader):
                 role.meet()
                 batch = self._move(raw)
-                with outputs.of(batch):
+                with outputs.for_batch(batch):
                     yield batch
                 if loop_of(training.job).replay.has_run and not loop_of(training.job).replay.follows:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch

@@ -36,7 +36,7 @@ from elaswave.job import Job, loop_of
 from elaswave.launch import arrival, exit_report
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES
 
-NAMES = (
+LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
     *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
 )
@@ -49,11 +49,11 @@ NO_FSDP = "is not elastic; for a model that doesn't fit, write a loop of your ow
 OWN_GROUP = "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
 
 _hidden: dict[str, str] = {}
-_held: Job | None = None
+_held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
 idle = False  # only another package has imported accelerate, perhaps for its tools: `hide` when it is used
 unedited = ""  # script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
-told = False  # the user knows about `unedited`, as a job has been joined
+_is_announced = False  # the user knows about `unedited`, as a job has been joined
 
 
 def in_job() -> bool:
@@ -72,7 +72,7 @@ def hide() -> None:
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and not arrival.is_on_host() and LOCAL_RANK not in os.environ:
         take_place()
-    _hidden.update({name: os.environ.pop(name) for name in NAMES if name in os.environ})
+    _hidden.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = _hidden.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
     if count > 1:  # without a launcher a framework takes the first one, or all
@@ -88,7 +88,7 @@ def is_hidden() -> bool:
 
 
 @contextmanager
-def shown() -> Iterator[None]:
+def _launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
     os.environ.update(_hidden)
     try:
@@ -116,16 +116,16 @@ def refuse_fsdp() -> None:
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
     role.meet()
-    if _held is not None and _held.member.is_in_job:
-        release(_held)  # the script begins another training, and has not ended this one
+    if _held_job is not None and _held_job.member.is_in_job:
+        release_job(_held_job)  # the script begins another training, and has not ended this one
     config = Config()
     if seed is not None:  # otherwise the seed that the script has given to torch counts
         config = config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
-    global told
-    if unedited and not told and starts_first():
+    global _is_announced
+    if unedited and not _is_announced and starts_first():
         sys.stderr.write(f"elaswave: {unedited} trains elastically as it is: if a worker is lost, the others go on\n")
-    told = True
-    with shown():
+    _is_announced = True
+    with _launcher_variables_restored():
         job = session.join(config)
     job.member.checkpoints.script_advice = "Start the job again, from the script's newest checkpoint if it has one"
     return job
@@ -143,7 +143,7 @@ def workers() -> int:
     return int(os.environ.get(WORKERS) or _hidden.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
-def place_in(job: Job) -> dict[str, Any]:
+def job_state(job: Job) -> dict[str, Any]:
     """What a framework's checkpoint needs of a job, so that a run can continue on any number of workers."""
     loop = loop_of(job)
     return {"exponents": loop.gradients.exponents, "position": loop.position, "trackers": loop.trackers.known}
@@ -158,46 +158,46 @@ role = Role(starts_first)
 
 
 @contextmanager
-def aside(final: Path) -> Iterator[Path]:
+def atomic_folder(final: Path) -> Iterator[Path]:
     """Yield a temporary folder to write in, and rename it to `final` when it is complete.
 
     It is made outside of the checkpoint folder, where a starting script looks for its latest checkpoint.
     """
     final.parent.mkdir(parents=True, exist_ok=True)
-    place = run_folder()
-    if place is None or not place.is_dir() or place.stat().st_dev != final.parent.stat().st_dev:
-        place = final.parent
-    with tempfile.TemporaryDirectory(prefix=f".{final.name}-", dir=place, ignore_cleanup_errors=True) as aside:
-        folder = Path(aside, final.name)
+    parent = run_folder()
+    if parent is None or not parent.is_dir() or parent.stat().st_dev != final.parent.stat().st_dev:
+        parent = final.parent
+    with tempfile.TemporaryDirectory(prefix=f".{final.name}-", dir=parent, ignore_cleanup_errors=True) as temporary:
+        folder = Path(temporary, final.name)
         folder.mkdir()  # with the permissions that the script wants, unlike the folder around it
         yield folder
         folder.replace(final)
 
 
-def held(job: Job | None, seed: int | None) -> Job:
-    """The given job; or a new one, which all workers end together when their scripts end, or earlier by `release`."""
-    global _held
+def hold_job(job: Job | None, seed: int | None) -> Job:
+    """The given job; or a new one, which all workers end together when their scripts end, or by `release_job`."""
+    global _held_job
     if job is None:
-        job = _held = join(seed)
+        job = _held_job = join(seed)
         job.__enter__()
-        atexit.unregister(_end)
-        atexit.register(_end)
+        atexit.unregister(_release_at_exit)
+        atexit.register(_release_at_exit)
     return job
 
 
-def release(job: Job) -> None:
-    global _held
-    if job is _held:
-        _held = None
+def release_job(job: Job) -> None:
+    global _held_job
+    if job is _held_job:
+        _held_job = None
         error = getattr(sys, "last_value", None)  # the error that ended the script, if any
         job.__exit__(type(error) if error else None, error, None)
 
 
-def _end() -> None:
-    if _held is None:
+def _release_at_exit() -> None:
+    if _held_job is None:
         return
     try:
-        release(_held)
+        release_job(_held_job)
         leave_job()  # which has just been registered, too late for this exit
     except BaseException as late:
         exit_report.exit_with(late)  # Python drops errors that are raised at its exit
@@ -212,7 +212,7 @@ _numbers = itertools.count(1)
 
 
 @contextmanager
-def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterator[bool]:
+def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterator[bool]:
     """Let one process do the block, and the others wait until it is done; then they enter it, too.
 
     Every worker must call this equally often. Yields whether the work is still to be done, such as a download; with
@@ -227,18 +227,18 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
     if run is None:
         yield True
         return
-    place = run / FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
-    place.parent.mkdir(exist_ok=True)
+    lock_path = run / FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
+    lock_path.parent.mkdir(exist_ok=True)
     if arrival.is_spare():  # it is sealed, and could not do the work for the others
         arrival.wait_for_first_step()
     deadline = Deadline(patience_s)
-    with place.open("a") as file:
-        while not _locked(file.fileno()):
+    with lock_path.open("a") as file:
+        while not _try_lock(file.fileno()):
             if deadline.passed():
                 text = f"another process still prepares data after {patience_s:g} s; prepare it before the job starts"
                 raise DeadlineExceeded(text)
             time.sleep(LOOK_S)
-        if not place.stat().st_size:
+        if not lock_path.stat().st_size:
             with role.alone(as_main=True):  # scripts expect the first one to be the main one: `download=is_main`
                 yield True
             file.write("done\n")
@@ -246,7 +246,7 @@ def once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) -> Iterato
     yield False
 
 
-def _locked(file: int) -> bool:
+def _try_lock(file: int) -> bool:
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -255,13 +255,13 @@ def _locked(file: int) -> bool:
 
 
 @contextmanager
-def first(_: Any, local: bool = True, desc: str = "") -> Iterator[None]:
+def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[None]:
     """See `PartialState.main_process_first` and `TrainingArguments.main_process_first`."""
-    with once(everywhere=not local):
+    with prepare_once(everywhere=not local):
         yield
 
 
-def tell(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
+def replace_roles(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
     """Let a framework's class tell a script that this process logs and writes, or not.
 
     Every worker computes whole batches alone, and gathers nothing. So to a script each looks like the only process,
@@ -274,11 +274,11 @@ def tell(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
         setattr(kind, name, method)
 
 
-tell(
+replace_roles(
     PartialState,
     ("is_main_process", "is_local_main_process", "is_last_process"),
-    local_main_process_first=first,
-    main_process_first=lambda state: first(state, local=False),
+    local_main_process_first=main_process_first,
+    main_process_first=lambda state: main_process_first(state, local=False),
     wait_for_everyone=lambda _: role.meet(),
 )
 
@@ -290,43 +290,50 @@ def check_releases(package: str, kinds: Collection[type], new: Collection[str] =
     methods, which the framework lacks.
     """
     version = metadata.version(package)
-    wanted = _wanted(package)
+    wanted = _tested_releases(package)
     if wanted is None or wanted.specifier.contains(version, prereleases=True):
         return
-    for problem in (one for kind in kinds for one in _problems(kind, new)):
-        raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{wanted}'")
+    for kind in kinds:
+        for problem in _problems(kind, new):
+            raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{wanted}'")
     if starts_first():
         sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {wanted} is\n")
 
 
-def _wanted(package: str) -> Requirement | None:
+def _tested_releases(package: str) -> Requirement | None:
     """The requirement of our extra with the package's name; None if this package's metadata is missing."""
     try:
         lines = metadata.requires("elaswave") or ()
     except metadata.PackageNotFoundError:
         return None
-    for one in map(Requirement, lines):
-        if one.name == package and one.marker is not None and one.marker.evaluate({"extra": package}):
-            one.marker = None
-            return one
+    for requirement in map(Requirement, lines):
+        if (
+            requirement.name == package
+            and requirement.marker is not None
+            and requirement.marker.evaluate({"extra": package})
+        ):
+            requirement.marker = None
+            return requirement
     return None
 
 
 def _problems(kind: type, new: Collection[str]) -> Iterator[str]:
     """Which methods of the framework are missing, or are called in another way than ours expect."""
-    own = [one for one in kind.__mro__ if one.__module__.startswith("elaswave.")]
-    theirs = [one for one in kind.__mro__ if one not in own]
-    for method in (one for part in own for one in vars(part).values() if inspect.isfunction(one)):
+    our_bases = [base for base in kind.__mro__ if base.__module__.startswith("elaswave.")]
+    their_bases = [base for base in kind.__mro__ if base not in our_bases]
+    attributes = [attribute for base in our_bases for attribute in vars(base).values()]
+    for method in filter(inspect.isfunction, attributes):
         name = method.__name__
         if name in new or name.startswith("__") or name == "<lambda>":
             continue
-        base = next((vars(one)[name] for one in theirs if name in vars(one)), None)
-        if base is None:
+        replaced = next((vars(base)[name] for base in their_bases if name in vars(base)), None)
+        if replaced is None:
             yield f"has no {kind.__name__}.{name}"
             continue
-        known = inspect.signature(base).parameters
-        needed = [one for one in inspect.signature(method).parameters.values() if one.default is Parameter.empty]
-        by_name = {one.name for one in needed if one.kind is Parameter.KEYWORD_ONLY}
-        by_place = [one for one in needed if one.kind is Parameter.POSITIONAL_OR_KEYWORD]
-        if by_name - known.keys() or len(by_place) > len(known):
+        passed = inspect.signature(replaced).parameters
+        parameters = inspect.signature(method).parameters.values()
+        needed = [parameter for parameter in parameters if parameter.default is Parameter.empty]
+        by_name = {parameter.name for parameter in needed if parameter.kind is Parameter.KEYWORD_ONLY}
+        by_position = [parameter for parameter in needed if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD]
+        if by_name - passed.keys() or len(by_position) > len(passed):
             yield f"calls {kind.__name__}.{name} in another way"

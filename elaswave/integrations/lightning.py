@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import Batchwise, Loader
+from elaswave.integrations.batchwise import BatchwiseTraining, Loader
 from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_trainer import TrainerStrategy, device_of, seed_of_lightning
 from elaswave.job import Job
@@ -27,7 +27,7 @@ __all__ = ["FabricStrategy", "TrainerStrategy"]
 launched.hide()  # before a script makes a Trainer
 
 NAME = "elaswave"
-PLACE = "elaswave"  # position of the training in a checkpoint
+POSITION_KEY = "elaswave"  # position of the training in a checkpoint
 
 
 class FabricStrategy(SingleDeviceStrategy):
@@ -41,10 +41,10 @@ class FabricStrategy(SingleDeviceStrategy):
     def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
         launched.check()
         super().__init__(**more)
-        self.job = launched.held(job, seed_of_lightning())
-        self.__training = Batchwise(self.job, accumulate, "fabric.backward")
-        self.__is_asked = False
-        self.__training.skips = lambda: self.__is_asked
+        self.job = launched.hold_job(job, seed_of_lightning())
+        self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
+        self.__was_optimizer_called = False
+        self.__training.was_step_skipped = lambda: self.__was_optimizer_called
         role.follow(self.job, self.__update_role)
         self.__update_role()
 
@@ -62,7 +62,7 @@ class FabricStrategy(SingleDeviceStrategy):
     @property
     def is_whole(self) -> bool:
         """Whether the last `backward` has completed a step; otherwise clipping and optimizers do nothing."""
-        return self.__training.whole
+        return self.__training.is_step_complete
 
     @property
     def root_device(self) -> torch.device:
@@ -81,10 +81,10 @@ class FabricStrategy(SingleDeviceStrategy):
             kind = type(scheduler)
             training = self.__training
 
-            def step(it: Any, *args: Any, **more: Any) -> None:
+            def step(instance: Any, *args: Any, **more: Any) -> None:
                 """Step once per step, however many batches this worker computes."""
-                if training.whole:
-                    kind.step(it, *args, **more)
+                if training.is_step_complete:
+                    kind.step(instance, *args, **more)
 
             scheduler.__class__ = type(kind.__name__, (kind,), {"__module__": kind.__module__, "step": step})
         return module, optimizers, scheduler
@@ -98,8 +98,8 @@ class FabricStrategy(SingleDeviceStrategy):
 
     def backward(self, tensor: torch.Tensor, module: Any, *args: Any, **more: Any) -> None:
         super().backward(tensor, module, *args, **more)
-        self.__training.done(tensor)
-        self.__is_asked = False
+        self.__training.after_backward(tensor)
+        self.__was_optimizer_called = False
         self.__update_role()
 
     def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
@@ -111,30 +111,30 @@ class FabricStrategy(SingleDeviceStrategy):
         return super().all_reduce(tensor, *args, **more)
 
     def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
-        return super().clip_gradients_norm(*args, **more) if self.__training.whole else None
+        return super().clip_gradients_norm(*args, **more) if self.__training.is_step_complete else None
 
     def clip_gradients_value(self, *args: Any, **more: Any) -> Any:
-        return super().clip_gradients_value(*args, **more) if self.__training.whole else None
+        return super().clip_gradients_value(*args, **more) if self.__training.is_step_complete else None
 
     def optimizer_step(self, optimizer: Any, **more: Any) -> Any:
-        self.__is_asked = self.__training.whole
-        return super().optimizer_step(optimizer, **more) if self.__training.whole else None
+        self.__was_optimizer_called = self.__training.is_step_complete
+        return super().optimizer_step(optimizer, **more) if self.__training.is_step_complete else None
 
     def save_checkpoint(self, path: Any, state: dict[str, Any], *args: Any, **more: Any) -> None:
-        super().save_checkpoint(path, {**state, PLACE: self.__training.state()}, *args, **more)
+        super().save_checkpoint(path, {**state, POSITION_KEY: self.__training.state()}, *args, **more)
 
     def load_checkpoint(self, *args: Any, **more: Any) -> dict[str, Any]:
-        found = super().load_checkpoint(*args, **more)
-        if (place := found.pop(PLACE, None)) is not None and not self.job.member.is_in_job:
-            self.__training.go_on(place)
-        return found
+        checkpoint = super().load_checkpoint(*args, **more)
+        if (position := checkpoint.pop(POSITION_KEY, None)) is not None and not self.job.member.is_in_job:
+            self.__training.resume(position)
+        return checkpoint
 
 
 StrategyRegistry.register(NAME, TrainerStrategy, "goes on when workers are lost", override=True)
 STRATEGY_REGISTRY.register(NAME, FabricStrategy, "goes on when workers are lost", override=True)
 
 
-def chosen(strategy: Any) -> Any:
+def elastic_strategy(strategy: Any) -> Any:
     """The strategy for a script that doesn't import elaswave: the elastic one in place of those that it can replace."""
     if strategy == NAME or isinstance(strategy, TrainerStrategy | FabricStrategy):
         return strategy
@@ -147,9 +147,9 @@ def chosen(strategy: Any) -> Any:
 
 def refuse_fsdp(strategy: Any) -> None:
     """Refuse Lightning's own strategies for sharded models, which would wait for processes of their own."""
-    known = [strategy] if isinstance(strategy, str) else [one.__name__ for one in type(strategy).__mro__]
-    if any(word in name.lower() for name in known for word in ("fsdp", "modelparallel", "model_parallel")):
-        raise ConfigError("strategy", known[0], launched.NO_FSDP)
+    names = [strategy] if isinstance(strategy, str) else [base.__name__ for base in type(strategy).__mro__]
+    if any(word in name.lower() for name in names for word in ("fsdp", "modelparallel", "model_parallel")):
+        raise ConfigError("strategy", names[0], launched.NO_FSDP)
 
 
 def devices_here(devices: Any, nodes: int) -> Any:
@@ -162,19 +162,19 @@ def devices_here(devices: Any, nodes: int) -> Any:
     raise ConfigError("devices", devices, f"{why}, and leave num_nodes out" if nodes > 1 else why)
 
 
-def _connect(connector: Any, kind: type) -> None:
+def _adapt_connector(connector: Any, kind: type) -> None:
     """Adapt the arguments of a Trainer or Fabric: Lightning refuses more devices than one worker sees."""
-    begin: Callable[..., None] = connector.__init__
+    plain_init: Callable[..., None] = connector.__init__
 
-    @wraps(begin)
+    @wraps(plain_init)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
         if launched.in_job() or launched.unedited:
             refuse_fsdp(strategy)
-            strategy = chosen(strategy) if launched.unedited else strategy
+            strategy = elastic_strategy(strategy) if launched.unedited else strategy
             if strategy == NAME or isinstance(strategy, kind):
                 devices = devices_here(devices, num_nodes)
                 num_nodes = 1
-        begin(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
+        plain_init(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
 
     connector.__init__ = init
 
@@ -183,12 +183,12 @@ def _connect(connector: Any, kind: type) -> None:
 def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
     """See `Fabric.rank_zero_first`, which would let all workers begin at once, as each looks like the only one."""
     is_elastic = isinstance(fabric.strategy, FabricStrategy)
-    with launched.once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
+    with launched.prepare_once(everywhere=not local) if is_elastic else _rank_zero_first(fabric, local):
         yield
 
 
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
-launched.check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open", "evaluate"))
-_connect(accelerator_connector._AcceleratorConnector, TrainerStrategy)
-_connect(fabric_connector._Connector, FabricStrategy)
+launched.check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open_step", "evaluate"))
+_adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
+_adapt_connector(fabric_connector._Connector, FabricStrategy)

@@ -32,8 +32,8 @@ from elaswave.engines.loop import reports
 from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import PLAIN, Outputs, called_by
-from elaswave.integrations.launched import once, role
+from elaswave.integrations.batchwise import PLAIN, SharedOutputs, callable_modules
+from elaswave.integrations.launched import role
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import VARIABLE
 from elaswave.script.data.batches import batches_of
@@ -41,15 +41,17 @@ from elaswave.script.data.streams import NONE
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
 
-CALLBACKS: dict[type, str] = {  # not elastic, and what to do
+REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.GradientAccumulationScheduler: "use Trainer(accumulate_grad_batches=...)",
     callbacks.StochasticWeightAveraging: "keep torch.optim.swa_utils.AveragedModel in the module, and update it behind "
     "a step",
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
-KNOWN = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint that the job keeps by itself
-KEPT = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
+KEPT_BY_JOB = frozenset(
+    {"loops", "optimizer_states", "lr_schedulers"}
+)  # parts of a checkpoint that the job keeps by itself
+KEPT_WEIGHT = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
 SEED = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
 
@@ -64,8 +66,8 @@ def seed_of_lightning() -> int | None:
 
 
 def refuse(trainer: Any, module: Any) -> None:
-    for kind, why in CALLBACKS.items():
-        if any(isinstance(one, kind) for one in trainer.callbacks):
+    for kind, why in REFUSED_CALLBACKS.items():
+        if any(isinstance(callback, kind) for callback in trainer.callbacks):
             raise ConfigError("Trainer(callbacks=...)", kind.__name__, why)
     if not module.automatic_optimization:
         why = "a step is made by the Trainer; for several optimizers write the loop yourself, see docs/loop.md"
@@ -101,18 +103,18 @@ def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
 class Progress:
     """Position of a Trainer as an object with a state: its counters, and what its checkpoints have of other objects.
 
-    `inside`: the Trainer asks for the next step; before it runs, there is no state to share.
+    `is_running`: the Trainer asks for the next step; before it runs, there is no state to share.
     """
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self.inside = False
+        self.is_running = False
         self._loops = dict[str, Any]()
         self._left_out = set[str]()
         self._loaded: dict[str, Any] = {"inside": False}
 
     def state_dict(self) -> dict[str, Any]:
-        if not self.inside:
+        if not self.is_running:
             return self._loaded  # a worker that has resumed passes it on, before its Trainer runs
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
@@ -124,27 +126,27 @@ class Progress:
             return
         self._loaded = dict(state)
         self._loops = dict(state["loops"])
-        _begin_anew(self._trainer.fit_loop)  # it may have loaded an older checkpoint
+        _clear_restart_flags(self._trainer.fit_loop)  # it may have loaded an older checkpoint
         epochs = self._trainer.fit_loop.epoch_progress
         done = self._loops["epoch_progress"]["current"]["processed"]
         for part in (epochs.total, epochs.current):
             part.ready = part.started = part.processed = part.completed = done
         if "checkpoint" in state:
             self._load(state["checkpoint"])
-        for callback, known in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state
-            if known:
-                callback.load_state_dict(known)
+        for callback, saved in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state
+            if saved:
+                callback.load_state_dict(saved)
 
     def _checkpoint(self) -> dict[str, Any]:
         """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
-        found = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        kept = {_place_of(one): name for name, one in self._trainer.lightning_module.state_dict().items()}
+        checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        kept = {_memory_of(weight): name for name, weight in self._trainer.lightning_module.state_dict().items()}
 
         def shortened(value: Any) -> Any:
-            is_kept = isinstance(value, torch.Tensor) and value.numel() and _place_of(value) in kept
-            return {KEPT: kept[_place_of(value)]} if is_kept else value
+            is_kept = isinstance(value, torch.Tensor) and value.numel() and _memory_of(value) in kept
+            return {KEPT_WEIGHT: kept[_memory_of(value)]} if is_kept else value
 
-        parts = {name: tree_map(shortened, value) for name, value in found.items() if name not in KNOWN}
+        parts = {name: tree_map(shortened, value) for name, value in checkpoint.items() if name not in KEPT_BY_JOB}
         return {name: value for name, value in parts.items() if self._can_send(name, value)}
 
     def _can_send(self, name: str, value: Any) -> bool:
@@ -163,12 +165,12 @@ class Progress:
         """Restore module, data module and callbacks from `_checkpoint` of another Trainer, as from a file."""
         connector = self._trainer._checkpoint_connector
         weights = self._trainer.lightning_module.state_dict()
-        whole = tree_map(
-            lambda value: weights[value[KEPT]].clone() if isinstance(value, dict) else value,
+        with_weights = tree_map(
+            lambda value: weights[value[KEPT_WEIGHT]].clone() if isinstance(value, dict) else value,
             dict(checkpoint),
-            is_leaf=lambda value: isinstance(value, dict) and KEPT in value,
+            is_leaf=lambda value: isinstance(value, dict) and KEPT_WEIGHT in value,
         )
-        connector._loaded_checkpoint = connector.dump_checkpoint(weights_only=False) | whole
+        connector._loaded_checkpoint = connector.dump_checkpoint(weights_only=False) | with_weights
         connector.restore_model()
         connector.restore_datamodule()
         connector.restore_callbacks()
@@ -177,13 +179,13 @@ class Progress:
     def compare(self, job: Job) -> None:
         """Check that all workers have the same weights in callbacks and hooks, such as averaged ones."""
         leaves, _ = tree_flatten_with_path(self._checkpoint())
-        weights = {keystr(path): one for path, one in leaves if isinstance(one, torch.Tensor) and one.numel() > 1}
+        weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:
             return
         if loop_of(job).behind:
             job.on_main(dict)  # its weights are untrained
             return
-        digests = {name: f"{digest_of_all({name: flat(one.float())}):016x}" for name, one in weights.items()}
+        digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
         for name, digest in job.on_main(lambda: digests).items():
             if digests.get(name) != digest:
                 why = "change it only by values that are the same on all, not by single batches"
@@ -197,20 +199,20 @@ class Progress:
         self._loaded = {"inside": False}
         if loops:
             fit.load_state_dict(loops)
-            _begin_anew(fit)
+            _clear_restart_flags(fit)
             fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
 
 
-def _place_of(tensor: torch.Tensor) -> tuple[Any, ...]:
+def _memory_of(tensor: torch.Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
-def _begin_anew(loop: Any) -> None:
+def _clear_restart_flags(loop: Any) -> None:
     """Clear restart flags: the counters are exact, and a restart from a checkpoint would skip or repeat something."""
     loop._restarting = loop._loaded_from_state_dict = loop._resuming_from_checkpoint = False
     for part in vars(loop).values():
         if hasattr(part, "_resuming_from_checkpoint"):
-            _begin_anew(part)
+            _clear_restart_flags(part)
 
 
 class TrainerStrategy(SingleDeviceStrategy):
@@ -220,16 +222,16 @@ class TrainerStrategy(SingleDeviceStrategy):
         launched.check()
         super().__init__(**more)
         self.job: Any = job
-        self.__is_own = job is None
+        self.__owns_job = job is None
         self.accumulate = self.workers = 1
         self.__error: BaseException | None = None
-        self.__at_sigterm: Any = None
+        self.__sigterm_handler: Any = None
         self.__step: Any = None
         self.__batches: Iterator[Any] = iter(())
-        self.__other = NONE
-        self.__is_fresh = False
-        self.__outputs: Outputs | None = None
-        self.__how: dict[str, Any] = {}
+        self.__further_batch = NONE
+        self.__is_first_pass = False
+        self.__outputs: SharedOutputs | None = None
+        self.__log_arguments: dict[str, Any] = {}
         role.meet()
         self.__update_role()
 
@@ -238,7 +240,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         return self.lightning_module.trainer
 
     @property
-    def __fits(self) -> bool:
+    def __is_fitting(self) -> bool:
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     def __update_role(self) -> None:
@@ -265,14 +267,14 @@ class TrainerStrategy(SingleDeviceStrategy):
         super().setup_environment()
         self.trainer._data_connector.prepare_data = self.__prepare_data
         self.trainer._logger_connector.log_eval_end_metrics = self.__log_results
-        if not self.__fits:
+        if not self.__is_fitting:
             return
         refuse(self.trainer, self.lightning_module)
-        if self.__is_own:
+        if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
             self.job.__enter__()
         role.follow(self.job, self.__take_over)
-        self.__at_sigterm = signal.getsignal(signal.SIGTERM)
+        self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
         self.accumulate = self.trainer.accumulate_grad_batches
         self.trainer.accumulate_grad_batches = 1
         self.workers = launched.workers()
@@ -283,10 +285,12 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __prepare_data(self) -> None:
         """Replaces the Trainer's call of `prepare_data`: one process of a machine does it, or one of all."""
         connector = self.trainer._data_connector
-        known = (self.lightning_module, self.trainer.datamodule)
-        with once(everywhere=not any(getattr(one, "prepare_data_per_node", False) for one in known)) as is_first:
+        modules = (self.lightning_module, self.trainer.datamodule)
+        is_per_node = any(getattr(module, "prepare_data_per_node", False) for module in modules)
+        with launched.prepare_once(everywhere=not is_per_node) as is_first:
             if is_first:
-                self.local_rank, before = 0, self.local_rank
+                before = self.local_rank
+                self.local_rank = 0
                 type(connector).prepare_data(connector)
                 self.local_rank = before
 
@@ -301,7 +305,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         """A run keeps the size of its steps, on which schedules depend that the module makes here."""
         loops = trainer._checkpoint_connector._loaded_checkpoint.get("loops", {})
         states = loops.get("fit_loop", {}).get("state_dict", {}).get("combined_loader", ())
-        for saved in (one for one in states if "workers" in one):
+        for saved in (state for state in states if "workers" in state):
             self.workers = saved["workers"]
             if runs := saved.get("trackers"):
                 loop_of(self.job).trackers.resume(runs, logs=role.is_main())
@@ -311,8 +315,10 @@ class TrainerStrategy(SingleDeviceStrategy):
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
         role.meet()
-        if name == "run-stage" and self.__fits:
-            signal.signal(signal.SIGTERM, self.__at_sigterm)  # the job handles it: this worker leaves after the step
+        if name == "run-stage" and self.__is_fitting:
+            signal.signal(
+                signal.SIGTERM, self.__sigterm_handler
+            )  # the job handles it: this worker leaves after the step
             self.__begin()
 
     def __begin(self) -> None:
@@ -320,7 +326,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         trainer = self.trainer
         fit = self.trainer.fit_loop
         job = self.job
-        saved = [one for one in fit._combined_loader_states_to_load if "exponents" in one]
+        saved = [state for state in fit._combined_loader_states_to_load if "exponents" in state]
         fit.setup_data()
         if fit._combined_loader is None:
             return
@@ -332,7 +338,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         schedulers = [config.scheduler for config in self.lr_scheduler_configs]
         scaler = getattr(self.precision_plugin, "scaler", None)
         job.keep(self.lightning_module, *self.optimizers, *schedulers, progress, *([scaler] if scaler else []))
-        epoch = self.__go_on(saved[0], loaders[0].loader) if saved else None
+        epoch = self.__resume(saved[0], loaders[0].loader) if saved else None
         limits = [trainer.max_steps] if trainer.max_steps >= 0 else []
         limits += [fit.max_epochs * fit.max_batches] if (fit.max_epochs or -1) >= 0 else []
         per_step = self.accumulate * self.workers
@@ -350,7 +356,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         loaders[0].begin(steps, progress)
         self.__update_role()
 
-    def __go_on(self, saved: dict[str, Any], loader: DataLoader) -> int | None:
+    def __resume(self, saved: dict[str, Any], loader: DataLoader) -> int | None:
         """Continue after the last batch of a checkpoint; see `Job.go_on`."""
         if (before := saved.get("accumulate", self.accumulate)) != self.accumulate:
             why = f"the checkpoint was saved with {before}, and a run keeps the size of its steps"
@@ -369,26 +375,26 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def teardown(self) -> None:
         super().teardown()
-        if not self.__fits or self.job is None:
+        if not self.__is_fitting or self.job is None:
             return
         self.trainer.accumulate_grad_batches = self.accumulate
         self.local_rank = 0
         self.lightning_module.__dict__.pop("log", None)
         error = self.__error
         self.__error = None
-        if self.__is_own:
+        if self.__owns_job:
             self.job.__exit__(type(error) if error else None, error, None)
 
     def process_dataloader(self, dataloader: Any) -> Any:
-        if self.__fits and self.trainer.training:
-            return Steps(self, dataloader)
-        can_share = self.__fits and isinstance(dataloader, DataLoader) and has_len(dataloader)
-        return shared_out(self, dataloader) if can_share else dataloader
+        if self.__is_fitting and self.trainer.training:
+            return StepLoader(self, dataloader)
+        can_share = self.__is_fitting and isinstance(dataloader, DataLoader) and has_len(dataloader)
+        return shared_loader(self, dataloader) if can_share else dataloader
 
-    def open(self, step: Step) -> Any:
+    def open_step(self, step: Step) -> Any:
         """Start a step, and return the first batch that this worker has in it."""
         self.__step = step
-        self.__is_fresh = True
+        self.__is_first_pass = True
         batch = self.__enter(step)
         self.__update_role()
         return batch
@@ -405,36 +411,40 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def evaluate(self, batches: Iterator[Any]) -> Iterator[Any]:
         """All batches of a validation; every worker computes some of the forward passes."""
-        together = not self.trainer.sanity_checking  # a new worker does the sanity check alone
-        self.__outputs = Outputs(self.job, called_by(self.lightning_module), self.__move, together=together)
-        return self.__outputs.through(batches)
+        all_take_part = not self.trainer.sanity_checking  # a new worker does the sanity check alone
+        self.__outputs = SharedOutputs(
+            self.job, callable_modules(self.lightning_module), self.__move, all_take_part=all_take_part
+        )
+        return self.__outputs.iterate(batches)
 
     def validation_step(self, batch: Any, *args: Any, **more: Any) -> Any:
-        with nullcontext() if self.__outputs is None else self.__outputs.of(batch):
+        with nullcontext() if self.__outputs is None else self.__outputs.for_batch(batch):
             return super().validation_step(batch, *args, **more)
 
     def training_step(self, *args: Any, **more: Any) -> Any:
-        return super().training_step(*(args if self.__other is NONE else (self.__other, *args[1:])), **more)
+        return super().training_step(
+            *(args if self.__further_batch is NONE else (self.__further_batch, *args[1:])), **more
+        )
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
         """Call the closure, which computes one batch, for each batch that this worker has in the step."""
         step = self.__step
 
-        def whole() -> torch.Tensor:
-            self.__other = NONE if self.__is_fresh else self.__move(self.__enter(step))
-            self.__is_fresh = False
+        def compute_all_batches() -> torch.Tensor:
+            self.__further_batch = NONE if self.__is_first_pass else self.__move(self.__enter(step))
+            self.__is_first_pass = False
             while True:
                 if (loss := closure()) is not None:
                     step.log(loss=loss)
                 if (batch := next(self.__batches, NONE)) is NONE:
                     break
-                self.__other = self.__move(batch)
-            self.__other = NONE
+                self.__further_batch = self.__move(batch)
+            self.__further_batch = NONE
             self.__update_role()
             self.__log_means(step)
             return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)
 
-        return super().optimizer_step(optimizer, whole, model, **more)
+        return super().optimizer_step(optimizer, compute_all_batches, model, **more)
 
     def __log(self, name: str, value: Any, *args: Any, **more: Any) -> None:
         """Replaces the module's `log`: numbers of a training step become means over the step."""
@@ -442,14 +452,14 @@ class TrainerStrategy(SingleDeviceStrategy):
         if module._current_fx_name != "training_step" or hasattr(value, "compute"):
             type(module).log(module, name, value, *args, **more)
             return
-        self.__how[name] = args, more
+        self.__log_arguments[name] = args, more
         self.__step.log(**{name: torch.as_tensor(value)})
 
     def __log_means(self, step: Step) -> None:
         module = self.lightning_module
         before = module._current_fx_name
         module._current_fx_name = "training_step"
-        for name, (args, more) in sorted(self.__how.items()):
+        for name, (args, more) in sorted(self.__log_arguments.items()):
             if name in step.means:
                 type(module).log(module, name, step[name], *args, **more)
         module._current_fx_name = before
@@ -476,15 +486,15 @@ class TrainerStrategy(SingleDeviceStrategy):
             work()
 
 
-def shared_out(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
+def shared_loader(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
     """A validation loader whose batches the job's workers share; otherwise like the script's own."""
     kind = type(loader)
-    found = copy.copy(loader)
-    found.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda it: strategy.evaluate(kind.__iter__(it))})
-    return found
+    shared = copy.copy(loader)
+    shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda it: strategy.evaluate(kind.__iter__(it))})
+    return shared
 
 
-class Steps:
+class StepLoader:
     """The training loader that a Trainer sees: one batch of each step, epoch by epoch."""
 
     def __init__(self, strategy: TrainerStrategy, loader: DataLoader) -> None:
@@ -522,14 +532,14 @@ class Steps:
         if self._first is None:  # an epoch has ended
             self._compare()
         while True:
-            self._progress.inside = True
+            self._progress.is_running = True
             step = self._first or next(self._steps, None)
             self._first = None
             if step is None:
                 return
             self._progress.resume()
             done = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
-            yield self._strategy.open(step)
+            yield self._strategy.open_step(step)
             if step.ends_epoch or done == self._size:
                 return
 
@@ -544,7 +554,7 @@ class Steps:
 
     def state_dict(self) -> dict[str, Any]:
         sizes = {"workers": self._strategy.workers, "accumulate": self._strategy.accumulate}
-        return sizes | launched.place_in(self._strategy.job)
+        return sizes | launched.job_state(self._strategy.job)
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Does nothing: the strategy has read it before."""

@@ -88,7 +88,7 @@ class Role:
             self._answered = position
             with suppress(DeadlineExceeded):
                 if (stay := current_stay()) is not None:
-                    self._wait_behind_training(stay, position)
+                    self._wait_after_training(stay, position)
                 elif (loop := self._loop()) is not None:
                     self._wait_in_training(loop, position)
         is_main = self.is_main()
@@ -177,7 +177,7 @@ class Role:
             except PeerLost:
                 loop.crew.enter()
 
-    def _wait_behind_training(self, stay: Stay, position: bytes) -> None:
+    def _wait_after_training(self, stay: Stay, position: bytes) -> None:
         """No view is entered until the next training, so each worker finds the successor by itself."""
         mesh = stay.mesh
         deadline = Deadline(PATIENCE_SHARE * mesh.timeout_s)

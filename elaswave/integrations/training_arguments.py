@@ -26,4 +26,4 @@ def choose_device(args: Any) -> torch.device:
 
 _choose_device = TrainingArguments._setup_devices.func
 TrainingArguments._setup_devices.func = choose_device
-launched.tell(TrainingArguments, ("should_log", "should_save"), main_process_first=launched.first)
+launched.replace_roles(TrainingArguments, ("should_log", "should_save"), main_process_first=launched.main_process_first)

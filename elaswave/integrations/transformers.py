@@ -40,28 +40,29 @@ __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide()  # before a script makes its TrainingArguments
 
-GO_ON = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
-OWN = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
+HOW_TO_RESUME = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
+PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
 """Fields of the state that belong to one worker, or are created again."""
 SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
-TOKENS = "_total_train_tokens"  # attribute in which TRL's trainers count
-SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
+TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
+LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
 """Attributes from which the Trainer computes mean losses."""
 
 
-class Others:
+class OtherModules:
     """Modules in attributes of a Trainer, beside the one that it trains: TRL lets some reference models follow that."""
 
     def __init__(self, trainer: Any) -> None:
         trained = trainer.model, trainer.model_wrapped
-        found = {name: one for name, one in vars(trainer).items() if isinstance(one, torch.nn.Module)}
-        self._modules = {name: one for name, one in found.items() if not any(one is known for known in trained)}
-        self._before = {name: _digest(one) for name, one in self._modules.items()}
+        modules = {name: value for name, value in vars(trainer).items() if isinstance(value, torch.nn.Module)}
+        self._modules = {name: module for name, module in modules.items() if module not in trained}
+        self._first_digests = {name: _digest(module) for name, module in self._modules.items()}
 
     def state_dict(self) -> dict[str, Any]:
         """States of the modules that have changed; the others are as the script has made them."""
-        return {name: one.state_dict() for name, one in self._modules.items() if _digest(one) != self._before[name]}
+        changed = [name for name, module in self._modules.items() if _digest(module) != self._first_digests[name]]
+        return {name: self._modules[name].state_dict() for name in changed}
 
     def load_state_dict(self, states: Mapping[str, Any]) -> None:
         for name, state in states.items():
@@ -69,7 +70,7 @@ class Others:
 
 
 def _digest(module: torch.nn.Module) -> int:
-    return digest_of_all({name: flat(one).float() for name, one in module.state_dict().items()})
+    return digest_of_all({name: flat(tensor).float() for name, tensor in module.state_dict().items()})
 
 
 class Progress:
@@ -77,9 +78,9 @@ class Progress:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._others = Others(trainer)
+        self._others = OtherModules(trainer)
         self._sums = dict[str, Any]()
-        for name in (*SUMS, "_tr_loss"):  # from an earlier training
+        for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
             vars(trainer).pop(name, None)
 
     @property
@@ -90,12 +91,14 @@ class Progress:
     def state_dict(self) -> dict[str, Any]:
         """The state as text, as in the Trainer's own checkpoints, and that of other models."""
         trainer = self._trainer
-        known = {name: value for name, value in dataclasses.asdict(trainer.state).items() if name not in OWN}
-        sums = {name: getattr(trainer, name) for name in (*SUMS, TOKENS) if hasattr(trainer, name)}
+        fields = {
+            name: value for name, value in dataclasses.asdict(trainer.state).items() if name not in PER_WORKER_FIELDS
+        }
+        sums = {name: getattr(trainer, name) for name in (*LOSS_SUMS, TOKEN_COUNT) if hasattr(trainer, name)}
         if hasattr(trainer, "_tr_loss"):
             sums["_tr_loss"] = float(trainer._tr_loss)
-        state = {"state": known, "sums": sums, "flos": trainer.current_flos, "numbers": lists_of(trainer)}
-        state["callbacks"] = [one.state() for one in self._callbacks()]
+        state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
+        state["callbacks"] = [callback.state() for callback in self._callbacks()]
         state["output"] = [str(run_folder()), trainer.args.output_dir]
         return {"trainer": json.dumps(state), "others": self._others.state_dict()}
 
@@ -105,15 +108,15 @@ class Progress:
         self._others.load_state_dict(state.get("others", {}))
         for name, value in trainer["state"].items():
             setattr(self._trainer.state, name, value)
-        for one, known in zip(self._callbacks(), trainer["callbacks"], strict=True):
-            for name, value in known["attributes"].items():
-                setattr(one, name, value)
+        for callback, saved in zip(self._callbacks(), trainer["callbacks"], strict=True):
+            for name, value in saved["attributes"].items():
+                setattr(callback, name, value)
         self._trainer.current_flos = trainer["flos"]
         self._sums = trainer["sums"]
         run, folder = trainer.get("output", ("", ""))
         if run_folder() is not None and run == str(run_folder()) and Path(folder).is_dir():
             self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
-        lists_of(self._trainer).update(trainer.get("numbers", {}))
+        metric_lists(self._trainer).update(trainer.get("numbers", {}))
 
     def resume(self) -> None:
         """Restore the sums, when the first epoch of this worker begins."""
@@ -123,45 +126,47 @@ class Progress:
             setattr(self._trainer, name, torch.tensor(value) if name == "_tr_loss" else value)
 
     def _callbacks(self) -> list[Any]:
-        every = self._trainer.callback_handler.callbacks
-        return [one for one in every if isinstance(one, ExportableState) and not isinstance(one, TrainerControl)]
+        callbacks = self._trainer.callback_handler.callbacks
+        with_state = [callback for callback in callbacks if isinstance(callback, ExportableState)]
+        return [callback for callback in with_state if not isinstance(callback, TrainerControl)]
 
 
-def lists_of(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
+def metric_lists(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
     """Where TRL's trainers collect numbers until they log them; empty for others."""
-    is_trl = any(one.__module__.startswith("trl.") for one in type(trainer).__mro__)
+    is_trl = any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
     return getattr(trainer, "_metrics", {}).get(mode, {}) if is_trl else {}
 
 
-class Numbers:
-    """Numbers that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
+class StepMetrics:
+    """StepMetrics that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
 
     def __init__(self, trainer: Any, step: Step) -> None:
         self._trainer = trainer
         self._step = step
-        self._lists = lists_of(trainer)
+        self._lists = metric_lists(trainer)
         self._before = dict(self._lists)
-        self._tokens = getattr(trainer, TOKENS, None)
+        self._tokens = getattr(trainer, TOKEN_COUNT, None)
         self._lists.clear()
 
-    def batch(self) -> None:
-        own = {name: sum(one) / len(one) for name, one in self._lists.items() if one and name != "num_tokens"}
-        self._step.log(**{f"_{name}": value for name, value in own.items()})
+    def end_batch(self) -> None:
+        self._lists.pop("num_tokens", None)
+        means = {name: sum(values) / len(values) for name, values in self._lists.items() if values}
+        self._step.log(**{f"_{name}": value for name, value in means.items()})
         self._lists.clear()
         if self._tokens is not None:
-            self._step.log(_num_tokens=getattr(self._trainer, TOKENS) - self._tokens)
-            setattr(self._trainer, TOKENS, self._tokens)
+            self._step.log(_num_tokens=getattr(self._trainer, TOKEN_COUNT) - self._tokens)
+            setattr(self._trainer, TOKEN_COUNT, self._tokens)
 
-    def whole(self, known: Container[str]) -> None:
-        """The step is complete. `known`: names of other numbers that were logged."""
+    def end_step(self, other_names: Container[str]) -> None:
+        """The step is complete. `other_names`: names of other numbers that were logged."""
         self._lists.update(self._before)
         for name, value in self._step.means.items():
-            if name.startswith("_") and name not in known:
+            if name.startswith("_") and name not in other_names:
                 self._lists.setdefault(name[1:], []).append(value)
         if self._tokens is not None:
-            setattr(self._trainer, TOKENS, self._tokens + int(self._step.total("_num_tokens")))
+            setattr(self._trainer, TOKEN_COUNT, self._tokens + int(self._step.total("_num_tokens")))
         if self._lists:
-            seen = getattr(self._trainer, TOKENS, 0) or self._trainer.state.num_input_tokens_seen
+            seen = getattr(self._trainer, TOKEN_COUNT, 0) or self._trainer.state.num_input_tokens_seen
             self._lists["num_tokens"] = [seen]
 
 
@@ -183,7 +188,7 @@ class Scales(TrainerCallback, ExportableState):
         self._job: Job | None = None
 
     def state(self) -> dict[str, Any]:
-        return {"args": {}, "attributes": {name: one for name, one in vars(self).items() if name != "_job"}}
+        return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
 
     def follow(self, job: Job) -> None:
         """Start with the scales of a checkpoint, if there are any, and then use the job's."""
@@ -191,10 +196,10 @@ class Scales(TrainerCallback, ExportableState):
         if self.exponents and not job.member.is_in_job:  # later the job also keeps the models of earlier trainings
             loop_of(job).gradients.resume(self.exponents)
 
-    def note(self) -> None:
+    def update(self) -> None:
         """Called before a checkpoint is written."""
         if self._job is not None:
-            self.__dict__.update(launched.place_in(self._job))
+            self.__dict__.update(launched.job_state(self._job))
 
 
 def saved_scales(checkpoint: str | None) -> dict[str, Any]:
@@ -202,8 +207,8 @@ def saved_scales(checkpoint: str | None) -> dict[str, Any]:
     path = Path(checkpoint or "") / "trainer_state.json"
     if checkpoint is None or not path.is_file():
         return {}
-    known = json.loads(path.read_text()).get("stateful_callbacks", {})
-    return known.get(Scales.__name__, {}).get("attributes", {})
+    callbacks = json.loads(path.read_text()).get("stateful_callbacks", {})
+    return callbacks.get(Scales.__name__, {}).get("attributes", {})
 
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
@@ -225,14 +230,14 @@ REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
 """By training argument: whether a value is refused, and what to do instead."""
 
 
-def refuse(args: Any) -> None:
+def check_arguments(args: Any) -> None:
     """Refuse options that are not elastic."""
     launched.check()
-    for name, (asks, why) in REFUSED.items():
+    for name, (is_refused, why) in REFUSED.items():
         value = getattr(args, name, None)
-        if asks(value):
+        if is_refused(value):
             raise ConfigError(f"TrainingArguments.{name}", str(value), why)
-    if args.gradient_accumulation_steps % generated_for(args):
+    if args.gradient_accumulation_steps % batches_per_generation(args):
         why = "must divide gradient_accumulation_steps, as one worker computes all that it has generated; leave it out"
         raise ConfigError("TrainingArguments.steps_per_generation", args.steps_per_generation, why)
     launched.refuse_fsdp()
@@ -253,7 +258,7 @@ def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
                 callback.logging_dir = str(Path(output_dir, "runs", folder.name))
 
 
-def generated_for(args: Any) -> int:
+def batches_per_generation(args: Any) -> int:
     """For how many batches a trainer of TRL generates at once; 1 for other trainers."""
     return getattr(args, "steps_per_generation", None) or 1
 
@@ -277,21 +282,21 @@ class Elastic(_Other):
 
     def __init__(self, model: Any = None, args: Any = None, *rest: Any, job: Job | None = None, **more: Any) -> None:
         args = TrainingArguments("tmp_trainer") if args is None else args
-        refuse(args)
+        check_arguments(args)
         self.__job: Any = job
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
-        self.__given = job is not None
+        self.__has_given_job = job is not None
         self.__workers = launched.workers()
-        self.__step: Step | None = None
+        self.__first_step: Step | None = None
         self.__steps: Any = iter(())
-        self.__trains = False
+        self.__is_training = False
         role.meet()
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
 
     @property
     def __scales(self) -> Scales:
-        return next(one for one in self.callback_handler.callbacks if isinstance(one, Scales))
+        return next(callback for callback in self.callback_handler.callbacks if isinstance(callback, Scales))
 
     # -- main worker -------------------------------------------------------------------------------------------
 
@@ -310,16 +315,18 @@ class Elastic(_Other):
         openings.answered(True)
         set_verbosity(self.args.get_process_log_level())
         handler = self.callback_handler
-        every = self.callback_handler.callbacks
-        handler.callbacks = [callback for callback in every if type(callback).__module__.startswith("transformers.")]
+        all_callbacks = self.callback_handler.callbacks
+        handler.callbacks = [
+            callback for callback in all_callbacks if type(callback).__module__.startswith("transformers.")
+        ]
         for callback in handler.callbacks:
             if getattr(callback, "_initialized", False):  # without a run, as this was not the main worker
                 callback._initialized = False
         try:
-            if self.__trains:
+            if self.__is_training:
                 handler.call_event("on_train_begin", self.args, self.state, self.control)
         finally:
-            handler.callbacks = every
+            handler.callbacks = all_callbacks
 
     def log(self, *args: Any, **more: Any) -> None:
         """See transformers. If the main worker is lost before it has logged this, its successor does."""
@@ -332,18 +339,18 @@ class Elastic(_Other):
 
     def train(self, *args: Any, **more: Any) -> Any:
         """See transformers. Every worker calls this equally often."""
-        if not self.__given:
+        if not self.__has_given_job:
             self.job = self.__job = launched.join(self.args.seed)
         role.follow(self.__job, self.__take_over)
-        with nullcontext() if self.__given else self.__job:
-            self.__trains = True
+        with nullcontext() if self.__has_given_job else self.__job:
+            self.__is_training = True
             try:
-                found = super().train(*args, **more)
+                output = super().train(*args, **more)
             finally:
-                self.__trains = False
+                self.__is_training = False
             launched.check_joined(self.__job, "transformers", "Trainer")
             self.__steps = iter(())  # ends the loop, as the job may have further ones
-            return found
+            return output
 
     def hyperparameter_search(self, *_: Any, **__: Any) -> Any:
         """Not elastic: trials have different lengths."""
@@ -362,18 +369,18 @@ class Elastic(_Other):
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
         self.__loader = dataloader
-        whole = copy.copy(args)
-        whole.gradient_accumulation_steps = self.__batches_per_step
-        return super().set_initial_training_values(whole, dataloader)
+        job_args = copy.copy(args)
+        job_args.gradient_accumulation_steps = self.__batches_per_step
+        return super().set_initial_training_values(job_args, dataloader)
 
     @property
     def __batches_per_step(self) -> int:
-        return self.args.gradient_accumulation_steps * self.__workers // generated_for(self.args)
+        return self.args.gradient_accumulation_steps * self.__workers // batches_per_generation(self.args)
 
     def get_train_dataloader(self) -> Any:
         """See transformers. Where TRL repeats what it generates for, to return a part each time, it comes once."""
         loader = super().get_train_dataloader()
-        if (parts := generated_for(self.args)) > 1:
+        if (parts := batches_per_generation(self.args)) > 1:
             sampler = getattr(getattr(loader, "base_dataloader", loader).batch_sampler, "sampler", None)
             if sampler is None or getattr(sampler, "repeat_count", 0) != parts:
                 why = "needs a data set with a length, and a released TRL; set 1"
@@ -388,11 +395,11 @@ class Elastic(_Other):
         job = self.__job
         self.__progress = Progress(self)
         things = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
-        job.keep(*(one for one in things if one is not None))
+        job.keep(*(thing for thing in things if thing is not None))
         self.__scales.follow(job)
         if self.args.save_strategy != "no":
             job.on_stop(self.__save_at_stop)
-            job.member.checkpoints.script_advice = f"{GO_ON} the newest checkpoint in {self.args.output_dir}"
+            job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
         loader = getattr(self.__loader, "base_dataloader", self.__loader)
         sampler = getattr(loader.batch_sampler, "sampler", None)
         if isinstance(sampler, SeedableRandomSampler) and self.args.data_seed is None:
@@ -407,12 +414,12 @@ class Elastic(_Other):
             after=self.state.global_step if position is None else 0,
             epoch=epoch,
         )
-        self.__step = next(self.__steps, None)
+        self.__first_step = next(self.__steps, None)
         name_logs(self.callback_handler.callbacks, self.args.output_dir)
         self.__check_role()
         if not self.state.is_world_process_zero:  # callbacks open their files by these next
             self.state.is_world_process_zero = self.state.is_local_process_zero = openings.NotMain()
-        return epochs if self.__step is None else self.__step.epoch, 0
+        return epochs if self.__first_step is None else self.__first_step.epoch, 0
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
         return self.__prepared
@@ -431,15 +438,16 @@ class Elastic(_Other):
         **_: Any,
     ) -> None:
         """Run the rest of an epoch. The next step begins only when everything that follows the last one is done."""
-        norm = rate = None
+        norm = None
+        rate = None
 
         def log_save_evaluate() -> None:
             self._maybe_log_save_evaluate(
                 self._tr_loss, norm, model, trial, epoch, ignore_keys_for_eval, start_time, learning_rate=rate
             )
 
-        while (step := self.__step or next(self.__steps, None)) is not None:
-            self.__step = None
+        while (step := self.__first_step or next(self.__steps, None)) is not None:
+            self.__first_step = None
             self.__progress.resume()
             self.__check_role()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
@@ -460,10 +468,10 @@ class Elastic(_Other):
 
     def __compute(self, model: Any, step: Step) -> None:
         """Compute this worker's batches of a step. Each is weighted by its number of items, so the sum is the mean."""
-        self.current_gradient_accumulation_steps = parts = generated_for(self.args)
+        self.current_gradient_accumulation_steps = parts = batches_per_generation(self.args)
         self.accelerator.gradient_state._set_sync_gradients(True)
         seen = self.state.num_input_tokens_seen
-        numbers = Numbers(self, step)
+        numbers = StepMetrics(self, step)
         for inputs in step:
             items = self._get_num_items_in_batch([inputs], self.args.device)
             if items is not None:
@@ -476,9 +484,9 @@ class Elastic(_Other):
                 step.weigh(tokens)
             step.log(_flos=float(self.floating_point_ops(inputs)), loss=loss)
             step.log(_tokens=self.state.num_input_tokens_seen)
-            numbers.batch()
+            numbers.end_batch()
         self.state.num_input_tokens_seen = seen + int(step.total("_tokens"))
-        numbers.whole(known=("_tokens", "_flos"))
+        numbers.end_step(other_names=("_tokens", "_flos"))
         self.current_flos += step.total("_flos")
         loss = step["loss"]
         if self.args.logging_nan_inf_filter and not math.isfinite(loss):
@@ -514,16 +522,18 @@ class Elastic(_Other):
             return super().evaluation_loop(dataloader, *args, **more)
         replay = loop_of(self.__job).replay
         if replay.follows:
-            told = replay.decode(replay.take(Kind.EVALUATION))
+            recorded = replay.decode(replay.take(Kind.EVALUATION))
             replay.resume()
-            if told is not None:
-                *output, numbers = told
-                lists_of(self, "eval").update(numbers)
+            if recorded is not None:
+                *output, numbers = recorded
+                metric_lists(self, "eval").update(numbers)
                 return EvalLoopOutput(*output)
             return super().evaluation_loop(dataloader, *args, **more)
         with replay.unrecorded():
             output = self.__evaluate_together(dataloader, *args, **more)
-        replay.tell(Kind.EVALUATION, lambda: replay.encode([*output, dict(lists_of(self, "eval"))], PREDICTIONS_MAX))
+        replay.tell(
+            Kind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(self, "eval"))], PREDICTIONS_MAX)
+        )
         return output
 
     def __evaluate_together(self, dataloader: Any, *args: Any, **more: Any) -> Any:
@@ -531,22 +541,22 @@ class Elastic(_Other):
         process = self.preprocess_logits_for_metrics
         if isinstance(loader.dataset, IterableDataset):
             return super().evaluation_loop(dataloader, *args, **more)
-        found = deque[Any]()
+        predictions = deque[Any]()
         compute = self.prediction_step
 
         def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
             """The first call computes all batches, and processes logits before they are sent."""
-            numbers = lists_of(self, "eval")
-            if not found:
+            numbers = metric_lists(self, "eval")
+            if not predictions:
                 shared = self.__job.share(loader)
-                for own in shared:
-                    loss, logits, labels = compute(model, own, loss_only, ignore_keys=ignore_keys)
+                for batch in shared:
+                    loss, logits, labels = compute(model, batch, loss_only, ignore_keys=ignore_keys)
                     if process is not None and logits is not None:
                         logits = process(logits, labels)
                     shared.collect(((loss, logits, labels), dict(numbers)))
                     numbers.clear()
-                found.extend(shared.collected)
-            prediction, numbers_of_batch = found.popleft()
+                predictions.extend(shared.collected)
+            prediction, numbers_of_batch = predictions.popleft()
             for name, values in numbers_of_batch.items():
                 numbers.setdefault(name, []).extend(values)
             return prediction
@@ -564,7 +574,7 @@ class Elastic(_Other):
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         """The main worker writes for all; if it is lost meanwhile, the next one does."""
         self.store_flos()
-        self.__scales.note()
+        self.__scales.update()
 
         def save_checkpoint() -> dict[str, Any]:
             self.__check_role()
@@ -575,11 +585,11 @@ class Elastic(_Other):
 
     def __save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
-        self.__scales.note()
+        self.__scales.update()
         with role.alone(as_main=True):
             super()._save_checkpoint(self.model_wrapped, None)
         folder = f"{self.args.output_dir}/checkpoint-{self.state.global_step}"
-        return f"{GO_ON} {folder}"
+        return f"{HOW_TO_RESUME} {folder}"
 
 
 class Trainer(Elastic, transformers.Trainer):

@@ -18,7 +18,7 @@ from elaswave.config import load
 from elaswave.engines.layers.planner.plan import Choice
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import scenario_toml
-from elaswave.integrations.deepspeed.settings import Batch, words_of
+from elaswave.integrations.deepspeed.settings import Batch, overrides_for
 from elaswave.lab.bench.campaign import Conductor, random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.run.event_files import Follower
@@ -258,7 +258,7 @@ def test_universal_checkpoints_are_read_by_both(
 
 def test_a_pipeline_module_trains_here_there_and_here_again(warm: Starter, folder: Path, tmp_path: Path) -> None:
     """Its first and last layer share a weight, and are on different workers; nobody notices who took a step."""
-    words = words_of(tied_pipeline.SETTINGS, Batch(train_batch_size=8, micro_batch_size=2))
+    words = overrides_for(tied_pipeline.SETTINGS, Batch(train_batch_size=8, micro_batch_size=2))
     more = ["--model.name=support.tied_pipeline:model", "--model.sequence_length=8", "--training.steps=8"]
     config = config_toml(load(None, [*words, *more, "--parallelism.stages=2"]).model_dump(mode="json"))
 

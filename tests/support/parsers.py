@@ -25,7 +25,7 @@ from elaswave.core.carrier import read_row
 from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolError
 from elaswave.faults import checker, scenario
 from elaswave.integrations.deepspeed import settings as deepspeed
-from elaswave.integrations.deepspeed.settings import batch_of, words_of
+from elaswave.integrations.deepspeed.settings import batch_of, overrides_for
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import Kind, Link, pack
@@ -231,7 +231,7 @@ def names(data: bytes) -> None:
 def deepspeed_config(data: bytes) -> None:
     """What `--deepspeed` names, as settings of the trainer, and as those of a stock engine."""
     given = deepspeed.read(_file("ds_config.json", data))
-    for judge in (lambda: words_of(given, batch_of(given, 4)), lambda: deepspeed.check_engine(given)):
+    for judge in (lambda: overrides_for(given, batch_of(given, 4)), lambda: deepspeed.check_engine(given)):
         with suppress(ConfigError):
             judge()
 

@@ -33,7 +33,7 @@ class Pipeline:
     def layers(self) -> list[nn.Module | LayerSpec]:
         """The layers in order, with dropout keyed by sample. Modules stay modules, as each worker has made its own."""
         return [
-            _made(number, entry) if isinstance(entry, nn.Module) else self._spec(number, entry)
+            _build_layer(number, entry) if isinstance(entry, nn.Module) else self._spec(number, entry)
             for number, entry in enumerate(self._layers)
         ]
 
@@ -44,19 +44,20 @@ class Pipeline:
     def _spec(self, number: int, entry: Any) -> LayerSpec:
         key = getattr(entry, "key", None)
         if key is None:
-            return LayerSpec(partial(_made, number, entry), name=str(number))
-        others = [getattr(one, "key", None) for one in self._layers[:number]]
+            return LayerSpec(partial(_build_layer, number, entry), name=str(number))
+        others = [getattr(layer, "key", None) for layer in self._layers[:number]]
         name = f"tied_modules.{key}" + (f"@{number}" if key in others else "")
         ties = {attribute: f"{key}.{attribute}" for attribute in entry.tied_weight_attr}
-        return LayerSpec(partial(_made, number, entry), ties=ties, name=name)
+        return LayerSpec(partial(_build_layer, number, entry), ties=ties, name=name)
 
 
-class Called(nn.Module):
+class WithForward(nn.Module):
     """A module with another forward function, and its parameters under the same names."""
 
     def __init__(self, inner: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
         super().__init__()
-        self._inner, self._call = (inner,), call  # a tuple, so that it does not count as a part of this module
+        self._inner = (inner,)  # a tuple, so that it does not count as a part of this module
+        self._call = call
         self._parameters = inner._parameters
         self._buffers = inner._buffers
         self._modules = inner._modules
@@ -65,17 +66,17 @@ class Called(nn.Module):
         return self._call(self._inner[0], x)
 
 
-def _made(number: int, entry: Any) -> nn.Module:
+def _build_layer(number: int, entry: Any) -> nn.Module:
     if hasattr(entry, "typename"):
         module = entry.build()
     elif isinstance(entry, nn.Module):
         module = copy_of(entry, lambda parameter: parameter)  # shares parameters, so the script's module is trained
     elif callable(entry):
-        module = Called(nn.Module(), lambda _, x: entry(x))
+        module = WithForward(nn.Module(), lambda _, x: entry(x))
     else:
         raise ConfigError("layers", type(entry).__name__, "list LayerSpecs, TiedLayerSpecs or functions")
     if type(module) is nn.Dropout:
         return KeyedDropout(module.p, layer=number, site=0)
     key_dropouts(module, number)
     call = getattr(entry, "forward_fn", None)
-    return module if call is None else Called(module, call)
+    return module if call is None else WithForward(module, call)

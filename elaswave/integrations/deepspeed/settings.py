@@ -30,12 +30,12 @@ def read(settings: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(settings, Mapping):
         return dict(settings)
     try:
-        known = _parsed(read_text(encoding.find(settings)))
+        parsed = _parsed(read_text(encoding.find(settings)))
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError("--deepspeed", str(settings), f"cannot be read as JSON: {error}") from error
-    if not isinstance(known, dict):
+    if not isinstance(parsed, dict):
         raise ConfigError("--deepspeed", str(settings), "must be a JSON object")
-    return known
+    return parsed
 
 
 def _parsed(text: str) -> Any:
@@ -43,11 +43,11 @@ def _parsed(text: str) -> Any:
     try:
         import hjson
     except ImportError:
-        return json.loads(text, object_pairs_hook=_once_each)
-    return hjson.loads(text, object_pairs_hook=_once_each)
+        return json.loads(text, object_pairs_hook=_without_repeated_keys)
+    return hjson.loads(text, object_pairs_hook=_without_repeated_keys)
 
 
-def _once_each(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+def _without_repeated_keys(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """Raises a ValueError when a key is repeated, as DeepSpeed does."""
     names = [name for name, _ in pairs]
     if twice := sorted({name for name in names if names.count(name) > 1}):
@@ -57,10 +57,10 @@ def _once_each(pairs: Sequence[tuple[str, Any]]) -> dict[str, Any]:
 
 def look_up(settings: Mapping[str, Any], key: str) -> Any:
     """The value of a dotted key; None when it is not there."""
-    found: Any = settings
+    value: Any = settings
     for part in key.split("."):
-        found = found.get(part) if isinstance(found, Mapping) else None
-    return found
+        value = value.get(part) if isinstance(value, Mapping) else None
+    return value
 
 
 def is_off(value: Any) -> bool:
@@ -141,42 +141,50 @@ def batch_of(settings: Mapping[str, Any], num_ranks: int) -> Batch:
 
 
 def solve(elastic: Mapping[str, Any]) -> Batch:
-    most = elastic.get("max_train_batch_size", 2000)
+    batch_size_max = elastic.get("max_train_batch_size", 2000)
     sizes = elastic.get("micro_batch_sizes", [2, 4, 6])
-    fewest = elastic.get("min_gpus", 1)
-    many = elastic.get("max_gpus", 10000)
-    for name, value in (("max_train_batch_size", most), ("min_gpus", fewest), ("max_gpus", many)):
+    ranks_min = elastic.get("min_gpus", 1)
+    ranks_max = elastic.get("max_gpus", 10000)
+    for name, value in (("max_train_batch_size", batch_size_max), ("min_gpus", ranks_min), ("max_gpus", ranks_max)):
         if not isinstance(value, int) or not 0 <= value <= ELASTIC_MAX:
             raise ConfigError(f"elasticity.{name}", value, f"use a number up to {ELASTIC_MAX}")
     if not isinstance(sizes, list) or not sizes or any(not isinstance(size, int) or size < 1 for size in sizes):
         raise ConfigError("elasticity.micro_batch_sizes", sizes, "list positive numbers")
-    if max(sizes) > most:
-        raise ConfigError("elasticity.max_train_batch_size", most, f"is below a micro-batch of {max(sizes)}")
+    if max(sizes) > batch_size_max:
+        raise ConfigError("elasticity.max_train_batch_size", batch_size_max, f"is below a micro-batch of {max(sizes)}")
     larger = 1 if elastic.get("prefer_larger_batch", True) else -1
-    candidates = {_largest_multiple(base, most) for base in (*sizes, math.lcm(*sizes)) if base <= most}
-    best = max(candidates, key=lambda total: (len(counts(total, sizes, fewest, many)), larger * total))
+    candidates = {
+        _largest_multiple(base, batch_size_max) for base in (*sizes, math.lcm(*sizes)) if base <= batch_size_max
+    }
+    best = max(
+        candidates, key=lambda total: (len(fitting_rank_counts(total, sizes, ranks_min, ranks_max)), larger * total)
+    )
     fitting = [size for size in sizes if best % size == 0]
-    if not counts(best, sizes, fewest, many):
-        raise ConfigError("elasticity.min_gpus", fewest, f"no batch of at most {most} samples fits so many ranks")
+    if not fitting_rank_counts(best, sizes, ranks_min, ranks_max):
+        raise ConfigError(
+            "elasticity.min_gpus", ranks_min, f"no batch of at most {batch_size_max} samples fits so many ranks"
+        )
     return Batch(train_batch_size=best, micro_batch_size=max(fitting) if larger > 0 else min(fitting))
 
 
-def counts(total: int, sizes: Sequence[int], fewest: int, many: int) -> tuple[int, ...]:
+def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_max: int) -> tuple[int, ...]:
     """Numbers of ranks over which a batch can be divided evenly into micro-batches of one of these sizes."""
-    found = set[int]()
+    rank_counts = set[int]()
     for size in sizes:
         if total % size == 0:
             parts = total // size
-            found |= {ranks for ranks in range(max(1, fewest), min(parts, many) + 1) if parts % ranks == 0}
-    return tuple(sorted(found))
+            rank_counts |= {
+                ranks for ranks in range(max(1, ranks_min), min(parts, ranks_max) + 1) if parts % ranks == 0
+            }
+    return tuple(sorted(rank_counts))
 
 
-def _largest_multiple(base: int, most: int) -> int:
+def _largest_multiple(base: int, limit: int) -> int:
     """`base` times the largest highly composite number that fits into `most`, as that has many divisors."""
-    return base * max(number for number in HIGHLY_COMPOSITE if base * number <= most)
+    return base * max(number for number in HIGHLY_COMPOSITE if base * number <= limit)
 
 
-Words = list[str]
+Overrides = list[str]
 SCHEDULERS = "deepspeed.runtime.lr_schedules"  # learning-rate schedulers, which are used as they are
 IGNORED = {  # keys that don't change the result
     *SIZES,
@@ -195,10 +203,10 @@ ZERO_REFUSED = ("offload_optimizer", "offload_param", "zenflow", "zero_quantized
 TORCH_ONLY = {"adam_w_mode", "torch_adam", "fused", "foreach", "bias_correction"}  # only choose an implementation
 
 
-def words_of(settings: Mapping[str, Any], batch: Batch) -> Words:
+def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
     """Overrides such as `--training.clip_norm=1.0`."""
     settings = {key: value for key, value in settings.items() if value is not None}  # null means the default
-    found = [
+    overrides = [
         f"--training.train_batch_size={batch.train_batch_size}",
         f"--training.micro_batch_size={batch.micro_batch_size}",
         f"--training.clip_norm={settings.get('gradient_clipping', 0.0)}",
@@ -208,16 +216,16 @@ def words_of(settings: Mapping[str, Any], batch: Batch) -> Words:
         raise ConfigError("optimizer", None, "name one, such as {'type': 'AdamW', 'params': {'lr': 1e-3}}")
     for key, value in settings.items():
         if key in BLOCKS:
-            found += _translated(key, value)
+            overrides += _translated(key, value)
         elif key not in IGNORED and key != "gradient_clipping" and not is_off(value):
-            known = ", ".join(sorted(BLOCKS))
-            raise ConfigError(key, value, f"has no counterpart here; remove it. Understood are {known}")
+            understood = ", ".join(sorted(BLOCKS))
+            raise ConfigError(key, value, f"has no counterpart here; remove it. Understood are {understood}")
     if "scheduler" not in settings:
-        found += ["--optimizer.schedule=constant", "--optimizer.warmup_steps=0"]
-    return found
+        overrides += ["--optimizer.schedule=constant", "--optimizer.warmup_steps=0"]
+    return overrides
 
 
-def _translated(key: str, block: Any) -> Words:
+def _translated(key: str, block: Any) -> Overrides:
     try:
         return BLOCKS[key](block)
     except ConfigError:
@@ -226,7 +234,7 @@ def _translated(key: str, block: Any) -> Words:
         raise ConfigError(key, block, f"is not valid for DeepSpeed: {error}") from error
 
 
-def _zero(block: Mapping[str, Any]) -> Words:
+def _zero(block: Mapping[str, Any]) -> Overrides:
     """Stages 0 to 2 are the same here: optimizer state is always sharded, and gradients are reduced to their owners."""
     stage = block.get("stage", 0)
     if stage not in (0, 1, 2):
@@ -238,53 +246,53 @@ def _zero(block: Mapping[str, Any]) -> Words:
     return []
 
 
-def _optimizer(block: Mapping[str, Any]) -> Words:
+def _optimizer(block: Mapping[str, Any]) -> Overrides:
     kind = str(block.get("type", ""))
     given = dict(block.get("params", {}))
     plain = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
     if plain in ("adam", "adamw"):
         if plain == "adam" and not given.get("adam_w_mode", True):
-            return _torch("Adam", given)
+            return _torch_optimizer("Adam", given)
         beta1, beta2 = given.get("betas", (0.9, 0.999))
         decay = given.get("weight_decay", 0.01 if given.get("torch_adam") else 0.0)
-        words = [f"--optimizer.lr={given.get('lr', 1e-3)}", f"--optimizer.eps={given.get('eps', 1e-8)}"]
-        words += [f"--optimizer.beta1={beta1}", f"--optimizer.beta2={beta2}", f"--optimizer.weight_decay={decay}"]
-        known = {"lr", "eps", "betas", "weight_decay"}
-        for name in given.keys() - known - TORCH_ONLY:
-            raise ConfigError(f"optimizer.params.{name}", given[name], f"unknown; use {', '.join(sorted(known))}")
-        return ["--optimizer.name=adamw", *words]
+        overrides = [f"--optimizer.lr={given.get('lr', 1e-3)}", f"--optimizer.eps={given.get('eps', 1e-8)}"]
+        overrides += [f"--optimizer.beta1={beta1}", f"--optimizer.beta2={beta2}", f"--optimizer.weight_decay={decay}"]
+        understood = {"lr", "eps", "betas", "weight_decay"}
+        for name in given.keys() - understood - TORCH_ONLY:
+            raise ConfigError(f"optimizer.params.{name}", given[name], f"unknown; use {', '.join(sorted(understood))}")
+        return ["--optimizer.name=adamw", *overrides]
     if plain in ("sgd", "adagrad", "rmsprop"):
-        return _torch({"sgd": "SGD", "adagrad": "Adagrad", "rmsprop": "RMSprop"}[plain], given)
+        return _torch_optimizer({"sgd": "SGD", "adagrad": "Adagrad", "rmsprop": "RMSprop"}[plain], given)
     raise ConfigError("optimizer.type", kind, "use Adam, AdamW, SGD, Adagrad or RMSprop; state of others cannot be cut")
 
 
-def _torch(kind: str, given: Mapping[str, Any]) -> Words:
+def _torch_optimizer(kind: str, given: Mapping[str, Any]) -> Overrides:
     """An optimizer of torch with its arguments. DeepSpeed has the same defaults, except for the learning rate."""
     options = {name: value for name, value in given.items() if name not in ("lr", *TORCH_ONLY)}
-    words = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
-    return [f"--optimizer.name=torch.optim:{kind}", f"--optimizer.lr={given.get('lr', 1e-3)}", *words]
+    overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
+    return [f"--optimizer.name=torch.optim:{kind}", f"--optimizer.lr={given.get('lr', 1e-3)}", *overrides]
 
 
-def _scheduler(block: Mapping[str, Any]) -> Words:
+def _scheduler(block: Mapping[str, Any]) -> Overrides:
     kind = str(block.get("type", ""))
     if not kind.isidentifier():
         raise ConfigError("scheduler.type", kind, "name a scheduler of DeepSpeed, such as WarmupLR")
     options = block.get("params", {}).items()
-    words = [f"--optimizer.scheduler_options.{name}={json.dumps(value)}" for name, value in options]
-    return [f"--optimizer.scheduler={SCHEDULERS}:{kind}", *words]
+    overrides = [f"--optimizer.scheduler_options.{name}={json.dumps(value)}" for name, value in options]
+    return [f"--optimizer.scheduler={SCHEDULERS}:{kind}", *overrides]
 
 
-def _bf16(block: Mapping[str, Any]) -> Words:
+def _bf16(block: Mapping[str, Any]) -> Overrides:
     return ["--training.precision=bf16"] if block.get("enabled") else []
 
 
-def _fp16(block: Mapping[str, Any]) -> Words:
+def _fp16(block: Mapping[str, Any]) -> Overrides:
     if block.get("enabled"):
         raise ConfigError("fp16.enabled", True, "has too small a range for exact sums; use bf16")
     return []
 
 
-def _activation_checkpointing(block: Mapping[str, Any]) -> Words:
+def _activation_checkpointing(block: Mapping[str, Any]) -> Overrides:
     for key in ("partition_activations", "cpu_checkpointing"):
         if block.get(key):
             why = "use false: inputs of layers stay where they are"
@@ -292,16 +300,16 @@ def _activation_checkpointing(block: Mapping[str, Any]) -> Words:
     return ["--training.activation_checkpointing=true"]
 
 
-def _pipeline(block: Mapping[str, Any]) -> Words:
+def _pipeline(block: Mapping[str, Any]) -> Overrides:
     """The planner decides how layers are divided; `partition` only asks for an even division."""
     stages = block.get("stages", "auto")
-    words = [] if stages == "auto" else [f"--parallelism.stages={stages}"]
+    overrides = [] if stages == "auto" else [f"--parallelism.stages={stages}"]
     if block.get("activation_checkpoint_interval"):
-        words.append("--training.activation_checkpointing=true")
-    return words
+        overrides.append("--training.activation_checkpointing=true")
+    return overrides
 
 
-BLOCKS: Mapping[str, Callable[[Any], Words]] = {
+BLOCKS: Mapping[str, Callable[[Any], Overrides]] = {
     "activation_checkpointing": _activation_checkpointing,
     "bf16": _bf16,
     "fp16": _fp16,
@@ -315,24 +323,26 @@ BLOCKS: Mapping[str, Callable[[Any], Words]] = {
 def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) -> None:
     """Let DeepSpeed check a config, for every number of ranks that a job may have."""
     import_deepspeed()
-    from deepspeed.runtime import config as theirs
+    from deepspeed.runtime import config as deepspeed_config
 
-    real = theirs.dist
+    real_dist = deepspeed_config.dist
     logger = logging.getLogger("DeepSpeed")
     level = logger.level
     size = 0
     logger.setLevel(logging.ERROR)
-    known = {name: value for name, value in settings.items() if name != "elasticity"}
+    without_elasticity = {name: value for name, value in settings.items() if name != "elasticity"}
     try:
         for size in sizes:
             # without a process group DeepSpeed would assume a single rank
-            theirs.dist = SimpleNamespace(get_rank=lambda *_: 0, get_world_size=lambda *_, size=size: size)
+            deepspeed_config.dist = SimpleNamespace(get_rank=lambda *_: 0, get_world_size=lambda *_, size=size: size)
             micro = batch.micro_batch_size
-            theirs.DeepSpeedConfig(known | dict(zip(SIZES, (micro * size, micro, 1), strict=True)))
+            deepspeed_config.DeepSpeedConfig(
+                without_elasticity | dict(zip(SIZES, (micro * size, micro, 1), strict=True))
+            )
     except Exception as error:  # assertions, type errors and errors of its own
         raise ConfigError("--deepspeed", f"{size} ranks", f"DeepSpeed refuses it: {error}") from error
     finally:
-        theirs.dist = real
+        deepspeed_config.dist = real_dist
         logger.setLevel(level)
 
 
@@ -340,6 +350,6 @@ def overrides_of(path: str, workers: int) -> list[str]:
     """Overrides for the config of a job that starts with `workers`, which is also its largest number."""
     settings = read(path)
     batch = batch_of(settings, workers)
-    words = words_of(settings, batch)
+    overrides = overrides_for(settings, batch)
     validate(settings, batch, range(1, workers + 1))
-    return words
+    return overrides

@@ -4,7 +4,15 @@ import pytest
 
 from elaswave.config import load
 from elaswave.errors import ConfigError
-from elaswave.integrations.deepspeed.settings import Batch, batch_of, check_engine, counts, read, solve, words_of
+from elaswave.integrations.deepspeed.settings import (
+    Batch,
+    batch_of,
+    check_engine,
+    fitting_rank_counts,
+    overrides_for,
+    read,
+    solve,
+)
 
 TOTAL, MICRO, STEPS = "train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"
 ADAM = {"optimizer": {"type": "AdamW", "params": {"lr": 0.01}}}
@@ -41,7 +49,7 @@ def test_sizes_that_contradict_are_refused(given, key):
 def test_an_elasticity_block_has_the_batch_that_deepspeed_found():
     elastic = {"enabled": True, "max_train_batch_size": 2000, "micro_batch_sizes": [2, 4, 6], "min_gpus": 1}
     assert solve(elastic) == Batch(train_batch_size=1680, micro_batch_size=6)
-    assert len(counts(1680, [2, 4, 6], 1, 10000)) == 32  # as DeepSpeed 0.19.7 says
+    assert len(fitting_rank_counts(1680, [2, 4, 6], 1, 10000)) == 32  # as DeepSpeed 0.19.7 says
     assert batch_of({"elasticity": elastic, TOTAL: 7}, 59).num_micro_batches == 280
 
 
@@ -56,14 +64,14 @@ def test_the_trainer_gets_the_same_settings():
         "pipeline": {"stages": 2},
         "steps_per_print": 10,
     }
-    config = load(None, words_of(settings, Batch(train_batch_size=12, micro_batch_size=2)))
+    config = load(None, overrides_for(settings, Batch(train_batch_size=12, micro_batch_size=2)))
     assert (config.training.train_batch_size, config.training.clip_norm, config.training.precision) == (12, 0.5, "bf16")
     assert (config.optimizer.lr, config.optimizer.beta2, config.optimizer.decay) == (0.01, 0.999, "all")
     assert config.optimizer.scheduler == "deepspeed.runtime.lr_schedules:WarmupLR"
     assert config.optimizer.scheduler_options == {"warmup_num_steps": 5}
     assert config.parallelism.stages == 2
     batch = Batch(train_batch_size=12, micro_batch_size=2)
-    assert words_of({**ADAM, "gradient_clipping": None, "scheduler": None}, batch) == words_of(ADAM, batch)
+    assert overrides_for({**ADAM, "gradient_clipping": None, "scheduler": None}, batch) == overrides_for(ADAM, batch)
 
 
 @pytest.mark.parametrize(
@@ -82,7 +90,7 @@ def test_the_trainer_gets_the_same_settings():
 )
 def test_what_the_trainer_does_not_do_is_refused_by_name(block, key):
     with pytest.raises(ConfigError) as caught:
-        words_of({**ADAM, **block}, Batch(train_batch_size=12, micro_batch_size=2))
+        overrides_for({**ADAM, **block}, Batch(train_batch_size=12, micro_batch_size=2))
     assert caught.value.key == key
 
 

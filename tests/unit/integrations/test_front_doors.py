@@ -422,7 +422,7 @@ def test_fabric_resumes_with_the_same_bits(tmp_path):
             if (resumes, epoch) == (False, 0):
                 fabric.save(tmp_path / "state", state | {"epoch": 1})
         found.append((weights(model), fabric.strategy.job.step))
-        launched.release(fabric.strategy.job)
+        launched.release_job(fabric.strategy.job)
     assert torch.equal(found[0][0], found[1][0])
     assert found[0][1] == found[1][1] == 30
 
@@ -517,7 +517,7 @@ def test_each_worker_sees_a_device_of_its_own():
 def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_devices_before(seen, index, monkeypatch):
     """The driver reads the variable once: a stand-in for it still counts all four GPUs."""
     chosen = []
-    for name in (*launched.NAMES, launched.LOCAL_RANK, launched.DEVICES):
+    for name in (*launched.LAUNCHER_VARIABLES, launched.LOCAL_RANK, launched.DEVICES):
         monkeypatch.setenv(name, "2")
     monkeypatch.setenv(launched.DEVICES, "")
     monkeypatch.setenv(launched.SOCKET, "a job's")

@@ -26,7 +26,7 @@ def _in_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 def another_process(**options):
     """Enter the block as a process does that has just started."""
     launched._numbers = itertools.count(1)
-    with launched.once(**options) as is_first:
+    with launched.prepare_once(**options) as is_first:
         yield is_first
 
 
@@ -51,7 +51,7 @@ def test_when_it_fails_the_next_one_does_it():
 
 
 def test_further_work_is_done_as_well():
-    with another_process(), launched.once() as is_first:
+    with another_process(), launched.prepare_once() as is_first:
         assert is_first
 
 

@@ -20,7 +20,7 @@ def kinds(package: str) -> tuple[list[type], tuple[str, ...]]:
         "accelerate": lambda: ([elastic_accelerate.Accelerator], ("weigh",)),
         "lightning": lambda: (
             [elastic_lightning.TrainerStrategy, elastic_lightning.FabricStrategy],
-            ("open", "evaluate"),
+            ("open_step", "evaluate"),
         ),
         "transformers": lambda: ([elastic_transformers.Seq2SeqTrainer], ()),
     }[package]()

@@ -17,7 +17,7 @@ def trainer() -> SimpleNamespace:
 
 def test_of_other_models_only_those_that_have_changed_are_sent():
     old, new = trainer(), trainer()
-    sent, taken = trainer_state.Others(old), trainer_state.Others(new)
+    sent, taken = trainer_state.OtherModules(old), trainer_state.OtherModules(new)
     assert sent.state_dict() == {}
     old.model.weight.data.add_(1)
     old.reference.weight.data.lerp_(old.model.weight.data, 0.5)  # as TRL does, past torch's counters of changes

@@ -95,6 +95,6 @@ def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch
     assert taken == ["auto", 1, "auto", "auto", "auto"]
     with pytest.raises(ConfigError, match=r"devices = 4: the job has 8 workers with a device each.*'auto'"):
         elastic_lightning.devices_here(4, 1)
-    assert elastic_lightning.chosen("ddp_find_unused_parameters_true") == elastic_lightning.NAME
+    assert elastic_lightning.elastic_strategy("ddp_find_unused_parameters_true") == elastic_lightning.NAME
     with pytest.raises(ConfigError, match=r"strategy = 'fsdp': is not elastic"):
-        elastic_lightning.chosen("fsdp")
+        elastic_lightning.elastic_strategy("fsdp")
