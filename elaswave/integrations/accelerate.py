@@ -22,6 +22,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.batchwise import POSITION_FILE, BatchwiseTraining, Loader, read_position, write_position
 from elaswave.integrations.launched import role
+from elaswave.integrations.releases import check_releases
 from elaswave.job import Job
 
 __all__ = ["Accelerator"]
@@ -217,4 +218,4 @@ class Scheduler(AcceleratedScheduler):
                 super().step(*args, **more)
 
 
-launched.check_releases("accelerate", [Accelerator, Scheduler], new=("weigh",))
+check_releases("accelerate", [Accelerator, Scheduler], new=("weigh",))

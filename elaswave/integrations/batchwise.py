@@ -4,215 +4,30 @@ import copy
 import json
 import math
 import sys
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
-from functools import partial, reduce
-from itertools import islice
-from operator import getitem
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 from torch.utils.data import DataLoader
 
-from elaswave.engines.layers.data.torch_dataset import GENERATORS
 from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.script_loop import ScriptLoop
+from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.job import Job, loop_of
 from elaswave.script.data import epochs
-from elaswave.script.data.batches import batches_of, share_list
+from elaswave.script.data.batches import batches_of
 from elaswave.script.data.streams import NONE
 
-BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
-FIXED_S = 2e-3  # and its fixed cost
-PLAIN = bool | int | float | str | None
-"""Types of values in a call that are the same for every batch, or else make it another call."""
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 FORMAT = 1  # of that file
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
 )
-
-
-def _parts(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
-    """Every part of a batch with its path, from the whole batch down to its tensors."""
-    yield path, value
-    if isinstance(value, Mapping | list | tuple):
-        for key, part in value.items() if isinstance(value, Mapping) else enumerate(value):
-            yield from _parts(part, (*path, key))
-
-
-def _call_of(arguments: Any, batch: Any) -> tuple[list[Any], TreeSpec]:
-    """A call that can be repeated for other batches: paths in place of parts of this one."""
-    paths = {id(part): path for path, part in _parts(batch) if not isinstance(part, PLAIN)}
-    leaves, spec = tree_flatten(arguments)
-    return [leaf if isinstance(leaf, PLAIN) else paths[id(leaf)] for leaf in leaves], spec
-
-
-def _arguments_for(batch: Any, call: tuple[list[Any], TreeSpec]) -> Any:
-    """The arguments of a call for a batch; raises LookupError if it has another structure."""
-    leaves, spec = call
-    return tree_unflatten([reduce(getitem, leaf, batch) if isinstance(leaf, tuple) else leaf for leaf in leaves], spec)
-
-
-def callable_modules(module: torch.nn.Module) -> list[torch.nn.Module]:
-    """A module and those of its parts that its steps may call; metrics are left out, as they count their calls."""
-    children = [child for child in module.children() if not hasattr(child, "compute")]
-    return [module, *(child for child in children if list(child.parameters()))]
-
-
-def sending_pays(took_s: float, size: int) -> bool:
-    return took_s > FIXED_S + size / BYTES_PER_S
-
-
-@dataclass(slots=True)
-class OutputForm:
-    """The first output of a call; `is_cheap_to_send`: sending it takes less time than computing it.
-
-    Workers share such outputs if `is_shared`; this is None until they have decided.
-    """
-
-    spec: TreeSpec
-    devices: Sequence[torch.device | None]
-    is_cheap_to_send: bool
-    is_shared: bool | None = None
-
-
-class SharedOutputs:
-    """The forward passes of an evaluation loop of a framework or script, shared by the workers.
-
-    Every worker goes through all batches, so the loop has the same results everywhere, also when workers are lost. But
-    most time goes into the forward pass, which each does for some batches only: the first one shows how the loop calls
-    the model, then all get each other's outputs. If a call can't be derived from the batch, or outputs take longer to
-    send than to compute, every worker computes them itself.
-
-    `all_take_part`: every worker takes part, which is certain once the loop has gathered something.
-    """
-
-    def __init__(
-        self, job: Job, modules: Sequence[torch.nn.Module], move: Callable[[Any], Any], *, all_take_part: bool
-    ) -> None:
-        self._job = job
-        self._modules = modules
-        self._move = move
-        self.all_take_part = all_take_part
-        self._source: Iterator[Any] = iter(())
-        self._ahead = deque[Any]()
-        self._number = -1
-        self._batch = NONE
-        self._is_in_forward = False
-        self._forms: dict[str, OutputForm | None] = {}
-        self._received: dict[tuple[int, str], deque[Any]] = {}
-
-    def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
-        self._source = iter(batches)
-        while self._upcoming(1):
-            self._number += 1
-            yield self._ahead.popleft()
-
-    def _upcoming(self, count: int) -> list[Any]:
-        """The next batches, which stay here until `iterate` yields them."""
-        self._ahead.extend(islice(self._source, max(0, count - len(self._ahead))))
-        return list(islice(self._ahead, count))
-
-    @contextmanager
-    def for_batch(self, batch: Any) -> Iterator[None]:
-        """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
-        self._batch = batch
-        self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._number}
-        before = [(module, vars(module).get("forward", NONE)) for module in self._modules]
-        for index, module in enumerate(self._modules):
-            module.forward = partial(self._forward, index, module.forward)
-        try:
-            yield
-        finally:
-            for module, forward in before:
-                if forward is NONE:
-                    vars(module).pop("forward", None)
-                else:
-                    module.forward = forward
-
-    def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
-        is_inference = not (self._is_in_forward or torch.is_grad_enabled() or self._modules[index].training)
-        loop = loop_of(self._job)
-        if not is_inference or loop.behind or not loop.is_between:
-            return compute(*args, **more)
-        try:
-            call = _call_of([args, more], self._batch)
-        except LookupError:
-            return compute(*args, **more)
-        self._is_in_forward = True
-        name = f"{index} {call}"
-        try:
-            with loop.replay.unrecorded():  # a new worker computes all outputs itself
-                if name not in self._forms:
-                    return self._learn(name, partial(compute, *args, **more))
-                form = self._forms[name]
-                leaves = self._shared(name, form, compute, call) if form is not None and self.all_take_part else None
-            if form is None or leaves is None:
-                return compute(*args, **more)
-            pairs = zip(leaves, form.devices, strict=True)
-            return tree_unflatten([leaf if device is None else leaf.to(device) for leaf, device in pairs], form.spec)
-        finally:
-            self._is_in_forward = False
-
-    def _learn(self, name: str, compute: Callable[[], Any]) -> Any:
-        """Compute the first output here, and find out whether such outputs can be shared."""
-        generators = [(generator, generator.state()) for generator in GENERATORS]
-        clock = self._job.member.recorder.clock
-        buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
-        self._job.member.await_device()
-        began_s = clock.monotonic()
-        output = compute()
-        self._job.member.await_device()
-        took_s = clock.monotonic() - began_s
-        leaves, spec = tree_flatten(output)
-        plain = all(isinstance(leaf, torch.Tensor | PLAIN) for leaf in leaves)
-        draws = any(not generator.same(state, generator.state()) for generator, state in generators)
-        self._forms[name] = None
-        if plain and not draws and all(buffer._version == version for buffer, version in buffers):
-            devices = [leaf.device if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
-            size = sum(leaf.nbytes for leaf in leaves if isinstance(leaf, torch.Tensor))
-            self._forms[name] = OutputForm(spec, devices, sending_pays(took_s, size))
-        return output
-
-    def _shared(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> list[Any] | None:
-        """The output for the current batch, flattened; None when it has to be computed here."""
-        key = self._number, name
-        if not self._received.get(key):
-            if form.is_shared is None:
-                form.is_shared = self._job.on_main(lambda: form.is_cheap_to_send)
-            if not form.is_shared:
-                return None
-            generators = [(generator, generator.state()) for generator in GENERATORS]
-            try:
-                self._exchange(name, form, compute, call)
-            finally:
-                for generator, state in generators:
-                    generator.restore(state)
-        return self._received[key].popleft()
-
-    def _exchange(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
-        loop = loop_of(self._job)
-        first = self._number
-        shared = share_list(loop, [*enumerate([self._batch, *self._upcoming(len(loop.crew.worker_ids) - 1)], first)])
-        for number, batch in shared:
-            try:
-                args, more = _arguments_for(batch if number == first else self._move(batch), call)
-            except LookupError:
-                shared.collect(None)
-                continue
-            leaves, spec = tree_flatten(compute(*args, **more))
-            shared.collect(leaves if spec == form.spec else None)
-        for number, leaves in enumerate(shared.collected, start=first):
-            self._received.setdefault((number, name), deque()).append(leaves)
 
 
 class BatchwiseTraining:

@@ -20,6 +20,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.batchwise import BatchwiseTraining, Loader
 from elaswave.integrations.launched import role
 from elaswave.integrations.lightning_trainer import TrainerStrategy, device_of, seed_of_lightning
+from elaswave.integrations.releases import check_releases
 from elaswave.job import Job
 
 __all__ = ["FabricStrategy", "TrainerStrategy"]
@@ -189,6 +190,6 @@ def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
 
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
-launched.check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open_step", "evaluate"))
+check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open_step", "evaluate"))
 _adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _adapt_connector(fabric_connector._Connector, FabricStrategy)

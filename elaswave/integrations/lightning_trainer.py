@@ -32,8 +32,8 @@ from elaswave.engines.loop import reports
 from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
-from elaswave.integrations.batchwise import PLAIN, SharedOutputs, callable_modules
 from elaswave.integrations.launched import role
+from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import VARIABLE
 from elaswave.script.data.batches import batches_of

@@ -6,23 +6,17 @@ worker with the same numbers. The main worker logs and writes.
 """
 
 import copy
-import dataclasses
-import json
 import math
-from collections import deque
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 import transformers
 from accelerate.data_loader import SeedableRandomSampler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
-from torch.utils.data import IterableDataset
 from transformers.integrations import TensorBoardCallback
-from transformers.trainer_callback import ExportableState, TrainerCallback, TrainerControl
-from transformers.trainer_utils import EvalLoopOutput
 from transformers.utils.logging import set_verbosity
 
 from elaswave.core.member import run_folder
@@ -30,224 +24,23 @@ from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
+from elaswave.integrations.releases import check_releases
+from elaswave.integrations.trainer.arguments import check_arguments
+from elaswave.integrations.trainer.evaluation import evaluate
+from elaswave.integrations.trainer.progress import Progress
+from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.training_arguments import TrainingArguments
+from elaswave.integrations.trl.metrics import StepMetrics
+from elaswave.integrations.trl.rollouts import batches_per_generation, generated_tokens
 from elaswave.job import Job, loop_of
-from elaswave.script.replay.replay import Kind
 from elaswave.script.variables import openings
-from elaswave.state.numerics.digests import digest_of_all, flat
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
 launched.hide()  # before a script makes its TrainingArguments
 
 HOW_TO_RESUME = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
-PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
-"""Fields of the state that belong to one worker, or are created again."""
 SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
-PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
-TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
-LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_step", "_initial_num_input_tokens_seen")
-"""Attributes from which the Trainer computes mean losses."""
-
-
-class OtherModules:
-    """Modules in attributes of a Trainer, beside the one that it trains: TRL lets some reference models follow that."""
-
-    def __init__(self, trainer: Any) -> None:
-        trained = trainer.model, trainer.model_wrapped
-        modules = {name: value for name, value in vars(trainer).items() if isinstance(value, torch.nn.Module)}
-        self._modules = {name: module for name, module in modules.items() if module not in trained}
-        self._first_digests = {name: _digest(module) for name, module in self._modules.items()}
-
-    def state_dict(self) -> dict[str, Any]:
-        """States of the modules that have changed; the others are as the script has made them."""
-        changed = [name for name, module in self._modules.items() if _digest(module) != self._first_digests[name]]
-        return {name: self._modules[name].state_dict() for name in changed}
-
-    def load_state_dict(self, states: Mapping[str, Any]) -> None:
-        for name, state in states.items():
-            self._modules[name].load_state_dict(state)
-
-
-def _digest(module: torch.nn.Module) -> int:
-    return digest_of_all({name: flat(tensor).float() for name, tensor in module.state_dict().items()})
-
-
-class Progress:
-    """Position of a Trainer as an object with a state: counters, log, and callbacks that decide something."""
-
-    def __init__(self, trainer: Any) -> None:
-        self._trainer = trainer
-        self._others = OtherModules(trainer)
-        self._sums = dict[str, Any]()
-        for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
-            vars(trainer).pop(name, None)
-
-    @property
-    def is_newcomer(self) -> bool:
-        """Whether this worker is joining a running training, and has not started its first epoch."""
-        return bool(self._sums)
-
-    def state_dict(self) -> dict[str, Any]:
-        """The state as text, as in the Trainer's own checkpoints, and that of other models."""
-        trainer = self._trainer
-        fields = {
-            name: value for name, value in dataclasses.asdict(trainer.state).items() if name not in PER_WORKER_FIELDS
-        }
-        sums = {name: getattr(trainer, name) for name in (*LOSS_SUMS, TOKEN_COUNT) if hasattr(trainer, name)}
-        if hasattr(trainer, "_tr_loss"):
-            sums["_tr_loss"] = float(trainer._tr_loss)
-        state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
-        state["callbacks"] = [callback.state() for callback in self._callbacks()]
-        state["output"] = [str(run_folder()), trainer.args.output_dir]
-        return {"trainer": json.dumps(state), "others": self._others.state_dict()}
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a state; the sums follow in `resume`, as the Trainer resets them in between."""
-        trainer = json.loads(state["trainer"])
-        self._others.load_state_dict(state.get("others", {}))
-        for name, value in trainer["state"].items():
-            setattr(self._trainer.state, name, value)
-        for callback, saved in zip(self._callbacks(), trainer["callbacks"], strict=True):
-            for name, value in saved["attributes"].items():
-                setattr(callback, name, value)
-        self._trainer.current_flos = trainer["flos"]
-        self._sums = trainer["sums"]
-        run, folder = trainer.get("output", ("", ""))
-        if run_folder() is not None and run == str(run_folder()) and Path(folder).is_dir():
-            self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
-        metric_lists(self._trainer).update(trainer.get("numbers", {}))
-
-    def resume(self) -> None:
-        """Restore the sums, when the first epoch of this worker begins."""
-        sums = self._sums
-        self._sums = {}
-        for name, value in sums.items():
-            setattr(self._trainer, name, torch.tensor(value) if name == "_tr_loss" else value)
-
-    def _callbacks(self) -> list[Any]:
-        callbacks = self._trainer.callback_handler.callbacks
-        with_state = [callback for callback in callbacks if isinstance(callback, ExportableState)]
-        return [callback for callback in with_state if not isinstance(callback, TrainerControl)]
-
-
-def metric_lists(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
-    """Where TRL's trainers collect numbers until they log them; empty for others."""
-    is_trl = any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
-    return getattr(trainer, "_metrics", {}).get(mode, {}) if is_trl else {}
-
-
-class StepMetrics:
-    """StepMetrics that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
-
-    def __init__(self, trainer: Any, step: Step) -> None:
-        self._trainer = trainer
-        self._step = step
-        self._lists = metric_lists(trainer)
-        self._before = dict(self._lists)
-        self._tokens = getattr(trainer, TOKEN_COUNT, None)
-        self._lists.clear()
-
-    def end_batch(self) -> None:
-        self._lists.pop("num_tokens", None)
-        means = {name: sum(values) / len(values) for name, values in self._lists.items() if values}
-        self._step.log(**{f"_{name}": value for name, value in means.items()})
-        self._lists.clear()
-        if self._tokens is not None:
-            self._step.log(_num_tokens=getattr(self._trainer, TOKEN_COUNT) - self._tokens)
-            setattr(self._trainer, TOKEN_COUNT, self._tokens)
-
-    def end_step(self, other_names: Container[str]) -> None:
-        """The step is complete. `other_names`: names of other numbers that were logged."""
-        self._lists.update(self._before)
-        for name, value in self._step.means.items():
-            if name.startswith("_") and name not in other_names:
-                self._lists.setdefault(name[1:], []).append(value)
-        if self._tokens is not None:
-            setattr(self._trainer, TOKEN_COUNT, self._tokens + int(self._step.total("_num_tokens")))
-        if self._lists:
-            seen = getattr(self._trainer, TOKEN_COUNT, 0) or self._trainer.state.num_input_tokens_seen
-            self._lists["num_tokens"] = [seen]
-
-
-class Scales(TrainerCallback, ExportableState):
-    """Data for elastic training in the Trainer's checkpoints, so that a run can continue on any number of workers.
-
-    Attributes:
-        workers: number that the job started with, which sets the size of a step.
-        exponents: scales of the gradients.
-        position: in the data; None in older checkpoints.
-        trackers: ids of the runs that the job logs to.
-    """
-
-    def __init__(self) -> None:
-        self.workers = 1
-        self.exponents = list[int]()
-        self.position: dict[str, Any] | None = None
-        self.trackers: dict[str, str] = {}
-        self._job: Job | None = None
-
-    def state(self) -> dict[str, Any]:
-        return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
-
-    def follow(self, job: Job) -> None:
-        """Start with the scales of a checkpoint, if there are any, and then use the job's."""
-        self._job = job
-        if self.exponents and not job.member.is_in_job:  # later the job also keeps the models of earlier trainings
-            loop_of(job).gradients.resume(self.exponents)
-
-    def update(self) -> None:
-        """Called before a checkpoint is written."""
-        if self._job is not None:
-            self.__dict__.update(launched.job_state(self._job))
-
-
-def saved_scales(checkpoint: str | None) -> dict[str, Any]:
-    """Attributes of `Scales` in a checkpoint; none if it is one of the plain Trainer."""
-    path = Path(checkpoint or "") / "trainer_state.json"
-    if checkpoint is None or not path.is_file():
-        return {}
-    callbacks = json.loads(path.read_text()).get("stateful_callbacks", {})
-    return callbacks.get(Scales.__name__, {}).get("attributes", {})
-
-
-REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
-    "fsdp": (bool, launched.NO_FSDP),
-    "deepspeed": (bool, "leave it out, or see docs/deepspeed.md"),
-    "parallelism_config": (bool, "every worker computes whole batches; leave it out"),
-    "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
-    "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others go on"),
-    "train_sampling_strategy": (lambda value: value == "batch_rebalance", "use random, sequential or group_by_length"),
-    "optim": (
-        lambda value: "lomo" in str(value).lower() or "layerwise" in str(value).lower(),
-        "steps in the backward pass, where a worker has only its own gradients; use another optimizer",
-    ),
-    "num_iterations": (  # of TRL
-        lambda value: launched.in_job() and (value or 1) > 1,
-        "later steps reuse what one worker has generated, and others may compute them; set 1",
-    ),
-}
-"""By training argument: whether a value is refused, and what to do instead."""
-
-
-def check_arguments(args: Any) -> None:
-    """Refuse options that are not elastic."""
-    launched.check()
-    for name, (is_refused, why) in REFUSED.items():
-        value = getattr(args, name, None)
-        if is_refused(value):
-            raise ConfigError(f"TrainingArguments.{name}", str(value), why)
-    if args.gradient_accumulation_steps % batches_per_generation(args):
-        why = "must divide gradient_accumulation_steps, as one worker computes all that it has generated; leave it out"
-        raise ConfigError("TrainingArguments.steps_per_generation", args.steps_per_generation, why)
-    launched.refuse_fsdp()
-    if args.accelerator_config.dispatch_batches:
-        why = "one worker would load the batches of all; leave it out"
-        raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)
-    args.accelerator_config.dispatch_batches = False  # the default is True for iterable data
-    if args.n_gpu > 1:
-        why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
-        raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)
 
 
 def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
@@ -256,18 +49,6 @@ def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
         for callback in callbacks:
             if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
                 callback.logging_dir = str(Path(output_dir, "runs", folder.name))
-
-
-def batches_per_generation(args: Any) -> int:
-    """For how many batches a trainer of TRL generates at once; 1 for other trainers."""
-    return getattr(args, "steps_per_generation", None) or 1
-
-
-def generated_tokens(trainer: Any) -> torch.Tensor | None:
-    """By how many tokens TRL has divided the loss of what it has just generated, if its kind of loss does so."""
-    parts = getattr(trainer, "_buffered_inputs", None)
-    by_token = getattr(trainer, "loss_type", "") in ("cispo", "dapo", "vespo")
-    return parts[0]["num_items_in_batch"].clamp(min=1) if parts and by_token else None
 
 
 _Other: Any = object
@@ -518,56 +299,10 @@ class Elastic(_Other):
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.meet()
+        plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
         if self.__job is None or not loop_of(self.__job).is_between:
-            return super().evaluation_loop(dataloader, *args, **more)
-        replay = loop_of(self.__job).replay
-        if replay.follows:
-            recorded = replay.decode(replay.take(Kind.EVALUATION))
-            replay.resume()
-            if recorded is not None:
-                *output, numbers = recorded
-                metric_lists(self, "eval").update(numbers)
-                return EvalLoopOutput(*output)
-            return super().evaluation_loop(dataloader, *args, **more)
-        with replay.unrecorded():
-            output = self.__evaluate_together(dataloader, *args, **more)
-        replay.tell(
-            Kind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(self, "eval"))], PREDICTIONS_MAX)
-        )
-        return output
-
-    def __evaluate_together(self, dataloader: Any, *args: Any, **more: Any) -> Any:
-        loader = getattr(dataloader, "base_dataloader", dataloader)
-        process = self.preprocess_logits_for_metrics
-        if isinstance(loader.dataset, IterableDataset):
-            return super().evaluation_loop(dataloader, *args, **more)
-        predictions = deque[Any]()
-        compute = self.prediction_step
-
-        def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
-            """The first call computes all batches, and processes logits before they are sent."""
-            numbers = metric_lists(self, "eval")
-            if not predictions:
-                shared = self.__job.share(loader)
-                for batch in shared:
-                    loss, logits, labels = compute(model, batch, loss_only, ignore_keys=ignore_keys)
-                    if process is not None and logits is not None:
-                        logits = process(logits, labels)
-                    shared.collect(((loss, logits, labels), dict(numbers)))
-                    numbers.clear()
-                predictions.extend(shared.collected)
-            prediction, numbers_of_batch = predictions.popleft()
-            for name, values in numbers_of_batch.items():
-                numbers.setdefault(name, []).extend(values)
-            return prediction
-
-        self.prediction_step = next_prediction
-        self.preprocess_logits_for_metrics = None
-        try:
-            return super().evaluation_loop(dataloader, *args, **more)
-        finally:
-            self.preprocess_logits_for_metrics = process
-            del self.prediction_step
+            return plain_loop()
+        return evaluate(self, self.__job, dataloader, plain_loop)
 
     # -- files -------------------------------------------------------------------------------------------------
 
@@ -600,4 +335,4 @@ class Seq2SeqTrainer(Elastic, transformers.Seq2SeqTrainer):
     """A `transformers.Seq2SeqTrainer` whose job continues when workers are lost."""
 
 
-launched.check_releases("transformers", [Seq2SeqTrainer])
+check_releases("transformers", [Seq2SeqTrainer])

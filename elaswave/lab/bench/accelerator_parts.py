@@ -338,7 +338,7 @@ def _trainer(workers: int, after: Callable[[Job], None]) -> None:
             after(trainer.job)
 
     # share outputs, however small the model is
-    setattr(import_module("elaswave.integrations.batchwise"), "sending_pays", lambda took_s, size: True)  # noqa: B010
+    setattr(import_module("elaswave.integrations.shared_outputs"), "sending_pays", lambda took_s, size: True)  # noqa: B010
     set_seed(0)
     texts: Any = [dict.fromkeys(("input_ids", "labels"), (torch.arange(32) * (1 + n % 7) + n) % 64) for n in range(64)]
     many = {"per_device_train_batch_size": 4, "gradient_accumulation_steps": BATCHES // workers}

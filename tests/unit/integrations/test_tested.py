@@ -8,6 +8,7 @@ from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
+from elaswave.integrations.releases import check_releases
 
 elastic_accelerate, elastic_lightning, elastic_transformers = (
     Lazy(f"elaswave.integrations.{name}") for name in ("accelerate", "lightning", "transformers")
@@ -29,10 +30,10 @@ def kinds(package: str) -> tuple[list[type], tuple[str, ...]]:
 @pytest.mark.parametrize("package", ["accelerate", "lightning", "transformers"])
 def test_another_release_with_the_same_methods_is_only_told(package, monkeypatch, capsys):
     ours, new = kinds(package)
-    launched.check_releases(package, ours, new)
+    check_releases(package, ours, new)
     assert capsys.readouterr().err == ""
     monkeypatch.setattr(metadata, "version", lambda name: "99.1")
-    launched.check_releases(package, ours, new)
+    check_releases(package, ours, new)
     assert f"{package} 99.1 is not tested with this release; {package}<" in capsys.readouterr().err
 
 
@@ -57,9 +58,9 @@ def test_a_release_without_a_method_that_is_replaced_is_refused(base, told, monk
     Ours.__module__ = "elaswave.integrations.ours"
     if told:
         with pytest.raises(ConfigError, match=told):
-            launched.check_releases("transformers", [Ours])
+            check_releases("transformers", [Ours])
     else:
-        launched.check_releases("transformers", [Ours])
+        check_releases("transformers", [Ours])
 
 
 def test_a_training_past_the_job_is_an_error():

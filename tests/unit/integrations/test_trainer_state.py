@@ -6,7 +6,7 @@ import torch
 from support.lazy import Lazy
 from torch import nn
 
-trainer_state = Lazy("elaswave.integrations.transformers")
+trainer_state = Lazy("elaswave.integrations.trainer.progress")
 
 
 def trainer() -> SimpleNamespace:

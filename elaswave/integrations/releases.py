@@ -1,0 +1,68 @@
+"""Releases of a framework that the elastic classes were not tested with."""
+
+import inspect
+import sys
+from collections.abc import Collection, Iterator
+from importlib import metadata
+from inspect import Parameter
+
+from packaging.requirements import Requirement
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.launched import starts_first
+
+
+def check_releases(package: str, kinds: Collection[type], new: Collection[str] = ()) -> None:
+    """Check that an untested release of a framework still has the methods that our classes replace, also private ones.
+
+    If one was renamed, ours would never be called, and each worker might train alone on all data. `new` are our own
+    methods, which the framework lacks.
+    """
+    version = metadata.version(package)
+    wanted = _tested_releases(package)
+    if wanted is None or wanted.specifier.contains(version, prereleases=True):
+        return
+    for kind in kinds:
+        for problem in _problems(kind, new):
+            raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{wanted}'")
+    if starts_first():
+        sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {wanted} is\n")
+
+
+def _tested_releases(package: str) -> Requirement | None:
+    """The requirement of our extra with the package's name; None if this package's metadata is missing."""
+    try:
+        lines = metadata.requires("elaswave") or ()
+    except metadata.PackageNotFoundError:
+        return None
+    for requirement in map(Requirement, lines):
+        if (
+            requirement.name == package
+            and requirement.marker is not None
+            and requirement.marker.evaluate({"extra": package})
+        ):
+            requirement.marker = None
+            return requirement
+    return None
+
+
+def _problems(kind: type, new: Collection[str]) -> Iterator[str]:
+    """Which methods of the framework are missing, or are called in another way than ours expect."""
+    our_bases = [base for base in kind.__mro__ if base.__module__.startswith("elaswave.")]
+    their_bases = [base for base in kind.__mro__ if base not in our_bases]
+    attributes = [attribute for base in our_bases for attribute in vars(base).values()]
+    for method in filter(inspect.isfunction, attributes):
+        name = method.__name__
+        if name in new or name.startswith("__") or name == "<lambda>":
+            continue
+        replaced = next((vars(base)[name] for base in their_bases if name in vars(base)), None)
+        if replaced is None:
+            yield f"has no {kind.__name__}.{name}"
+            continue
+        passed = inspect.signature(replaced).parameters
+        parameters = inspect.signature(method).parameters.values()
+        needed = [parameter for parameter in parameters if parameter.default is Parameter.empty]
+        by_name = {parameter.name for parameter in needed if parameter.kind is Parameter.KEYWORD_ONLY}
+        by_position = [parameter for parameter in needed if parameter.kind is Parameter.POSITIONAL_OR_KEYWORD]
+        if by_name - passed.keys() or len(by_position) > len(passed):
+            yield f"calls {kind.__name__}.{name} in another way"

@@ -1,0 +1,1 @@
+"""Parts of the elastic Trainer of transformers, which `transformers.py` puts together."""

@@ -1,0 +1,46 @@
+"""Training arguments that are not elastic."""
+
+from collections.abc import Callable
+from typing import Any
+
+from elaswave.errors import ConfigError
+from elaswave.integrations import launched
+from elaswave.integrations.trl.rollouts import batches_per_generation
+
+REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
+    "fsdp": (bool, launched.NO_FSDP),
+    "deepspeed": (bool, "leave it out, or see docs/deepspeed.md"),
+    "parallelism_config": (bool, "every worker computes whole batches; leave it out"),
+    "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
+    "enable_jit_checkpoint": (bool, "leave it out: at SIGTERM a worker finishes its step, and the others go on"),
+    "train_sampling_strategy": (lambda value: value == "batch_rebalance", "use random, sequential or group_by_length"),
+    "optim": (
+        lambda value: "lomo" in str(value).lower() or "layerwise" in str(value).lower(),
+        "steps in the backward pass, where a worker has only its own gradients; use another optimizer",
+    ),
+    "num_iterations": (  # of TRL
+        lambda value: launched.in_job() and (value or 1) > 1,
+        "later steps reuse what one worker has generated, and others may compute them; set 1",
+    ),
+}
+"""By training argument: whether a value is refused, and what to do instead."""
+
+
+def check_arguments(args: Any) -> None:
+    """Refuse options that are not elastic."""
+    launched.check()
+    for name, (is_refused, why) in REFUSED.items():
+        value = getattr(args, name, None)
+        if is_refused(value):
+            raise ConfigError(f"TrainingArguments.{name}", str(value), why)
+    if args.gradient_accumulation_steps % batches_per_generation(args):
+        why = "must divide gradient_accumulation_steps, as one worker computes all that it has generated; leave it out"
+        raise ConfigError("TrainingArguments.steps_per_generation", args.steps_per_generation, why)
+    launched.refuse_fsdp()
+    if args.accelerator_config.dispatch_batches:
+        why = "one worker would load the batches of all; leave it out"
+        raise ConfigError("TrainingArguments.accelerator_config.dispatch_batches", True, why)
+    args.accelerator_config.dispatch_batches = False  # the default is True for iterable data
+    if args.n_gpu > 1:
+        why = "start one worker for each GPU, with torchrun --nproc-per-node, or choose one by CUDA_VISIBLE_DEVICES"
+        raise ConfigError("TrainingArguments.n_gpu", args.n_gpu, why)

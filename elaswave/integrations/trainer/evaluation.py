@@ -1,0 +1,67 @@
+"""An evaluation of a Trainer, whose batches the workers share."""
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+from torch.utils.data import IterableDataset
+from transformers.trainer_utils import EvalLoopOutput
+
+from elaswave.integrations.trl.metrics import metric_lists
+from elaswave.job import Job, loop_of
+from elaswave.script.replay.replay import Kind
+
+PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
+
+
+def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any]) -> Any:
+    """The output of `plain_loop`, the Trainer's own evaluation; a replay takes it from the journal."""
+    replay = loop_of(job).replay
+    if replay.follows:
+        recorded = replay.decode(replay.take(Kind.EVALUATION))
+        replay.resume()
+        if recorded is None:
+            return plain_loop()
+        *output, metrics = recorded
+        metric_lists(trainer, "eval").update(metrics)
+        return EvalLoopOutput(*output)
+    loader = getattr(dataloader, "base_dataloader", dataloader)
+    is_stream = isinstance(loader.dataset, IterableDataset)
+    with replay.unrecorded(), nullcontext() if is_stream else _shared_predictions(trainer, job, loader):
+        output = plain_loop()
+    replay.tell(Kind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX))
+    return output
+
+
+@contextmanager
+def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
+    """In this context the Trainer's loop gets predictions that all workers have computed together."""
+    predict = trainer.prediction_step
+    process_logits = trainer.preprocess_logits_for_metrics
+    predictions = deque[Any]()
+
+    def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
+        """The first call computes all batches, and processes logits before they are sent."""
+        metrics = metric_lists(trainer, "eval")
+        if not predictions:
+            shared = job.share(loader)
+            for batch in shared:
+                loss, logits, labels = predict(model, batch, loss_only, ignore_keys=ignore_keys)
+                if process_logits is not None and logits is not None:
+                    logits = process_logits(logits, labels)
+                shared.collect(((loss, logits, labels), dict(metrics)))
+                metrics.clear()
+            predictions.extend(shared.collected)
+        prediction, metrics_of_batch = predictions.popleft()
+        for name, values in metrics_of_batch.items():
+            metrics.setdefault(name, []).extend(values)
+        return prediction
+
+    trainer.prediction_step = next_prediction
+    trainer.preprocess_logits_for_metrics = None
+    try:
+        yield
+    finally:
+        trainer.preprocess_logits_for_metrics = process_logits
+        del trainer.prediction_step

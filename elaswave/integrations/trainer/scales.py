@@ -1,0 +1,51 @@
+"""What a job adds to the Trainer's own checkpoints."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+from transformers.trainer_callback import ExportableState, TrainerCallback
+
+from elaswave.integrations import launched
+from elaswave.job import Job, loop_of
+
+
+class Scales(TrainerCallback, ExportableState):
+    """Data for elastic training in the Trainer's checkpoints, so that a run can continue on any number of workers.
+
+    Attributes:
+        workers: number that the job started with, which sets the size of a step.
+        exponents: scales of the gradients.
+        position: in the data; None in older checkpoints.
+        trackers: ids of the runs that the job logs to.
+    """
+
+    def __init__(self) -> None:
+        self.workers = 1
+        self.exponents = list[int]()
+        self.position: dict[str, Any] | None = None
+        self.trackers: dict[str, str] = {}
+        self._job: Job | None = None
+
+    def state(self) -> dict[str, Any]:
+        return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
+
+    def follow(self, job: Job) -> None:
+        """Start with the scales of a checkpoint, if there are any, and then use the job's."""
+        self._job = job
+        if self.exponents and not job.member.is_in_job:  # later the job also keeps the models of earlier trainings
+            loop_of(job).gradients.resume(self.exponents)
+
+    def update(self) -> None:
+        """Called before a checkpoint is written."""
+        if self._job is not None:
+            self.__dict__.update(launched.job_state(self._job))
+
+
+def saved_scales(checkpoint: str | None) -> dict[str, Any]:
+    """Attributes of `Scales` in a checkpoint; none if it is one of the plain Trainer."""
+    path = Path(checkpoint or "") / "trainer_state.json"
+    if checkpoint is None or not path.is_file():
+        return {}
+    callbacks = json.loads(path.read_text()).get("stateful_callbacks", {})
+    return callbacks.get(Scales.__name__, {}).get("attributes", {})

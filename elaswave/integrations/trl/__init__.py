@@ -1,0 +1,1 @@
+"""What the trainers of TRL need beyond the elastic Trainer."""
