@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from elaswave.base.plugins import named
+from elaswave.base.plugins import import_named
 from elaswave.config import Config
 from elaswave.core import joining
 from elaswave.core.member import Probe
@@ -93,8 +93,8 @@ def open_recorder(
     config: Config, loggers: Sequence[Logger | Callable[[], Logger]] = (), callbacks: Sequence[object] = ()
 ) -> Recorder:
     extras.check(config)
-    all_loggers = [*loggers, *(named("run.loggers", name, ()) for name in config.run.loggers)]
-    all_callbacks = [*callbacks, *(named("run.callbacks", name, ())() for name in config.run.callbacks)]
+    all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
+    all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]
     sinks: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers)), *map(SafeSink, map(CallbackSink, all_callbacks))]
     folder = os.environ.get(VARIABLE)
     worker_id = os.environ.get("ELASWAVE_WORKER_ID") or f"{os.getpid():012x}"

@@ -61,27 +61,27 @@ def touch(memory: torch.Tensor) -> None:
     memory[:: mmap.PAGESIZE].zero_()
 
 
-def give_back() -> None:
+def release_freed_memory() -> None:
     """Return freed memory to the kernel; takes a few ms, and slows down the next allocations."""
-    if _TRIM is not None:
-        _TRIM(0)
+    if _MALLOC_TRIM is not None:
+        _MALLOC_TRIM(0)
 
 
 @cache
-def keep_freed() -> None:
+def retain_freed_memory() -> None:
     """Make the allocator keep the memory that a step frees, as the next step needs the same amount.
 
     Otherwise new pages take up to a tenth of a small model's step. Call this after the first step, which needed more.
     """
-    given = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
-    if _OPTION is not None and not any(name in given for name in ("trim_threshold", "mmap_threshold")):
-        give_back()
-        _OPTION(M_TRIM_THRESHOLD, -1)
-        _OPTION(M_MMAP_THRESHOLD, MMAP_BYTES)
+    environment = " ".join([*os.environ, os.environ.get("GLIBC_TUNABLES", "")]).lower()
+    if _MALLOPT is not None and not any(name in environment for name in ("trim_threshold", "mmap_threshold")):
+        release_freed_memory()
+        _MALLOPT(M_TRIM_THRESHOLD, -1)
+        _MALLOPT(M_MMAP_THRESHOLD, MMAP_BYTES)
 
 
-_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
-_OPTION = getattr(ctypes.CDLL(None), "mallopt", None)
+_MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
+_MALLOPT = getattr(ctypes.CDLL(None), "mallopt", None)
 
 
 Scalars = Mapping[str, float | int | bool | None]  # JSON-able values by name
@@ -125,37 +125,41 @@ CPU = torch.device("cpu")
 AUTO = "auto"
 DRIVER = Path("/dev/nvidia0")  # exists where NVIDIA's driver has found a GPU
 VISIBLE = "CUDA_VISIBLE_DEVICES"
-WORKSPACE, REPRODUCIBLE = "CUBLAS_WORKSPACE_CONFIG", (":4096:8", ":16:8")  # with others, products differ in their bits
-FREED_S = 10.0  # timeout for the driver to free the memory of a dead process
-LOOK_S = 0.1  # interval at which the free memory is checked
-LOOKS = 5  # after so many checks without a change, all memory is taken to be free
-FAST = "training.numerics = 'fast' if results may depend on which workers compute"
-_SILENT = set[str]()  # kinds of devices that don't report their utilization
+WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
+REPRODUCIBLE = (":4096:8", ":16:8")  # with other workspaces, products differ in their bits
+FREED_TIMEOUT_S = 10.0  # timeout for the driver to free the memory of a dead process
+FREED_POLL_S = 0.1  # interval at which the free memory is checked
+FREED_STABLE_POLLS = 5  # after so many checks without a change, all memory is taken to be free
+FAST_NUMERICS_REMEDY = "training.numerics = 'fast' if results may depend on which workers compute"
+_WITHOUT_UTILIZATION = set[str]()  # kinds of devices that don't report their utilization
 
 
 def choose(wanted: str, local_rank: int) -> torch.device:
     """A worker's device, shared if there are too few; "auto" is the host's accelerator, or else the CPU."""
     if wanted == CPU.type:
         return CPU
-    found = torch.accelerator.current_accelerator(check_available=True)
-    if found is not None and wanted in (AUTO, found.type):
-        return torch.device(found.type, local_rank % torch.accelerator.device_count())
-    unseen = why_unseen() if found is None else ""
-    if wanted == AUTO and not unseen:
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is not None and wanted in (AUTO, accelerator.type):
+        return torch.device(accelerator.type, local_rank % torch.accelerator.device_count())
+    why_not_found = why_gpu_is_not_found() if accelerator is None else ""
+    if wanted == AUTO and not why_not_found:
         return CPU
-    seen = f"only {found.type!r}" if found is not None else f"no accelerator{unseen and f' ({unseen})'}"
-    remedy = f"use 'cpu', or set {VISIBLE}= to hide the GPU" if unseen else "use 'auto' or 'cpu'"
+    if accelerator is not None:
+        seen = f"only {accelerator.type!r}"
+    else:
+        seen = f"no accelerator ({why_not_found})" if why_not_found else "no accelerator"
+    remedy = f"use 'cpu', or set {VISIBLE}= to hide the GPU" if why_not_found else "use 'auto' or 'cpu'"
     problem = f"torch {torch.__version__} finds {seen} here; see `elaswave doctor`, or {remedy}"
     raise ConfigError("training.device", wanted, problem)
 
 
-def own_name(visible: str, count: int, local_rank: int) -> str:
+def visible_device_name(visible: str, count: int, local_rank: int) -> str:
     """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
     names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]
     return names[local_rank % len(names)]
 
 
-def why_unseen() -> str:
+def why_gpu_is_not_found() -> str:
     """Torch's reason for not finding this host's GPU; empty if there is none, or `CUDA_VISIBLE_DEVICES` hides it."""
     if not DRIVER.exists() or os.environ.get(VISIBLE, "0").strip() in ("", "-1"):
         return ""
@@ -176,9 +180,10 @@ def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False)
     torch.accelerator.set_device_index(device.index)
     if exactly:
         torch.backends.cudnn.benchmark = False  # kernels must not be chosen by their speed
-        if device.type == "cuda" and (given := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE:
-            why = f"matrix products have other bits each time; leave it out, use {REPRODUCIBLE[0]!r}, or {FAST}"
-            raise ConfigError(WORKSPACE, given, why)
+        if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE:
+            remedy = f"leave it out, use {REPRODUCIBLE[0]!r}, or {FAST_NUMERICS_REMEDY}"
+            problem = f"matrix products have other bits each time; {remedy}"
+            raise ConfigError(WORKSPACE, workspace, problem)
     if replaces:
         wait_until_freed(lambda: memory(device)[0])
 
@@ -187,30 +192,31 @@ def wait_until_freed(
     free: Callable[[], int], clock: Clock = SYSTEM, pause: Callable[[float], None] = time.sleep
 ) -> None:
     """Wait until the free memory stops growing: the driver frees a dead process's memory only after its end."""
-    begin = clock.monotonic()
-    most = free()
-    same = 0
-    while same < LOOKS and clock.monotonic() - begin < FREED_S:
-        pause(LOOK_S)
-        now = free()
-        most, same = max(now, most), 0 if now > most else same + 1
+    started = clock.monotonic()
+    most_free = free()
+    stable_polls = 0
+    while stable_polls < FREED_STABLE_POLLS and clock.monotonic() - started < FREED_TIMEOUT_S:
+        pause(FREED_POLL_S)
+        free_now = free()
+        stable_polls = 0 if free_now > most_free else stable_polls + 1
+        most_free = max(free_now, most_free)
 
 
-def _found() -> list[torch.device]:
-    found = torch.accelerator.current_accelerator(check_available=True)
-    if found is None:
+def _accelerators() -> list[torch.device]:
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None:
         return []
-    return [torch.device(found.type, index) for index in range(torch.accelerator.device_count())]
+    return [torch.device(accelerator.type, index) for index in range(torch.accelerator.device_count())]
 
 
-def every() -> list[tuple[str, int]]:
+def kinds_and_sizes() -> list[tuple[str, int]]:
     """Kind and memory size of each accelerator that this process finds."""
-    return [(kind(one), memory(one)[1]) for one in _found()]
+    return [(kind(device), memory(device)[1]) for device in _accelerators()]
 
 
-def loads() -> list[tuple[int, int | None]]:
-    """Free memory of each accelerator that this process finds, and its utilization as in `busy`."""
-    return [(memory(one)[0], busy(one)) for one in _found()]
+def free_memory_and_utilization() -> list[tuple[int, int | None]]:
+    """Free memory of each accelerator that this process finds, and its utilization as in `utilization`."""
+    return [(memory(device)[0], utilization(device)) for device in _accelerators()]
 
 
 def memory(device: torch.device) -> tuple[int, int]:
@@ -220,29 +226,29 @@ def memory(device: torch.device) -> tuple[int, int]:
     return torch.accelerator.get_memory_info(device)
 
 
-def most_used(device: torch.device) -> int:
+def peak_memory(device: torch.device) -> int:
     """Peak memory of this process on a device in bytes; 0 where torch doesn't report it."""
     if device == CPU or not hasattr(torch.accelerator, "max_memory_allocated"):
         return 0
     return torch.accelerator.max_memory_allocated(device)
 
 
-def unused(device: torch.device) -> int:
+def never_used_memory(device: torch.device) -> int:
     """Bytes of a device that this process has never needed, and no other one uses; 0 where torch doesn't report it."""
     if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
         return 0
-    return max(0, memory(device)[0] + torch.accelerator.memory_reserved(device) - most_used(device))
+    return max(0, memory(device)[0] + torch.accelerator.memory_reserved(device) - peak_memory(device))
 
 
-def busy(device: torch.device) -> int | None:
+def utilization(device: torch.device) -> int | None:
     """Recent utilization of a device in percent; None where it isn't reported."""
-    tell = None if device == CPU else getattr(torch.get_device_module(device), "utilization", None)
-    if tell is None or device.type in _SILENT:
+    query = None if device == CPU else getattr(torch.get_device_module(device), "utilization", None)
+    if query is None or device.type in _WITHOUT_UTILIZATION:
         return None
     try:
-        return int(tell(device))
+        return int(query(device))
     except Exception:  # for CUDA, it needs an extra package, a working driver and a permission
-        _SILENT.add(device.type)
+        _WITHOUT_UTILIZATION.add(device.type)
         return None
 
 
@@ -259,10 +265,14 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
     if device == CPU:
         return {}
     if exactly and torch.backends.cudnn.benchmark:
-        told = f"kernels chosen by their speed give other bits on each worker; remove it, or use {FAST}"
-        raise ConfigError("torch.backends.cudnn.benchmark", True, told)
-    found: Usage = {"device": str(device), "device_bytes": most_used(device), "device_total": memory(device)[1]}
-    return found if (percent := busy(device)) is None else {**found, "device_busy": percent}
+        problem = (
+            f"kernels chosen by their speed give other bits on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
+        )
+        raise ConfigError("torch.backends.cudnn.benchmark", True, problem)
+    fields: Usage = {"device": str(device), "device_bytes": peak_memory(device), "device_total": memory(device)[1]}
+    if (percent := utilization(device)) is not None:
+        fields["device_busy"] = percent
+    return fields
 
 
 def explain(error: BaseException, device: torch.device, remedy: str) -> None:
@@ -275,7 +285,9 @@ def explain(error: BaseException, device: torch.device, remedy: str) -> None:
         )
     elif isinstance(error, RuntimeError) and "use_deterministic_algorithms" in str(error):  # a setting of ours
         instead = "import elaswave before the first product" if "CuBLAS" in str(error) else "replace it"
-        error.add_note(f"elaswave: this operation has other bits each time on {device}; {instead}, or use {FAST}")
+        error.add_note(
+            f"elaswave: this operation has other bits each time on {device}; {instead}, or use {FAST_NUMERICS_REMEDY}"
+        )
 
 
 def kind(device: torch.device) -> str:
@@ -285,9 +297,12 @@ def kind(device: torch.device) -> str:
     module = torch.get_device_module(device)
     parts = [module.get_device_name(device)] if hasattr(module, "get_device_name") else []
     if device.type == "cuda":
-        found = torch.cuda.get_device_properties(device)
-        parts += [f"{found.multi_processor_count} multiprocessors", f"CUDA {torch.version.cuda or torch.version.hip}"]
-        parts += [f"{name} in TF32" for name, is_coarse in _coarse().items() if is_coarse]
+        properties = torch.cuda.get_device_properties(device)
+        parts += [
+            f"{properties.multi_processor_count} multiprocessors",
+            f"CUDA {torch.version.cuda or torch.version.hip}",
+        ]
+        parts += [f"{name} in TF32" for name, is_tf32 in _tf32_settings().items() if is_tf32]
     return ", ".join([device.type, *parts])
 
 
@@ -296,7 +311,7 @@ def serial(device: torch.device) -> str:
     return str(getattr(torch.cuda.get_device_properties(device), "uuid", "")) if device.type == "cuda" else ""
 
 
-def _coarse() -> dict[str, bool | str]:
+def _tf32_settings() -> dict[str, bool | str]:
     """What rounds float32 to TF32 on a GPU; scripts choose it, and so does a variable that nodes may differ in."""
     matmul = torch.backends.cuda.matmul
     cudnn = torch.backends.cudnn
@@ -308,14 +323,17 @@ def _coarse() -> dict[str, bool | str]:
 
 
 def generators(device: torch.device) -> list[torch.Generator]:
-    own = [] if device == CPU else getattr(torch.get_device_module(device), "default_generators", ())
-    return [torch.default_generator, *own[device.index : device.index + 1]] if own else [torch.default_generator]
+    """The default generator of the host, and that of the device if it has one."""
+    by_index = [] if device == CPU else getattr(torch.get_device_module(device), "default_generators", ())
+    if not by_index:
+        return [torch.default_generator]
+    return [torch.default_generator, *by_index[device.index : device.index + 1]]
 
 
 def seed(key: int) -> None:
     """Seed the generators of all accelerators that this process uses."""
-    found = torch.accelerator.current_accelerator()
-    if found is not None and (module := torch.get_device_module(found)).is_initialized():
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is not None and (module := torch.get_device_module(accelerator)).is_initialized():
         for generator in getattr(module, "default_generators", ()):
             generator.manual_seed(key)
 
@@ -323,7 +341,7 @@ def seed(key: int) -> None:
 Read = Callable[[Sequence[torch.Tensor]], list[torch.Tensor]]
 """Copies tensors to the host, and waits for all of them together."""
 Wait = Callable[[torch.Event], None]
-Owed = tuple[torch.Tensor, Callable[[torch.Tensor], object]]
+PendingRead = tuple[torch.Tensor, Callable[[torch.Tensor], object]]
 """A tensor that may be on a device, and the function that takes its copy on the host."""
 
 
@@ -373,14 +391,14 @@ def fetch(value: Any) -> Any:
     return tree_map_only(torch.Tensor, lambda x: x.detach().cpu(), value)
 
 
-def mark(device: torch.device) -> torch.Event:
+def record_event(device: torch.device) -> torch.Event:
     """An event that completes when the device has completed all operations submitted so far."""
     event = torch.Event(device)
     event.record()
     return event
 
 
-ASLEEP_S = 2e-4  # interval at which a thread looks whether a device has finished
+EVENT_POLL_S = 2e-4  # interval at which a thread looks whether a device has finished
 
 
 class DeviceNotifier:
@@ -388,16 +406,16 @@ class DeviceNotifier:
 
     def __init__(self) -> None:
         self.fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
-        self._asked: queue.SimpleQueue[tuple[torch.Event, threading.Event] | None] = queue.SimpleQueue()
+        self._watched: queue.SimpleQueue[tuple[torch.Event, threading.Event] | None] = queue.SimpleQueue()
         threading.Thread(target=self._listen, name="elaswave-device", daemon=True).start()
 
     def _listen(self) -> None:
-        while (asked := self._asked.get()) is not None:
-            event, done = asked
+        while (watched := self._watched.get()) is not None:
+            event, done = watched
             with contextlib.suppress(RuntimeError):  # the next use of the device raises the error again
                 torch.accelerator.set_device_index(event.device.index)  # a new thread would begin to use device 0
                 while not event.query():  # `synchronize` would keep a core busy
-                    time.sleep(ASLEEP_S)
+                    time.sleep(EVENT_POLL_S)
             done.set()
             os.eventfd_write(self.fd, 1)
         os.close(self.fd)
@@ -405,7 +423,7 @@ class DeviceNotifier:
     def watch(self, event: torch.Event) -> Callable[[], bool]:
         """Signal `fd` when an event completes; returns a function that says whether it has."""
         done = threading.Event()
-        self._asked.put((event, done))
+        self._watched.put((event, done))
         return done.is_set
 
     def clear(self) -> None:
@@ -413,7 +431,7 @@ class DeviceNotifier:
             os.eventfd_read(self.fd)
 
     def close(self) -> None:
-        self._asked.put(None)
+        self._watched.put(None)
 
 
 def begin_to_fetch(tensor: torch.Tensor) -> torch.Tensor:
@@ -424,18 +442,18 @@ def begin_to_fetch(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def fetch_all(tensors: Sequence[torch.Tensor], wait: Wait = torch.Event.synchronize) -> list[torch.Tensor]:
-    found = [begin_to_fetch(one) for one in tensors]
-    for device in {one.device for one in tensors if not one.is_cpu}:
-        wait(mark(device))
-    return found
+    copies = [begin_to_fetch(tensor) for tensor in tensors]
+    for device in {tensor.device for tensor in tensors if not tensor.is_cpu}:
+        wait(record_event(device))
+    return copies
 
 
-def settle(owed: Sequence[Owed], read: Read = fetch_all, *others: torch.Tensor) -> list[torch.Tensor]:
-    """Read what is owed to several receivers, all together; returns copies of `others` on the host."""
-    found = read([*(one for one, _ in owed), *others])
-    for (_, take), values in zip(owed, found, strict=False):
-        take(values)
-    return found[len(owed) :]
+def finish_reads(pending: Sequence[PendingRead], read: Read = fetch_all, *others: torch.Tensor) -> list[torch.Tensor]:
+    """Copy tensors to the host with a single wait, and hand each to its receiver; returns the copies of `others`."""
+    copies = read([*(tensor for tensor, _ in pending), *others])
+    for (_, receive), copy in zip(pending, copies, strict=False):
+        receive(copy)
+    return copies[len(pending) :]
 
 
 class HostCopies:

@@ -11,76 +11,80 @@ from importlib.machinery import ModuleSpec
 from types import CodeType, ModuleType
 from typing import Any, TypeVar
 
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
 
 LAB = "elaswave.lab"
 """Package of benchmarks, the simulator and research. The product doesn't import it: its `catalogue` lists its parts."""
 
-Part = TypeVar("Part")
+Plugin = TypeVar("Plugin")
 
 
-def lab_adds(table: str) -> Mapping[str, Any]:
+def lab_table(table: str) -> Mapping[str, Any]:
     return getattr(importlib.import_module(f"{LAB}.catalogue"), table)
 
 
-class Registry(Mapping[str, Part]):
+class Registry(Mapping[str, Plugin]):
     """Parts by name: those of the product, and those of the lab, which are imported on first use."""
 
-    def __init__(self, kind: str, own: Mapping[str, Part]) -> None:
-        self._own: Mapping[str, Part] = own
-        self._more: Mapping[str, str] = lab_adds("PARTS").get(kind, {})
+    def __init__(self, kind: str, builtin: Mapping[str, Plugin]) -> None:
+        self._builtin: Mapping[str, Plugin] = builtin
+        self._from_lab: Mapping[str, str] = lab_table("PARTS").get(kind, {})
 
-    def __getitem__(self, name: str) -> Part:
-        if name in self._own:
-            return self._own[name]
-        module, _, attribute = self._more[name].partition(":")
+    def __getitem__(self, name: str) -> Plugin:
+        if name in self._builtin:
+            return self._builtin[name]
+        module, _, attribute = self._from_lab[name].partition(":")
         return getattr(importlib.import_module(module), attribute)
 
     def __iter__(self) -> Iterator[str]:
-        yield from self._own
-        yield from self._more
+        yield from self._builtin
+        yield from self._from_lab
 
     def __len__(self) -> int:
-        return len(self._own) + len(self._more)
+        return len(self._builtin) + len(self._from_lab)
 
 
-def named(key: str, value: str, known: Iterable[str]) -> Any:
+def import_named(key: str, value: str, known: Iterable[str]) -> Any:
     """Import the object that `package.module:Class` names; the error also lists the `known` built-in names."""
     module, colon, name = value.partition(":")
     if not colon:
         names = sorted(known)
         listed = f"use one of {', '.join(names)}, or" if names else "write"
-        raise ConfigError(key, value, f"{meant(value, names)}{listed} package.module:Class")
+        raise ConfigError(key, value, f"{did_you_mean(value, names)}{listed} package.module:Class")
     try:
-        found = importlib.import_module(module)
+        imported = importlib.import_module(module)
     except Exception as error:  # the user's module may raise anything
-        raise ConfigError(key, value, f"cannot be imported: {_described(error)}") from error
-    if not name or not hasattr(found, name):
-        public = [other for other, thing in vars(found).items() if getattr(thing, "__module__", "") == found.__name__]
-        problem = f"cannot be imported: {module} has no {name!r}; {meant(name, public)}"
+        raise ConfigError(key, value, f"cannot be imported: {_describe_import_error(error)}") from error
+    if not name or not hasattr(imported, name):
+        public = [
+            other
+            for other, attribute in vars(imported).items()
+            if getattr(attribute, "__module__", "") == imported.__name__
+        ]
+        problem = f"cannot be imported: {module} has no {name!r}; {did_you_mean(name, public)}"
         raise ConfigError(key, value, problem.rstrip("; "))
-    return getattr(found, name)
+    return getattr(imported, name)
 
 
-def made(key: str, value: str, make: Callable[..., Any], *arguments: object) -> Any:
+def call_factory(key: str, value: str, factory: Callable[..., Any], *arguments: object) -> Any:
     """Call the user's class or function with these arguments, or with as many of the first ones as it accepts."""
     problem: Exception | None = None
     for number in range(len(arguments), -1, -1):
         try:
-            inspect.signature(make).bind(*arguments[:number])
+            inspect.signature(factory).bind(*arguments[:number])
         except (TypeError, ValueError) as error:
             problem = problem or error
             continue
-        return make(*arguments[:number])
+        return factory(*arguments[:number])
     wanted = "(config, seed), (config) or nothing" if len(arguments) > 1 else "(config) or nothing"
     raise ConfigError(key, value, f"must take {wanted}: {problem}") from problem
 
 
-def _described(error: Exception) -> str:
-    place = traceback.extract_tb(error.__traceback__)[-1]
+def _describe_import_error(error: Exception) -> str:
+    frame = traceback.extract_tb(error.__traceback__)[-1]
     kind = "" if isinstance(error, ImportError) else f"{type(error).__name__}: "
-    where = "" if "importlib" in place.filename else f" ({place.filename}, line {place.lineno})"
+    where = "" if "importlib" in frame.filename else f" ({frame.filename}, line {frame.lineno})"
     return f"{kind}{error}{where}"
 
 
@@ -120,12 +124,12 @@ def keep_old_names() -> None:
 
 
 def new_name(name: str) -> str | None:
-    above = name
+    package = name
     rest = ""
-    while above:
-        if above in MOVED:
-            return MOVED[above] + rest
-        above, dot, last = above.rpartition(".")
+    while package:
+        if package in MOVED:
+            return MOVED[package] + rest
+        package, dot, last = package.rpartition(".")
         rest = f"{dot}{last}{rest}"
     return None
 
@@ -135,10 +139,10 @@ class _Finder(MetaPathFinder):
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         name = new_name(fullname) if fullname.startswith("elaswave.") else None
-        found = name and importlib.util.find_spec(name)
-        if not name or not found:
+        spec = name and importlib.util.find_spec(name)
+        if not name or not spec:
             return None
-        return ModuleSpec(fullname, _Loader(name), is_package=found.submodule_search_locations is not None)
+        return ModuleSpec(fullname, _Loader(name), is_package=spec.submodule_search_locations is not None)
 
 
 class _Loader(Loader):
@@ -149,5 +153,5 @@ class _Loader(Loader):
         sys.modules[module.__name__] = importlib.import_module(self._name)  # which `import` returns
 
     def get_code(self, fullname: str) -> CodeType | None:
-        found = importlib.util.find_spec(self._name)
-        return found.loader.get_code(self._name) if found and isinstance(found.loader, InspectLoader) else None
+        spec = importlib.util.find_spec(self._name)
+        return spec.loader.get_code(self._name) if spec and isinstance(spec.loader, InspectLoader) else None

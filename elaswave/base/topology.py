@@ -11,28 +11,28 @@ class Member:
     rank: int  # place in the job; a replacement gets the rank of the lost worker
     worker_id: str  # new for every process (12 hex digits)
     node_id: str  # of the agent that started the process
-    host_id: str  # machine (`MACHINE` digits) and network namespace: workers with equal ids can share memory
+    host_id: str  # machine (`MACHINE_DIGITS` digits) and network namespace: workers with equal ids can share memory
     pid: int
     address: Mapping[str, object] = field(default_factory=dict, compare=False)  # where others reach it
 
 
-MACHINE = 6  # digits of a host id that identify the machine
+MACHINE_DIGITS = 6  # digits of a host id that identify the machine
 
 
 def machines(members: Sequence[Member]) -> frozenset[str]:
-    return frozenset(member.host_id[:MACHINE] for member in members)
+    return frozenset(member.host_id[:MACHINE_DIGITS] for member in members)
 
 
 def all_on_one_machine(members: Sequence[Member]) -> bool:
     """Whether several nodes that could run on different machines run on one, whose failure would end the job."""
-    reachable = all(_is_for_others(member.address) for member in members)
+    reachable = all(_is_reachable_from_other_machines(member.address) for member in members)
     return reachable and len({member.node_id for member in members}) > 1 and len(machines(members)) == 1
 
 
-def _is_for_others(address: Mapping[str, object]) -> bool:
+def _is_reachable_from_other_machines(address: Mapping[str, object]) -> bool:
     match address.get("tcp"):
         case [str(host), *_]:
-            return not (host == "localhost" or host == "::1" or host.startswith("127."))
+            return not is_loopback(host)
         case _:
             return False
 
@@ -40,7 +40,7 @@ def _is_for_others(address: Mapping[str, object]) -> bool:
 def failure_domains(members: Sequence[Member]) -> tuple[str, ...]:
     """The failure domain of each member: its machine, or its agent if all members are on one machine."""
     several = len(machines(members)) > 1
-    return tuple([member.host_id[:MACHINE] if several else member.node_id for member in members])
+    return tuple([member.host_id[:MACHINE_DIGITS] if several else member.node_id for member in members])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

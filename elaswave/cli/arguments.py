@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import islice
 from typing import Any, NoReturn
 
-from elaswave.base.encoding import closest
+from elaswave.base.spelling import closest_name
 from elaswave.config.loading import names as setting_names
 from elaswave.errors import ConfigError
 
@@ -76,7 +76,7 @@ class Parser(argparse.ArgumentParser):
         own = [option[2:] for option in self._option_string_actions if option.startswith("--")]
         settings = [one for one in setting_names() if "." in one] if self._settings else []
         called_so = [one for one in settings if one.endswith(f".{name.replace('-', '_')}")]
-        found = closest(name, called_so) or closest(name, own) or closest(name, settings)
+        found = closest_name(name, called_so) or closest_name(name, own) or closest_name(name, settings)
         return f"--{found}" if found else ""
 
 

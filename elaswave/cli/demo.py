@@ -4,7 +4,7 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from elaswave.base.encoding import duration
+from elaswave.base.formatting import duration
 from elaswave.cli import launch, report
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError

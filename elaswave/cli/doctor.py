@@ -21,7 +21,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from elaswave.base.encoding import size
+from elaswave.base.formatting import size
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
@@ -140,11 +140,16 @@ def _torch() -> dict[str, Any]:
     from elaswave.base.kernels import in_torch
 
     found["torch_lacks"] = tuple(torch_contract.problems())
-    if not (accelerators := tuple(device.every())):
-        return {**found, "unseen": device.why_unseen()}
+    if not (accelerators := tuple(device.kinds_and_sizes())):
+        return {**found, "unseen": device.why_gpu_is_not_found()}
     chosen = device.choose(device.AUTO, 0)
     plain = in_torch.why_not(chosen) if chosen.type in in_torch.KINDS else ""
-    return {**found, "accelerators": accelerators, "loads": tuple(device.loads()), "plain_kernels": plain}
+    return {
+        **found,
+        "accelerators": accelerators,
+        "loads": tuple(device.free_memory_and_utilization()),
+        "plain_kernels": plain,
+    }
 
 
 # -- limits of this process: those of its user, and those of its control groups, for example, of a container -------

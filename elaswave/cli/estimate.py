@@ -7,7 +7,7 @@ import textwrap
 from dataclasses import asdict, fields, replace
 from typing import Any
 
-from elaswave.base.encoding import duration
+from elaswave.base.formatting import duration
 from elaswave.cli.arguments import WIDTH, Parser
 from elaswave.config import Config, Numerics
 from elaswave.engines.layers.planner.estimate import (

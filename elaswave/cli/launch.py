@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from elaswave.base import encoding
+from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
 from elaswave.cli.agents import Agents, JobSpec, Onlooker, share
@@ -141,7 +141,7 @@ def _check_files(arguments: argparse.Namespace) -> None:
 
 def _keep(file: str, copy: Path) -> str:
     """Copy a user's file into the run folder: replacements need the original text, even if the user edits the file."""
-    copy.write_text(read_text(encoding.find(file)), encoding="utf-8")
+    copy.write_text(read_text(path_or_bundled(file)), encoding="utf-8")
     return str(copy)
 
 

@@ -15,8 +15,8 @@ import sys
 from collections.abc import Sequence
 from types import ModuleType
 
-from elaswave.base.encoding import meant
-from elaswave.base.plugins import LAB, lab_adds
+from elaswave.base.plugins import LAB, lab_table
+from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, ElasWaveError
 
 COMMANDS = {
@@ -32,7 +32,7 @@ COMMANDS = {
     "export": "write a checkpoint's parameters as a safetensors file",
     "plan": "show whether a model fits, or how a job would continue without some workers",
     "doctor": "check whether this machine can run jobs, with remedies",
-    **lab_adds("COMMANDS"),
+    **lab_table("COMMANDS"),
 }
 
 EXIT_FAILED = 1
@@ -102,12 +102,14 @@ def _dispatch(words: list[str]) -> int:
     name = words[0]
     rest = words[1:]
     if name not in COMMANDS:
-        return _fail(f"unknown command '{name}'; {meant(name, COMMANDS)}use one of {', '.join(COMMANDS)}", EXIT_USAGE)
+        return _fail(
+            f"unknown command '{name}'; {did_you_mean(name, COMMANDS)}use one of {', '.join(COMMANDS)}", EXIT_USAGE
+        )
     return int(module_of(name).run(rest))
 
 
 def module_of(name: str) -> ModuleType:
-    package = LAB if name in lab_adds("COMMANDS") else "elaswave"
+    package = LAB if name in lab_table("COMMANDS") else "elaswave"
     return importlib.import_module(f"{package}.cli.{name}")
 
 

@@ -10,7 +10,7 @@ from rich.console import Console, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.base.encoding import extent, runs, size
+from elaswave.base.formatting import min_to_max, number_ranges, size
 from elaswave.base.topology import Member, View
 from elaswave.cli import estimate
 from elaswave.cli.arguments import Parser
@@ -212,7 +212,7 @@ def _side(title: str, side: Forecast, workers: int, lost: frozenset[int]) -> lis
         else:
             gone = {rank: Text(f"{rank}: lost", style="red") for rank in lost}
             cells = [gone.get(rank) or _cell(side, rank, index[rank], layers) for rank in ranks]
-        table.add_row(str(stage), runs(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
+        table.add_row(str(stage), number_ranges(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
     clocks = [] if side.clocks is None else [Text(f"clocks of simulated devices: {side.clocks.reason}")]
     return [table, Text(plan.reason), *clocks, Text()]
 
@@ -222,7 +222,7 @@ def _cell(side: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Tex
     busy = side.busy[member]
     level = LEVELS[min(int(busy * len(LEVELS)), len(LEVELS) - 1)]
     layers = side.plan.layers[member]
-    own = "" if layers == usual else f"\nlayers {runs(layers)}"
+    own = "" if layers == usual else f"\nlayers {number_ranges(layers)}"
     clock = "" if side.clocks is None else f"\n{side.clocks.mhz[member]} MHz"
     return Text(f"{rank}: {side.counts[member]} {level} {100 * busy:.0f} %{own}{clock}")
 
@@ -231,9 +231,11 @@ def _sum(side: Forecast, members: Sequence[int], lost: int) -> Text:
     if not members:
         return Text(f"none ({lost} lost)", style="red")
     busy = [round(100 * side.busy[member]) for member in members]
-    summary = f"{len(members)} workers: {extent([side.counts[member] for member in members])} each, {extent(busy)} %"
+    summary = (
+        f"{len(members)} workers: {min_to_max([side.counts[member] for member in members])} each, {min_to_max(busy)} %"
+    )
     if side.clocks is not None:
-        summary += f", {extent([side.clocks.mhz[member] for member in members])} MHz"
+        summary += f", {min_to_max([side.clocks.mhz[member] for member in members])} MHz"
     return Text(summary + (f" ({lost} lost)" if lost else ""))
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from elaswave.base.plugins import named
+from elaswave.base.plugins import import_named
 from elaswave.base.processes import port_holder
 from elaswave.config import FILE_SOURCES, MODELS, OPTIMIZERS, Collectives, Config, check_file, check_paths, read_toml
 from elaswave.engines.layers.data import tokens
@@ -99,7 +99,7 @@ def check_model(config: Config) -> None:
         ("optimizer.name", config.optimizer.name, OPTIMIZERS),
     ):
         if name not in known and ":" not in name:
-            named(key, name, known)
+            import_named(key, name, known)
     if config.model.base and config.model.name in MODELS:  # a class of the user's own may read anything
         check_file("model.base", config.model.base)
     shape = shape_of(config.model)
@@ -209,7 +209,7 @@ def try_out(config: Config) -> None:
     """Create the config's data and objects, as every worker does at its start; raises any error of the user's code."""
     for key, names in (("run.loggers", config.run.loggers), ("run.callbacks", config.run.callbacks)):
         for name in names:
-            named(key, name, ())
+            import_named(key, name, ())
     if ":" in config.optimizer.name + config.optimizer.scheduler:
         from elaswave.engines.layers.build import optimizer_maker, schedule_of
 

@@ -10,7 +10,7 @@ from statistics import median
 from rich.console import Console
 from rich.text import Text
 
-from elaswave.base.encoding import duration
+from elaswave.base.formatting import duration
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recoveries import recovery_table

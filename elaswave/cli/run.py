@@ -9,7 +9,7 @@ from dataclasses import replace
 from importlib.machinery import PathFinder
 from pathlib import Path
 
-from elaswave.base import encoding
+from elaswave.base.bundled import path_or_bundled
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec
 from elaswave.cli.arguments import Parser
@@ -52,7 +52,7 @@ def run(argv: Sequence[str]) -> int:
     command = _command(given)
     workers = usual_workers() if given.workers is None else given.workers
     preflight.check_size(workers, given.spares)
-    faults = None if given.faults is None else str(encoding.find(given.faults))
+    faults = None if given.faults is None else str(path_or_bundled(given.faults))
     if faults is not None:
         limits = scenario.limits_of(SILENT, given.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)

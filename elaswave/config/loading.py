@@ -12,8 +12,9 @@ from typing import Any, get_args, get_origin
 
 from pydantic import ValidationError
 
-from elaswave.base import encoding
-from elaswave.base.encoding import closest, meant, read_text
+from elaswave.base.bundled import bundled_files, path_or_bundled
+from elaswave.base.encoding import read_text
+from elaswave.base.spelling import closest_name, did_you_mean
 from elaswave.config.schema import FILE_SOURCES, SOURCES, Config, Denormals
 from elaswave.errors import ConfigError
 
@@ -26,12 +27,12 @@ def check_file(key: str, path: str | Path, *, like: str = "", once: bool = True)
 
     If it is missing, files of the package with the suffix `like` are suggested; only a file read `once` may be a pipe.
     """
-    place = encoding.find(path)
+    place = path_or_bundled(path)
     if place.is_dir():
         problem = "is a folder; name a file in it"
     elif not place.exists():
-        known = {Path(name).stem: name for name in encoding.names(like)} if like else {}
-        name = closest(Path(path).stem, known)
+        known = {Path(name).stem: name for name in bundled_files(like)} if like else {}
+        name = closest_name(Path(path).stem, known)
         problem = f"no such file; did you mean {known[name]}?" if name else "no such file; check the path"
     elif not os.access(place, os.R_OK):
         problem = "cannot be read by this user; change its permissions"
@@ -84,7 +85,7 @@ def check_paths(config: Config) -> None:
 def read_toml(path: Path, option: str) -> dict[str, Any]:
     text = ""
     try:
-        text = read_text(encoding.find(path))
+        text = read_text(path_or_bundled(path))
         return tomllib.loads(text)
     except (OSError, ValueError, RecursionError) as error:
         check_file(option, path, like=".toml")
@@ -119,7 +120,7 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
         name, has_value, value = word.partition("=")
         section, dot, key = name.removeprefix("--").partition(".")
         if not name.startswith("--") or not dot:
-            told = f"{meant(name.removeprefix('--'), names())}write overrides as --section.key value"
+            told = f"{did_you_mean(name.removeprefix('--'), names())}write overrides as --section.key value"
             raise ConfigError("command line", word, told)
         if not has_value:
             if not words:
@@ -159,7 +160,7 @@ def _explain(error: ValidationError) -> ConfigError:
         return cause
     key = ".".join(str(part) for part in problem["loc"])
     if problem["type"] == "extra_forbidden":
-        return ConfigError(key, problem["input"], f"unknown key; {meant(key, names())}{_known(problem['loc'])}")
+        return ConfigError(key, problem["input"], f"unknown key; {did_you_mean(key, names())}{_known(problem['loc'])}")
     return ConfigError(key, problem["input"], problem["msg"][:1].lower() + problem["msg"][1:])
 
 

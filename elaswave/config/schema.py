@@ -9,7 +9,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, model_validator
 
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
 
 PositiveInt = Annotated[int, Field(ge=1)]
@@ -133,7 +133,7 @@ class Data(Section):
         places += [(f"data.switches.{n}", switch.source, switch.path) for n, switch in enumerate(self.switches)]
         for place, source, path in places:
             if source not in SOURCES and ":" not in source:
-                told = f"{meant(source, SOURCES)}use one of {', '.join(SOURCES)}, or package.module:Class"
+                told = f"{did_you_mean(source, SOURCES)}use one of {', '.join(SOURCES)}, or package.module:Class"
                 raise ConfigError(f"{place}.source", source, told)
             if source in FILE_SOURCES and not path:
                 raise ConfigError(f"{place}.path", "", f"{place}.source = '{source}' needs a path")

@@ -271,13 +271,13 @@ class Member:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
         self._passes.clear()
         if self._computes_elsewhere:
-            self.mesh.await_device(device.mark(self.device))
+            self.mesh.await_device(device.record_event(self.device))
 
     def keep_pace(self) -> None:
         """Called after a pass was queued: limit how many the device may lag behind, so that progress is known."""
         if not self._computes_elsewhere:
             return
-        self._passes.append(device.mark(self.device))
+        self._passes.append(device.record_event(self.device))
         if len(self._passes) > AHEAD:
             self.mesh.await_device(self._passes.popleft())
 

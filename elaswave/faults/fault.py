@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Self, Unpack
 from pydantic import AfterValidator, ConfigDict, Field, ModelWrapValidatorHandler, model_validator
 from pydantic_core import PydanticCustomError
 
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.config.schema import Section
 from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
@@ -71,7 +71,7 @@ class Limits:
 
 def _known(what: str) -> str:
     if what not in KINDS:
-        remedy = f"{meant(what, KINDS)}use one of {', '.join(KINDS)}"
+        remedy = f"{did_you_mean(what, KINDS)}use one of {', '.join(KINDS)}"
         raise PydanticCustomError("unknown_kind", "{remedy}", {"remedy": remedy})
     return what
 

@@ -12,7 +12,7 @@ from typing import Any
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
 from elaswave.base.clock import SYSTEM, Clock
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.config import ENGINE, LOOP, Config, read_toml
 from elaswave.config.schema import Section
 from elaswave.errors import ConfigError
@@ -60,7 +60,7 @@ def _unknown(key: str) -> str:
     if owners:
         return "goes with what = " + " or ".join(f"'{name}'" for name in owners)
     known = {*Fault.model_fields, *(key for kind in KINDS.values() for key in kind.own_keys())}
-    return f"unknown key; {meant(key, known)}known here: {', '.join(sorted(known))}"
+    return f"unknown key; {did_you_mean(key, known)}known here: {', '.join(sorted(known))}"
 
 
 def scenario_toml(faults: Iterable[Fault]) -> str:

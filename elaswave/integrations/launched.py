@@ -22,7 +22,7 @@ from accelerate.state import PartialState
 
 from elaswave import session
 from elaswave.base.clock import Deadline
-from elaswave.base.device import own_name
+from elaswave.base.device import visible_device_name
 from elaswave.config import Config
 from elaswave.core.joining import leave_job, take_place
 from elaswave.core.member import run_folder
@@ -72,7 +72,7 @@ def hide() -> None:
     local_rank = _hidden.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
     if count > 1:  # without a launcher a framework takes the first one, or all
-        os.environ[DEVICES] = own_name(os.environ.get(DEVICES, ""), count, int(local_rank))
+        os.environ[DEVICES] = visible_device_name(os.environ.get(DEVICES, ""), count, int(local_rank))
         # The driver may have read the variable before, for another package.
         if not arrival.is_on_host() and torch._C._cuda_getDeviceCount() != 1:
             device_index = int(local_rank) % count

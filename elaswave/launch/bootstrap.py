@@ -64,11 +64,11 @@ def is_own_worker() -> bool:
 
 
 def _is_below(ancestor: int) -> bool:
-    from elaswave.base.processes import parent  # after the kernel has been asked
+    from elaswave.base.processes import parent_pid  # after the kernel has been asked
 
     pid = os.getppid()
     while pid > 1 and pid != ancestor:
-        pid = parent(pid)
+        pid = parent_pid(pid)
     return pid == ancestor
 
 

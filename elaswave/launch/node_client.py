@@ -13,7 +13,7 @@ from signal import SIGINT
 from typing import Self
 
 from elaswave.base.clock import Deadline
-from elaswave.base.processes import Life
+from elaswave.base.life_mutex import LifeMutex
 from elaswave.base.topology import View
 from elaswave.control.protocol import messages as msg
 from elaswave.control.protocol.handshake import WORKER_CONTEXT, job_secret
@@ -99,7 +99,7 @@ def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str
 class NodeClient(NodeClientCore):
     """This process's connection to its node, for its main thread; `on_readable` and `wait_view` call `on_view`."""
 
-    def __init__(self, stream: Stream, life: Life, worker_id: str) -> None:
+    def __init__(self, stream: Stream, life: LifeMutex, worker_id: str) -> None:
         super().__init__(worker_id)
         self._stream = stream
         self._life = life
@@ -331,7 +331,7 @@ class NodeClient(NodeClientCore):
                 self._send_queued()
 
 
-def _open_connection(secret: bytes | None) -> tuple[Stream, Life, str]:
+def _open_connection(secret: bytes | None) -> tuple[Stream, LifeMutex, str]:
     """The connection to the node, what tells it of this process's death, and the worker id."""
     path = os.environ.get(NODE_SOCKET, "")
     if not path:
@@ -339,7 +339,7 @@ def _open_connection(secret: bytes | None) -> tuple[Stream, Life, str]:
     worker_id = os.environ.get(WORKER_ID, "")
     worker_id = worker_id if msg.is_id(worker_id) else secrets.token_hex(6)
     secret = job_secret(os.environ.get(RUN_ID, "")) if secret is None else secret
-    life = Life()
+    life = LifeMutex()
     return Stream(_dial(path), Channel(secret, initiator=True, context=WORKER_CONTEXT)), life, worker_id
 
 

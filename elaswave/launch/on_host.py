@@ -145,7 +145,7 @@ def end(local_rank: int) -> None:
             _push_mode(other)
     mode.patches.close()
     if mode.count > 1:
-        os.environ[VISIBLE] = devices.own_name(mode.visible, mode.count, local_rank)
+        os.environ[VISIBLE] = devices.visible_device_name(mode.visible, mode.count, local_rank)
     mode.before_move()
     tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor) and _is_marked(thing)]
     gradients = [(tensor, tensor.grad) for tensor in tensors if tensor.is_leaf and tensor.grad is not None]

@@ -19,8 +19,8 @@ import warnings
 from collections.abc import Callable
 from pathlib import Path
 
-from elaswave.base import processes
 from elaswave.base.clock import Deadline
+from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.launch import arrival, bootstrap, seal
 from elaswave.run.run_folder import VARIABLE
 
@@ -159,8 +159,8 @@ def _be_adopted(door: socket.socket) -> None:
     """Fork once more: when the process in between has ended, the kernel makes the agent the parent."""
     agent = int(os.environ[bootstrap.PARENT_PID])
     deadline = Deadline(ADOPTION_S)
-    processes.send_message(door, {})
-    request, (stdout, stderr) = processes.receive_message(door)
+    send_message(door, {})
+    request, (stdout, stderr) = receive_message(door)
     if _fork():
         os._exit(0)
     while os.getppid() != agent:
@@ -171,4 +171,4 @@ def _be_adopted(door: socket.socket) -> None:
     bootstrap.die_with_parent(agent)
     os.environ.update({**request, arrival.SPARE: "1", bootstrap.WORKER_PID: str(os.getpid())})
     seal.begin_copy(stdout, stderr)
-    processes.send_message(door, {"pid": os.getpid()})
+    send_message(door, {"pid": os.getpid()})

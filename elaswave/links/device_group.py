@@ -10,8 +10,8 @@ from itertools import accumulate, pairwise
 
 import torch
 
-from elaswave.base.device import HostCopies, mark, pinned
-from elaswave.base.encoding import count
+from elaswave.base.device import HostCopies, pinned, record_event
+from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh
 from elaswave.links.spans import Spans, blocks, collect, equal_spans, spread
@@ -104,7 +104,7 @@ class DeviceGroup(NoMemoryAccess):
             copy_next()
             if total is not out:
                 out.copy_(total, non_blocking=True)
-                staging.incoming.release_after(mark(self.device))
+                staging.incoming.release_after(record_event(self.device))
 
         try:
             for _ in range(TURNS):
@@ -155,7 +155,7 @@ class DeviceGroup(NoMemoryAccess):
                 for rank, (member, ((start, stop),)) in enumerate(zip(part, packed_spans, strict=True)):
                     source = x[done:] if rank == self.rank else whole[start:stop]  # it never left the device
                     spread(source, member, out)
-                staging.incoming.release_after(mark(self.device))
+                staging.incoming.release_after(record_event(self.device))
                 done += len(on_host)
         finally:
             staging.copies.join()
@@ -174,7 +174,7 @@ class DeviceGroup(NoMemoryAccess):
 
     def _copy(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
         if out.is_cpu:
-            self._staging.mesh.await_device(mark(self.device))
+            self._staging.mesh.await_device(record_event(self.device))
         collect(x, spans, out)
 
 

@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch.torch_version import TorchVersion
 
 from elaswave.base.clock import Deadline
-from elaswave.base.device import CPU, mark
-from elaswave.base.encoding import count
+from elaswave.base.device import CPU, record_event
+from elaswave.base.ranges import count
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.links.group import Group
@@ -193,7 +193,9 @@ class TorchGroup(NoMemoryAccess):
             gathered = ones.new_empty(self.size)
             self._backend._allgather_base(gathered, self._sum(ones, lambda work: work.wait())).wait()
             if self.device != CPU:
-                self._poll_until(mark(self.device).query, FORM_S, "another member has not taken part in the first sum")
+                self._poll_until(
+                    record_event(self.device).query, FORM_S, "another member has not taken part in the first sum"
+                )
             return gathered.tolist()
 
     def new_entries(self) -> dict[str, str]:
@@ -269,7 +271,7 @@ class TorchGroup(NoMemoryAccess):
 
     def finish(self) -> None:
         if self.device != CPU:
-            self._wait_until(mark(self.device).query)
+            self._wait_until(record_event(self.device).query)
             _ = self._live_backend
 
     def _wait(self, work: dist.Work) -> None:

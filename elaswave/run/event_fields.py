@@ -28,7 +28,7 @@ from typing import (
     get_type_hints,
 )
 
-from elaswave.base.encoding import duration, size
+from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind
 
 T = TypeVar("T")

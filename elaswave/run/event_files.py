@@ -17,7 +17,7 @@ from typing import Any
 
 from pydantic_core import from_json
 
-from elaswave.base.encoding import for_json
+from elaswave.base.formatting import for_json
 from elaswave.run.event_fields import Raw, time_of
 
 EVENTS_FOLDER = "events"

@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from elaswave.base.device import Owed, Read, fetch_all
+from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.config import Numerics
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError
@@ -415,7 +415,7 @@ class Gradients:
         if not self.pending_reads():
             self.check()
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []
 
     def check(self) -> None:

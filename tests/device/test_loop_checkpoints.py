@@ -59,7 +59,7 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
 
 
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(checkpoints, "unused", lambda device: 1 << 36)
+    monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: 1 << 36)
     own = {"training": 0, "config": ew.load_config(None, []), "checkpoints": SimpleNamespace(), "recorder": None}
     kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
@@ -78,7 +78,7 @@ def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch:
 @pytest.mark.parametrize("room", [1 << 36, 0])
 def test_a_step_does_not_wait_for_the_copy_of_a_checkpoint(room: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The device makes the copy if it has room for it."""
-    monkeypatch.setattr(checkpoints, "unused", lambda device: room)
+    monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: room)
     fetch, behind = states.on_host, list[bool]()
 
     def late(tensor: torch.Tensor) -> torch.Tensor:

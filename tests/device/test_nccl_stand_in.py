@@ -21,7 +21,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring, settle
+from elaswave.base.device import bring, finish_reads
 from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
 from elaswave.engines.loop.step import Step
@@ -187,7 +187,7 @@ def test_sums_of_a_loop(numerics: Numerics, early: bool, group: TorchGroup):
             (one * gradient.to(DEVICE)).sum().backward()
         sums.accumulate(1.0, is_last=not more)
     assert sums.overlap_remaining(group if early else None) == (1.0 if early else None)
-    settle(sums.pending_reads())
+    finish_reads(sums.pending_reads())
     if numerics is not Numerics.FAST:
         assert sums.largest == [float(one.abs().max()) for one in gradients]
     sums.reduce(group, 4.0)
@@ -211,7 +211,7 @@ def test_a_gradient_that_changes_unseen_is_found(changes: bool, group: TorchGrou
         parameters[1].grad.data[7] = 0  # type: ignore[union-attr]
     sums.accumulate(1.0, is_last=True)
     sums.overlap_remaining(group)
-    settle(sums.pending_reads())
+    finish_reads(sums.pending_reads())
     assert sums.has_stale_overlap is changes
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from support.training import TINY, MiniJob, Starter, digests, fault
 
 from elaswave.run.monitor.history import Clock, History
-from elaswave.run.monitor.summary import energy
+from elaswave.run.monitor.summary import energy_of
 
 STEPS = 6
 TIMEOUT_S = 60.0
@@ -51,7 +51,7 @@ def test_a_loss_sets_clocks_and_no_bits(starter: Starter, folder: Path, referenc
     assert all(clock.settled and clock.mhz == clock.asked_mhz and clock.simulated for clock in settled.values())
     assert settled[0].mhz == 1100
     assert min(settled[1].mhz, settled[3].mhz) < 1000
-    found = energy(history)
+    found = energy_of(history)
     assert found is not None
     assert found.simulated
     assert found.joules > 0
@@ -72,7 +72,7 @@ def test_clocks_that_are_left_alone(starter: Starter, folder: Path, reference: d
     history = wounded(starter, folder, "--dvfs.backend", "off")
     assert digests(history) == reference
     assert not history.clocks
-    assert energy(history) is None
+    assert energy_of(history) is None
 
 
 def test_a_worker_that_is_killed_leaves_its_clock_as_it_was(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from support.control import FAST, PATIENCE_S, Cluster, wait_finished, wait_forme
 
 from elaswave.base import processes
 from elaswave.base.clock import Deadline
-from elaswave.base.processes import Watch
+from elaswave.base.life_mutex import DeathWatch
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.protocol.wire import Stream
 from elaswave.errors import DeadlineExceeded, LaunchError
@@ -256,7 +256,7 @@ def test_a_death_is_noticed_although_the_victim_has_much_memory():
 
 def kept_of_workers():
     """Objects of their connections that are still there."""
-    return sum(type(thing) in (Stream, Watch) for thing in gc.get_objects())
+    return sum(type(thing) in (Stream, DeathWatch) for thing in gc.get_objects())
 
 
 def test_nothing_of_a_lost_worker_waits_for_the_garbage_collector():

@@ -9,7 +9,7 @@ import torch
 from support.ranks import Rank, start
 from support.rules import decaying
 
-from elaswave.base.encoding import CHUNK
+from elaswave.base.ranges import CHUNK
 from elaswave.core.carrier import gather_json
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group

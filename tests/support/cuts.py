@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from hypothesis import strategies as st
 
-from elaswave.base.encoding import Ranges
+from elaswave.base.ranges import Ranges
 from elaswave.config import ZeroLayout
 from elaswave.state.numerics.norm import limbs_of, square_sums
 from elaswave.state.zero.layout import Layout, cut

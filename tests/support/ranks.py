@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import keep_freed
+from elaswave.base.device import retain_freed_memory
 from elaswave.config import Transport
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.mesh import Mesh
@@ -172,7 +172,7 @@ def _run(
     rank: int, size: int, link: socket.socket, body: Callable[[Rank], Any], transport: str, timeout_s: float
 ) -> None:
     torch.set_num_threads(1)  # more threads than cores only wait for one another
-    keep_freed()  # as in a job: new pages would take as long as the tests themselves
+    retain_freed_memory()  # as in a job: new pages would take as long as the tests themselves
     try:
         me = Rank(rank, size, link, transport, timeout_s)
         me.tell(result=body(me))

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from elaswave.base.encoding import Range, join
+from elaswave.base.ranges import Range, join
 from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny
 
 

@@ -148,9 +148,9 @@ def test_any_accelerator_draws_the_same_on_all_workers(monkeypatch: pytest.Monke
 
 
 def test_memory_of_the_dead_is_waited_for_as_long_as_it_comes_back():
-    free, pauses = iter([10, 10, 10, 30, 50, *[50] * device.LOOKS, 99]), []  # it comes back after a while
+    free, pauses = iter([10, 10, 10, 30, 50, *[50] * device.FREED_STABLE_POLLS, 99]), []  # it comes back after a while
     device.wait_until_freed(lambda: next(free), pause=pauses.append)
-    assert len(pauses) == 4 + device.LOOKS
+    assert len(pauses) == 4 + device.FREED_STABLE_POLLS
     assert next(free) == 99
 
 

@@ -4,7 +4,7 @@ import codecs
 
 import pytest
 
-from elaswave.base.encoding import decode, is_plain, read_text
+from elaswave.base.encoding import decode, is_plain_utf8, read_text
 from elaswave.config import load
 from elaswave.errors import ConfigError
 
@@ -49,10 +49,10 @@ def test_a_file_that_was_cut_within_a_character_lacks_only_that():
 def test_a_plain_file_is_told_from_others(tmp_path):
     for how, data in SAVED.items():
         (tmp_path / "file").write_bytes(data)
-        assert is_plain(tmp_path / "file") == (how in ("plain", "old Mac line ends"))
+        assert is_plain_utf8(tmp_path / "file") == (how in ("plain", "old Mac line ends"))
     for data in (b"caf\xe9", "日本語".encode()[:-1]):
         (tmp_path / "file").write_bytes(data)
-        assert not is_plain(tmp_path / "file")
+        assert not is_plain_utf8(tmp_path / "file")
 
 
 @pytest.mark.parametrize("data", [b"", b"a", b"\x00", b"a\x00", b"\xff\xfe"])

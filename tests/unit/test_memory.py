@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from elaswave.base.device import allocate, give_back
+from elaswave.base.device import allocate, release_freed_memory
 
 PIECE_BYTES, PIECES = 100_000, 400
 
@@ -22,7 +22,7 @@ def test_memory_below_what_is_still_used_is_given_back():
     pieces = [b"x" * PIECE_BYTES for _ in range(PIECES)]
     del pieces[:-1]
     before = own_bytes()
-    give_back()
+    release_freed_memory()
     assert before - own_bytes() > PIECES * PIECE_BYTES / 2
 
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.encoding import intersect
+from elaswave.base.ranges import intersect
 
 
 @given(

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from elaswave.base import processes
-from elaswave.base.processes import Watch
+from elaswave.base.life_mutex import DeathWatch
 from elaswave.control.detector import Evidence
 from elaswave.control.node.core import NodeCore
 from elaswave.control.node.failover import Silent
@@ -36,7 +36,7 @@ class _Worker:
     since: float
     worker_id: str = ""
     process: int | None = None
-    watch: Watch | None = None
+    watch: DeathWatch | None = None
 
 
 class WorkerDoor:
@@ -118,7 +118,7 @@ class WorkerDoor:
         if not worker.stream.descriptors:
             raise ProtocolError("the worker sent no life mutex with its WorkerHello")
         descriptor = worker.stream.descriptors.pop()
-        worker.watch = Watch(descriptor, lambda: self._reactor.notify(lambda: self._owner_died(worker)))
+        worker.watch = DeathWatch(descriptor, lambda: self._reactor.notify(lambda: self._owner_died(worker)))
         reason = self._register(now, worker, hello)
         if reason is not None:
             self._reactor.send(worker.stream, msg.Turned(turn=msg.Turn.REFUSED, reason=reason))

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from elaswave.base.plugins import Registry, named
+from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Optimizer, Precision, Rates, Training
 from elaswave.core.member import run_folder
 from elaswave.engines.layers.data.dataset import Dataset, span_of
@@ -157,7 +157,7 @@ def optimizer_maker(config: Optimizer) -> Make:
             weight_decay=config.weight_decay,
             **config.options,
         )
-    kind = OPTIMIZERS.get(config.name) or named("optimizer.name", config.name, ("adamw", *OPTIMIZERS))
+    kind = OPTIMIZERS.get(config.name) or import_named("optimizer.name", config.name, ("adamw", *OPTIMIZERS))
     _check_options(kind, config.options)
     return partial(kind, lr=config.lr, **config.options)
 
@@ -349,7 +349,7 @@ class Shape:
 
 
 def _named(config: Optimizer) -> ConfigSchedule:
-    kind = named("optimizer.scheduler", config.scheduler, ())
+    kind = import_named("optimizer.scheduler", config.scheduler, ())
 
     def made(optimizer: torch.optim.Optimizer) -> Any:
         try:

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 from elaswave.base import device
 from elaswave.base.clock import Clock
-from elaswave.base.device import give_back
+from elaswave.base.device import release_freed_memory
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
 from elaswave.core.carrier import gather_rows, signed, unsigned
@@ -179,7 +179,7 @@ class LayersEngine(Engine):
         self.member.keep_pace()
         self.pacing.choose_clocks()
         if not self.member.began:
-            give_back()  # the first step needs the most memory, as freed blocks don't fit yet
+            release_freed_memory()  # the first step needs the most memory, as freed blocks don't fit yet
 
     def computed(self, seconds: float) -> None:
         self.open_step.busy_s += seconds

@@ -15,7 +15,7 @@ import torch
 
 from elaswave.base.clock import SYSTEM
 from elaswave.base.device import CPU, Read, Scalars, Slot, fetch_all
-from elaswave.base.encoding import Range, join
+from elaswave.base.ranges import Range, join
 from elaswave.config import Config, Snapshot, SnapshotMode
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.planner.plan import Plan

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.device import CPU, Scalars
-from elaswave.base.encoding import Range, count, intersect, join
+from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.carrier import gather_json, signed, unsigned
 from elaswave.core.checkpoints import differs, find_whole, go_on_from, made

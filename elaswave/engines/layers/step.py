@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU, Slot, bring, keep_freed, settle
-from elaswave.base.encoding import count as num_elements
-from elaswave.base.encoding import intersect
+from elaswave.base.device import CPU, Slot, bring, finish_reads, retain_freed_memory
+from elaswave.base.ranges import count as num_elements
+from elaswave.base.ranges import intersect
 from elaswave.config import Numerics
 from elaswave.core.carrier import Carrying, Via, gather_rows
 from elaswave.engines.layers import vote as max_norm
@@ -248,7 +248,7 @@ def commit_step(engine: "LayersEngine") -> None:
     engine.member.agreed_epoch = min(one.newest_epoch for one in reports)
     engine.member.leavers = [member for member, one in enumerate(reports) if one.leaving]
     engine.member.mark_begun()
-    keep_freed()
+    retain_freed_memory()
     announce(engine, step, state_digest)
     engine.set_tasks(engine.member.plan.tasks)
     engine.member.reach(StepPart.SNAPSHOT)
@@ -327,7 +327,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
         engine.member.await_device()
         stage.take_losses(engine.member.step + 1)
     owed = [*gradients.pending_reads(), *checked.pending_reads()]  # a single wait for the device
-    (squares,) = settle(owed, engine.member.mesh.read, squares)
+    (squares,) = finish_reads(owed, engine.member.mesh.read, squares)
     limbs = limbs_of(squares, _common_scale(engine))
     sizes = (engine.member.config.micro_batches, stage.layers.num_layers)
     damages = (

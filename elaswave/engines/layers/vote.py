@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Self
 import numpy as np
 import torch
 
-from elaswave.base.encoding import Range
+from elaswave.base.ranges import Range
 from elaswave.core.carrier import signed, unsigned
 from elaswave.engines.layers.pipeline.counting import Count
 from elaswave.engines.layers.pipeline.executor import Passes, again, everything

@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from elaswave.base.device import Owed, bring
+from elaswave.base.device import PendingRead, bring
 from elaswave.engines.loop.crew import DIFFERS
 from elaswave.errors import ConfigError, Differs, WorkersDiffer
 from elaswave.script.kept import LOOSE, is_cut, put_beside
@@ -238,7 +238,7 @@ class Buffers:
         self._renormed.forget()
         self.first: dict[int, torch.Tensor | None] = {}
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         """What the host must read from a device before `moved`, `part` and `first` are used."""
         others = [(one, partial(self.first.__setitem__, index)) for index, one in self.first.items() if one is not None]
         return [*(owed for statistics in self._statistics for owed in statistics.pending_reads()), *others]
@@ -363,7 +363,7 @@ class Statistics:
         self.total = torch.zeros(2, len(self.base), dtype=torch.int64, device=self.base.device)
         self.told = self.total if self.total.is_cpu else torch.zeros(self.total.shape, dtype=torch.int64)
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         if isinstance(self.moved, bool):
             return []
 
@@ -457,7 +457,7 @@ class Alike:
             loop.kept.tell(self._found)
             loop.buffers.tell(self._found)
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         return self._found.pending_reads()
 
     def row(self) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from elaswave.base.device import CPU, mark, unused
+from elaswave.base.device import CPU, never_used_memory, record_event
 from elaswave.core.carrier import gather_rows
 from elaswave.core.checkpoints import Writer, changed, differs, made, record, tell_origin
 from elaswave.errors import ConfigError
@@ -205,7 +205,7 @@ class Checkpoints:
         state = self._state()
         whole = self._manifest(int(digest, 16) if digest else self._kept.digest(member.mesh.read), state)
         copies = [states.copy_state(state, self._copier())]
-        copied = mark(device)
+        copied = record_event(device)
         path = self._path()
         keep = member.config.checkpoint.keep
 
@@ -224,7 +224,7 @@ class Checkpoints:
     def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
         """Copies tensors on their device while it has unused memory, and the others to the host."""
         member = self._member
-        room = SHARE * unused(self._device)
+        room = SHARE * never_used_memory(self._device)
 
         def copy_of(tensor: torch.Tensor) -> torch.Tensor:
             nonlocal room

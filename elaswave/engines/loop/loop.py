@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.device import CPU, give_back, keep_freed
+from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
 from elaswave.config import Denormals
 from elaswave.core.engine import settle_denormals, unmark_denormals
 from elaswave.core.life import by_choice, reported, status_of
@@ -236,7 +236,7 @@ class Loop(WholeState):
         member.loss = step.means.get("loss", math.nan)
         self.place = step.epoch, step.batches.stop
         member.reach(StepPart.COMMIT)
-        keep_freed()
+        retain_freed_memory()
         step_s = member.recorder.clock.monotonic() - began_s
         member.liveness.stepped(step_s)
         member.mark_begun()
@@ -405,7 +405,7 @@ class Loop(WholeState):
                 self.replay.end()
             self.replay.end_training(is_last=not self.member.stays)
             openings.note_until_batches(is_on=True)
-            give_back()
+            release_freed_memory()
 
     # -- used while the script computes ----------------------------------------------------------------------
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.device import settle
+from elaswave.base.device import finish_reads
 from elaswave.errors import PeerLost
 from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Alone, Shared, connected, owed, together
@@ -187,7 +187,7 @@ class Step(Shared):
             loop.gradients.pending_reads(),
             loop.alike.pending_reads(),
         )
-        settle([one for part in parts for one in part], loop.member.mesh.read)
+        finish_reads([one for part in parts for one in part], loop.member.mesh.read)
         loop.gradients.check()
         row = {
             "done": {str(number): result for number, result in loop.shares.done.items()},

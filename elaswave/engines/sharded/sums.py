@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import Owed, Read, bring
+from elaswave.base.device import PendingRead, Read, bring
 from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
@@ -88,7 +88,7 @@ class CutSums(Scaled):
     def prepare_batch(self) -> None:
         """Sums are always complete."""
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
 
     def _take(self, values: torch.Tensor) -> None:
@@ -253,7 +253,7 @@ class BothSums:
     def prepare_batch(self) -> None:
         self._both[0].prepare_batch()
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         return [*self._both[0].pending_reads(), *self.cut.pending_reads()]
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:

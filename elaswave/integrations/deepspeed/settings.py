@@ -9,7 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from elaswave.base import encoding
+from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
@@ -30,7 +30,7 @@ def read(settings: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(settings, Mapping):
         return dict(settings)
     try:
-        parsed = _parsed(read_text(encoding.find(settings)))
+        parsed = _parsed(read_text(path_or_bundled(settings)))
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError("--deepspeed", str(settings), f"cannot be read as JSON: {error}") from error
     if not isinstance(parsed, dict):

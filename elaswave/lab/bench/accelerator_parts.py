@@ -208,7 +208,7 @@ def step(device: torch.device, contender: str, *, small: bool) -> dict[str, floa
             waits = waited()
         torch.accelerator.synchronize()
         taken.append(time.perf_counter() - began)
-    return {"step_ms": 1e3 * median(taken[1:]), "memory_mib": devices.most_used(device) / 2**20, "host_waits": waits}
+    return {"step_ms": 1e3 * median(taken[1:]), "memory_mib": devices.peak_memory(device) / 2**20, "host_waits": waits}
 
 
 @contextmanager
@@ -398,7 +398,7 @@ def main() -> None:
         job(kind, int(workers), collectives)
         return
     if part in ("devices", "learning"):
-        results = learning() if part == "learning" else [kind for kind, _ in devices.every()]
+        results = learning() if part == "learning" else [kind for kind, _ in devices.kinds_and_sizes()]
         sys.stdout.write(json.dumps({"found": results}) + "\n")
         return
     pin_threads(1)

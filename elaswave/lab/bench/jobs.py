@@ -18,7 +18,7 @@ from statistics import median
 from typing import Any, Self, TypeVar
 
 from elaswave.base.clock import Deadline
-from elaswave.base.processes import parent
+from elaswave.base.processes import parent_pid
 from elaswave.config import Config
 from elaswave.errors import BenchError
 from elaswave.lab.bench import train
@@ -230,7 +230,7 @@ class Processes:
         return before
 
     def starter_of(self, pid: int) -> str:
-        starter = parent(pid)
+        starter = parent_pid(pid)
         return next((name for name, process in self._started.items() if process.pid == starter), "")
 
     def signal(self, name: str, number: int) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from statistics import median
 
-from elaswave.base.device import keep_freed
+from elaswave.base.device import retain_freed_memory
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
@@ -183,7 +183,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
             trainers.HERE.begin()
         if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
             flush(True)
-            keep_freed()
+            retain_freed_memory()
         if plain in PACKAGES:
             importlib.import_module(PACKAGES[plain])
         idle_bytes = trainers.now_bytes()

@@ -23,7 +23,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.base.clock import SYSTEM, Clock
-from elaswave.base.encoding import for_json
+from elaswave.base.formatting import for_json
 
 Measured = Mapping[str, Mapping[str, Sequence[float]]]  # contender -> metric -> one value per repetition
 

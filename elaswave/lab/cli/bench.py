@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
@@ -115,5 +115,5 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="see: elaswave bench NAME --help")
     found = parser.parse_args(list(words))
     if found.bench not in BENCHES:
-        raise ConfigError("NAME", found.bench, f"{meant(found.bench, BENCHES)}use one of {', '.join(BENCHES)}")
+        raise ConfigError("NAME", found.bench, f"{did_you_mean(found.bench, BENCHES)}use one of {', '.join(BENCHES)}")
     return found

@@ -8,7 +8,8 @@ import socket
 import struct
 from collections.abc import Collection, Mapping, Sequence
 
-from elaswave.base.processes import parent, receive_message, send_message
+from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.processes import parent_pid
 from elaswave.launch.launcher.fork_server import FORK_TIMEOUT_S, AdoptedProcess, adopting
 
 CONNECTIONS_MAX = 64
@@ -32,7 +33,7 @@ class Copies:
         while _is_readable(self._listener):
             connection, _ = self._listener.accept()
             pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            if user == os.getuid() and parent(pid) == os.getpid() and len(self._connections) < CONNECTIONS_MAX:
+            if user == os.getuid() and parent_pid(pid) == os.getpid() and len(self._connections) < CONNECTIONS_MAX:
                 connection.settimeout(FORK_TIMEOUT_S)
                 self._connections[pid] = connection
             else:

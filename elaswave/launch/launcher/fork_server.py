@@ -30,7 +30,8 @@ from pathlib import Path
 from types import CodeType
 from typing import Any, ClassVar, NoReturn
 
-from elaswave.base.processes import kill_session, open_process, parent, receive_message, send_message
+from elaswave.base.fork_channel import receive_message, send_message
+from elaswave.base.processes import kill_session, open_process, parent_pid
 from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.exit_report import NODE_SOCKET
 from elaswave.launch.launcher import started_script
@@ -298,7 +299,7 @@ class Server:
         worker = int.from_bytes(os.read(pid_reader, PID_BYTES))
         os.close(pid_reader)
         os.waitpid(intermediate, 0)
-        if worker and parent(worker) != self._agent:  # not supported by this kernel
+        if worker and parent_pid(worker) != self._agent:  # not supported by this kernel
             os.kill(worker, signal.SIGKILL)
             worker = 0
             self._usable = False

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
-from elaswave.base.encoding import duration, percent
+from elaswave.base.formatting import duration, percent
 from elaswave.run.events import Phase
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels

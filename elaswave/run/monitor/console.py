@@ -12,7 +12,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.base.encoding import duration, percent, size
+from elaswave.base.formatting import duration, percent, size
 from elaswave.run.event_fields import Raw
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind

@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any, cast
 
 from elaswave.base.clock import SYSTEM, Clock
-from elaswave.base.encoding import duration, percent
+from elaswave.base.formatting import duration, percent
 from elaswave.errors import LaunchError
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor import markup

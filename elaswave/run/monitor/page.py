@@ -3,7 +3,7 @@
 from datetime import UTC, datetime
 from statistics import median
 
-from elaswave.base.encoding import duration, milliseconds, percent, size
+from elaswave.base.formatting import duration, milliseconds, percent, size
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import charts

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from statistics import median
 
-from elaswave.base.encoding import duration, milliseconds, percent
+from elaswave.base.formatting import duration, milliseconds, percent
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.run.event_fields import Commit, Raw, Recovered, Span

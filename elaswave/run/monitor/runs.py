@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base import processes
 from elaswave.base.clock import SYSTEM
-from elaswave.base.encoding import meant
+from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError
 from elaswave.run.event_files import EVENTS_FOLDER, Follower, bounded_integer
 from elaswave.run.run_folder import LATER, PARENT_VARIABLE
@@ -46,7 +46,7 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
         if place.is_dir() and _NAME.match(place.resolve().name):
             raise ConfigError("run", str(name), "has no events: it is about to start, or was stopped before")
     names = [name for path in known for name in (path.name, _NAME.sub("", path.name))]
-    remedy = meant(str(name), names).strip() or "start one with `elaswave launch`"
+    remedy = did_you_mean(str(name), names).strip() or "start one with `elaswave launch`"
     raise ConfigError("run", str(name), f"there is no such run here or in {parent}/; {remedy}")
 
 

@@ -7,8 +7,7 @@ from datetime import UTC, datetime
 from statistics import fmean, median
 from typing import Any
 
-from elaswave.base import encoding
-from elaswave.base.encoding import size
+from elaswave.base.formatting import energy, for_json, size
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
@@ -42,7 +41,7 @@ class Energy:
         return "energy, modelled, clocks simulated" if self.simulated else "energy, modelled"
 
 
-def energy(history: History) -> Energy | None:
+def energy_of(history: History) -> Energy | None:
     """None if no worker has reported any. A step that was committed in two views counts once for every worker."""
     told = {(one.worker_id, one.step): one for one in history.commits if one.energy_j is not None}
     if not told:
@@ -59,7 +58,7 @@ def energy(history: History) -> Energy | None:
 def energy_text(found: Energy) -> str:
     """One line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
     refused = f"; {found.refused} requests were clipped or refused" if found.refused else ""
-    told = f"{encoding.energy(found.joules)}, {encoding.energy(found.joules / found.steps)} a step"
+    told = f"{energy(found.joules)}, {energy(found.joules / found.steps)} a step"
     return f"{told}; {100 * found.change:+.1f} % against nominal clocks{refused}"
 
 
@@ -192,7 +191,7 @@ def report_build(history: History, reference: History | None = None, *, over: bo
         healings=healings(history),
         comparison=compare(history, reference) if reference is not None else None,
         reference=ledger(reference) if reference is not None else None,
-        energy=energy(history),
+        energy=energy_of(history),
         devices=devices(history),
         figures=figures(history),
         busy=busy_steps(history),
@@ -262,7 +261,7 @@ def as_json(report: Report) -> dict[str, Any]:
         "notes": [told(one) for one in history.notes],
         "skipped_events": history.skipped,
     }
-    return encoding.for_json(values)
+    return for_json(values)
 
 
 def _steps(report: Report) -> dict[str, Any]:

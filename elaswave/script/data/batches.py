@@ -17,7 +17,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset, sampler
 
-from elaswave.base.device import Owed, settle
+from elaswave.base.device import PendingRead, finish_reads
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.run.events import StepPart
@@ -342,7 +342,7 @@ class Shared:
             self.totals[name] = sum(one["logged"][name] for one in found)
 
 
-def owed(done: Mapping[int, dict[str, Any]]) -> list[Owed]:
+def owed(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
     """Logged numbers that are still on a device."""
     places = [(one["logged"], name) for one in done.values() for name in one["logged"]]
     open_ones = [(logged, name) for logged, name in places if isinstance(logged[name], torch.Tensor)]
@@ -450,7 +450,7 @@ class Evaluation(Shared):
                 try:
                     yield from self._compute()
                     loop.member.reach(StepPart.SNAPSHOT)
-                    settle(owed(loop.shares.done), loop.member.mesh.read)
+                    finish_reads(owed(loop.shares.done), loop.member.mesh.read)
                     done = {str(number): result for number, result in loop.shares.done.items()}
                     rows = crew.gather(place, {"done": done, "collects": bool(self._mine)})
                     collected = self._exchange() if any(one["collects"] for one in rows) else []

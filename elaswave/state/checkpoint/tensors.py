@@ -31,7 +31,7 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.base.device import Block
-from elaswave.base.encoding import Range
+from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.folders import KEY, METADATA, Manifest, write_file

@@ -14,7 +14,7 @@ from functools import cache, lru_cache
 import numpy as np
 import torch
 
-from elaswave.base.device import Owed, Read, begin_to_fetch, fetch_all, mark, settle
+from elaswave.base.device import PendingRead, Read, begin_to_fetch, fetch_all, finish_reads, record_event
 from elaswave.base.kernels import in_torch
 from elaswave.base.kernels.loops import weigh, weigh_all
 
@@ -89,7 +89,7 @@ class Digests:
             found = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
             self._found.append((key, names, found))
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         """What `results` would wait for; the host can read it together with other values."""
         return [(torch.cat([one for *_, one in self._found]), self._take)] if self._found else []
 
@@ -103,7 +103,7 @@ class Digests:
     def begin(self) -> None:
         """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""
         for found, _ in self.pending_reads():
-            self._copied = begin_to_fetch(found), mark(found.device)
+            self._copied = begin_to_fetch(found), record_event(found.device)
 
     @property
     def are_known(self) -> bool:
@@ -116,7 +116,7 @@ class Digests:
             self._copied = None
             arrived.synchronize()
             self._take(values)
-        settle(self.pending_reads(), self._read)
+        finish_reads(self.pending_reads(), self._read)
         return dict(self._here)
 
     @property

@@ -7,8 +7,8 @@ from functools import lru_cache
 import numpy as np
 import torch
 
-from elaswave.base.encoding import CHUNK
 from elaswave.base.kernels import in_torch, loops
+from elaswave.base.ranges import CHUNK
 from elaswave.config import Optimizer, Rates
 from elaswave.errors import NumericsError
 

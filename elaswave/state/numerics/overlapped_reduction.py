@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.encoding import Range
+from elaswave.base.ranges import Range
 from elaswave.errors import PeerLost
 
 BUCKETS, LEAST = 16, 1 << 18  # number of buckets, and elements of the smallest ones

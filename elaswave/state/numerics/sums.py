@@ -17,9 +17,9 @@ import numpy as np
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, Owed, allocate, bring, pinned, scratch, settle
-from elaswave.base.encoding import Range
+from elaswave.base.device import CPU, PendingRead, allocate, bring, finish_reads, pinned, scratch
 from elaswave.base.kernels import in_torch, loops
+from elaswave.base.ranges import Range
 from elaswave.config import Numerics
 from elaswave.links.background_reader import BackgroundReader
 from elaswave.links.collectives import ExposedTensors, table_of
@@ -303,7 +303,7 @@ class Sums(Scaled):
         for index in gradients:
             self._summed[index] = True
         if self.device == CPU:
-            settle(self.pending_reads())
+            finish_reads(self.pending_reads())
 
     def _put(self, gradients: Mapping[int, torch.Tensor], out: torch.Tensor, start: int) -> list[Largest]:
         """Write the sums with some flat gradients added to `out`, which begins with element `start`."""
@@ -325,8 +325,8 @@ class Sums(Scaled):
             torch._foreach_add_(*map(list, zip(*some, strict=True)))
         return []
 
-    def pending_reads(self) -> list[Owed]:
-        found: list[Owed] = [(torch.cat([one for _, one in self._open]), self._take)] if self._open else []
+    def pending_reads(self) -> list[PendingRead]:
+        found: list[PendingRead] = [(torch.cat([one for _, one in self._open]), self._take)] if self._open else []
         if self._behind is not None and not self._behind.changed.is_cpu:
             found.append((self._behind.changed, partial(setattr, self._behind, "changed")))
         return found

@@ -13,7 +13,7 @@ from itertools import accumulate
 
 import numpy as np
 
-from elaswave.base.encoding import CHUNK, Range, Ranges, count, intersect, join
+from elaswave.base.ranges import CHUNK, Range, Ranges, count, intersect, join
 from elaswave.config import ZeroLayout
 
 Bucket = tuple[tuple[int, ...], tuple[int, ...]]  # units, and the members that share them; both ascending

@@ -15,8 +15,8 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU, Scalars, Slot, Wait, allocate, pinned, touch
-from elaswave.base.encoding import Range, count, intersect, join
 from elaswave.base.kernels.loops import to_float
+from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import Shard
 from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover, fitted, marks, tiny

@@ -16,7 +16,7 @@ from functools import partial
 import torch
 
 from elaswave.base.device import Scalars, Slot, allocate, touch
-from elaswave.base.encoding import count
+from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
 from elaswave.state.zero.optimizer import ShardedOptimizer

@@ -15,7 +15,7 @@ from typing import Self
 
 import torch
 
-from elaswave.base.encoding import Range, count
+from elaswave.base.ranges import Range, count
 from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
 from elaswave.state.zero.layout import Transfer

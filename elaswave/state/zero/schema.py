@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU, SCALES, Scalars
-from elaswave.base.encoding import Range, Ranges, join
+from elaswave.base.ranges import Range, Ranges, join
 from elaswave.errors import ConfigError
 
 if TYPE_CHECKING:

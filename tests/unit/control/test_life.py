@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from elaswave.base.processes import SIZE, Life, Watch
+from elaswave.base.life_mutex import PAGE_BYTES, DeathWatch, LifeMutex
 from elaswave.errors import ProtocolError
 
 
@@ -18,7 +18,7 @@ def fork_owner(end):
     pid = os.fork()
     if pid == 0:
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)
-        life = Life()
+        life = LifeMutex()
         os.write(send, str(life.descriptor).encode())
         end(life)
         os._exit(0)
@@ -31,7 +31,7 @@ def fork_owner(end):
 def test_a_killed_owner_is_reported():
     pid, descriptor = fork_owner(lambda life: signal.pause())
     died = threading.Event()
-    watch = Watch(descriptor, died.set)
+    watch = DeathWatch(descriptor, died.set)
     assert not died.is_set()
     os.kill(pid, signal.SIGKILL)
     assert died.wait(10)
@@ -43,7 +43,7 @@ def test_an_owner_that_exits_without_release_is_reported():
     gate_r, gate_w = os.pipe()
     pid, descriptor = fork_owner(lambda life: os.read(gate_r, 1))
     died = threading.Event()
-    watch = Watch(descriptor, died.set)
+    watch = DeathWatch(descriptor, died.set)
     os.write(gate_w, b"x")
     assert died.wait(10)
     assert watch.join(10)
@@ -57,7 +57,7 @@ def test_a_death_before_the_watch_is_reported():
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     died = threading.Event()
-    watch = Watch(descriptor, died.set)
+    watch = DeathWatch(descriptor, died.set)
     assert died.wait(10)
     assert watch.join(10)
 
@@ -66,7 +66,7 @@ def test_an_orderly_end_is_not_a_death():
     gate_r, gate_w = os.pipe()
     pid, descriptor = fork_owner(lambda life: (os.read(gate_r, 1), life.release()))
     died = threading.Event()
-    watch = Watch(descriptor, died.set)
+    watch = DeathWatch(descriptor, died.set)
     os.write(gate_w, b"x")
     assert watch.join(10)
     assert not died.is_set()
@@ -77,19 +77,19 @@ def test_an_orderly_end_is_not_a_death():
 
 def test_a_cancelled_watch_ends_though_the_owner_lives():
     pid, descriptor = fork_owner(lambda life: signal.pause())
-    watch = Watch(descriptor, lambda: None)
+    watch = DeathWatch(descriptor, lambda: None)
     watch.cancel()
     assert watch.join(10)
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
 
 
-@pytest.mark.parametrize("size", [0, SIZE, SIZE * 2])
+@pytest.mark.parametrize("size", [0, PAGE_BYTES, PAGE_BYTES * 2])
 def test_a_page_that_its_sender_could_take_away_is_refused(size):
     descriptor = os.memfd_create("bad")
     os.ftruncate(descriptor, size)
     with pytest.raises(ProtocolError, match="sealed"):
-        Watch(descriptor, lambda: None)
+        DeathWatch(descriptor, lambda: None)
     with pytest.raises(OSError, match="Bad file descriptor"):
         os.fstat(descriptor)
 
@@ -99,7 +99,7 @@ def test_only_the_main_thread_may_hold_it():
 
     def hold():
         try:
-            Life()
+            LifeMutex()
         except RuntimeError as error:
             found.append(error)
 

@@ -12,7 +12,7 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
-from elaswave.base.device import own_name
+from elaswave.base.device import visible_device_name
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.job import Job
@@ -508,9 +508,9 @@ def test_sharded_models_are_refused_however_they_are_asked_for(start, monkeypatc
 
 
 def test_each_worker_sees_a_device_of_its_own():
-    assert [own_name("", 4, rank) for rank in (0, 3, 5)] == ["0", "3", "1"]
-    assert own_name("2, 6", 2, 1) == "6"
-    assert own_name("2", 4, 2) == "2"  # chosen already, for another framework
+    assert [visible_device_name("", 4, rank) for rank in (0, 3, 5)] == ["0", "3", "1"]
+    assert visible_device_name("2, 6", 2, 1) == "6"
+    assert visible_device_name("2", 4, 2) == "2"  # chosen already, for another framework
 
 
 @pytest.mark.parametrize(("seen", "index"), [(1, None), (4, 2)])

@@ -9,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.encoding import Range
+from elaswave.base.ranges import Range
 from elaswave.engines.layers.holding import Holding, collect
 from elaswave.links.spans import spread
 from elaswave.state.numerics.digests import combine, digest

@@ -6,7 +6,7 @@ import pytest
 import torch
 from support.rules import decaying, rule_of
 
-from elaswave.base.encoding import Range
+from elaswave.base.ranges import Range
 from elaswave.engines.layers.holding import proofs
 from elaswave.state.numerics.digests import BLOCK, combine, digest
 from elaswave.state.zero.adamw import AdamW

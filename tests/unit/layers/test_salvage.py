@@ -12,7 +12,7 @@ from support.fake_group import FakeNetwork
 from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
-from elaswave.base.encoding import ranges_of
+from elaswave.base.ranges import ranges_of
 from elaswave.engines.layers.holding import bring_together
 from elaswave.engines.layers.pipeline.executor import everything
 from elaswave.engines.layers.pipeline.table import Buckets

@@ -7,8 +7,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.encoding import ranges_of
 from elaswave.base.kernels import in_torch
+from elaswave.base.ranges import ranges_of
 from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Slot, tabulate
 from elaswave.engines.layers.pipeline.weights import Gradients, Weights
 from elaswave.state.numerics.digests import Digests, digest

@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
-from elaswave.base.encoding import within
+from elaswave.base.ranges import within
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.engines.layers.pipeline.executor import LEGS_MAX, TAG_BASE, Operation, operations

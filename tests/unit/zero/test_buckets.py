@@ -10,7 +10,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from support.cuts import SIZES, any_layout, elements, layouts, square_sum_limbs
 
-from elaswave.base.encoding import Ranges, count, intersect, join
+from elaswave.base.ranges import Ranges, count, intersect, join
 from elaswave.config import ZeroLayout
 from elaswave.state.numerics.norm import norm_from_limbs
 from elaswave.state.zero.layout import Layout, cut

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.cuts import CHUNKS, KINDS, SIZES
 
-from elaswave.base.encoding import count, intersect
+from elaswave.base.ranges import count, intersect
 from elaswave.state.zero.layout import Layout, cut
 
 NUMBERS = st.integers(1, 9)

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.fake_group import FakeNetwork
 
-from elaswave.base.encoding import Ranges, count
+from elaswave.base.ranges import Ranges, count
 from elaswave.errors import PeerLost
 from elaswave.state.zero.layout import Layout, addends, cut, route, supply
 from elaswave.state.zero.remap import NOTHING, Part, Remap

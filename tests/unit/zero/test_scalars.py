@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from elaswave.base.encoding import Ranges
+from elaswave.base.ranges import Ranges
 from elaswave.errors import ConfigError
 from elaswave.state.zero.schema import FRESH, Groups, fitted, marks
 

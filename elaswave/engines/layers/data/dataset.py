@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 
-from elaswave.base.plugins import Registry, made, named
+from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.base.splitmix import mix
 from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
 from elaswave.engines.layers.data.microbatch import SampleIds, permute
@@ -203,7 +203,7 @@ def _open(config: Config, source: str, path: str, place: str, number: int) -> Da
     if ":" in source:
         dataset = _own(config, source)
     elif source in MADE_FOR_MODELS:
-        dataset = made(f"{place}.source", source, MADE_FOR_MODELS[source], config, number)
+        dataset = call_factory(f"{place}.source", source, MADE_FOR_MODELS[source], config, number)
     elif source == "masked":
         dataset = _masked(config.model)
     else:
@@ -215,7 +215,7 @@ def _open(config: Config, source: str, path: str, place: str, number: int) -> Da
 
 
 def _own(config: Config, source: str) -> Dataset:
-    dataset = made("data.source", source, named("data.source", source, SOURCES), config)
+    dataset = call_factory("data.source", source, import_named("data.source", source, SOURCES), config)
     if any(hasattr(dataset, way) for way in ("__getitem__", "__iter__")):
         dataset = adapted(dataset, config.training.train_batch_size, config.training.seed)
     if missing := [method for method in ("__len__", "sample", "identity") if not hasattr(dataset, method)]:

@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from elaswave.base.encoding import detect, is_plain, read_text
+from elaswave.base.encoding import detect, is_plain_utf8, read_text
 from elaswave.config import Config, Data
 from elaswave.errors import ConfigError
 
@@ -91,7 +91,7 @@ def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
     if encoding == BINARY or not (encoding or wrapped_as(file) or is_text(file)):
         with file.open("rb") as opened:
             yield from iter(partial(opened.read, PIECE), b"")
-    elif not encoding and is_plain(file):
+    elif not encoding and is_plain_utf8(file):
         with file.open(encoding="utf-8") as opened:  # with any line ends
             yield from map(str.encode, iter(partial(opened.read, PIECE), ""))
     else:
@@ -285,7 +285,7 @@ def _of_datasets(kind: str, path: Path, files: Sequence[Path], column: str) -> t
 
 def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
     """The file itself if it is plain UTF-8, else a copy that is: `datasets` would misread other encodings."""
-    if encoding in ("", BINARY) and is_plain(file):
+    if encoding in ("", BINARY) and is_plain_utf8(file):
         return file
     copy.write_text(read_text_file(file, "" if encoding == BINARY else encoding), encoding="utf-8")
     return copy

@@ -10,7 +10,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 from torch.nn import functional
 
-from elaswave.base.plugins import Registry, made, named
+from elaswave.base.plugins import Registry, call_factory, import_named
 from elaswave.config import Model
 from elaswave.engines.layers.models.huggingface import from_folder
 from elaswave.engines.layers.models.shape import shape_of
@@ -222,7 +222,7 @@ def build_model(config: Model, seed: int) -> LayeredModel:
     if config.name in KNOWN:
         model = KNOWN[config.name](config)
         return Based(model, config) if config.base else model
-    own = made("model.name", config.name, named("model.name", config.name, KNOWN), config, seed)
+    own = call_factory("model.name", config.name, import_named("model.name", config.name, KNOWN), config, seed)
     if missing := [method for method in ("layers", "loss_sum") if not hasattr(own, method)]:
         raise ConfigError("model.name", config.name, f"lacks {' and '.join(missing)}")
     return own

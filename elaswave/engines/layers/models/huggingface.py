@@ -17,7 +17,7 @@ from safetensors import SafetensorError, safe_open
 from torch import nn
 from torch.nn import functional
 
-from elaswave.base import encoding
+from elaswave.base.bundled import path_or_bundled
 from elaswave.config import Model
 from elaswave.engines.layers.models.transformer import LayerSpec, key_dropouts
 from elaswave.errors import ConfigError
@@ -131,7 +131,7 @@ FAILS = (ArithmeticError, AssertionError, AttributeError, ImportError, LookupErr
 
 def from_folder(config: Model) -> "CausalLM":
     """The model described by `config.json` in the folder `model.path`, with the weights there, if any."""
-    folder = encoding.find(config.path)
+    folder = path_or_bundled(config.path)
     if not (folder / "config.json").is_file():
         raise ConfigError("model.path", config.path, "name a folder with the config.json of a transformers model")
     try:

@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import CPU, begin_to_fetch, mark
-from elaswave.base.encoding import Ranges, ranges_of, within
+from elaswave.base.device import CPU, begin_to_fetch, record_event
+from elaswave.base.ranges import Ranges, ranges_of, within
 from elaswave.engines.layers.pipeline.counting import Count, samples_of
 from elaswave.engines.layers.pipeline.stage import Stage, Tensors
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
@@ -272,7 +272,7 @@ class Executor:
             else:
                 there = stage.loss.to_nominal(outputs[0].detach().double())
                 self._losses[op.micro_batch] = begin_to_fetch(there), stage.loss.count
-                self._told = mark(stage.device)
+                self._told = record_event(stage.device)
         self._count(FORWARD, op, range(op.start, op.stop))
         self._pause()
         if op.behind is not None:

@@ -12,7 +12,7 @@ from torch import nn
 from torch.autograd.graph import GradientEdge, _engine_run_backward
 from torch.nn import functional
 
-from elaswave.base.encoding import Range, intersect
+from elaswave.base.ranges import Range, intersect
 from elaswave.engines.layers.pipeline.table import Parameter, Table
 from elaswave.errors import ConfigError
 

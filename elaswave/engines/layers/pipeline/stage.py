@@ -13,7 +13,7 @@ from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import checkpoint
 
 from elaswave.base.device import CPU, HostCopies, bring, generators, pinned
-from elaswave.base.encoding import Range, within
+from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import Watch, unchanged
 from elaswave.engines.layers.pipeline.counting import Loss

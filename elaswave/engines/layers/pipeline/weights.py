@@ -10,8 +10,8 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
-from elaswave.base.device import Owed, Wait, allocate
-from elaswave.base.encoding import Range, ranges_of
+from elaswave.base.device import PendingRead, Wait, allocate
+from elaswave.base.ranges import Range, ranges_of
 from elaswave.engines.layers.pipeline.copies import ABSENT, ListedModules, apart, share_hooks
 from elaswave.engines.layers.pipeline.counting import Count
 from elaswave.engines.layers.pipeline.layers import Layers
@@ -299,7 +299,7 @@ class Gradients:
             raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
         self.largest[target.index] = max(magnitude, self.largest.get(target.index, 0.0))
 
-    def pending_reads(self) -> list[Owed]:
+    def pending_reads(self) -> list[PendingRead]:
         """Magnitudes and renormalised rows that are still on a device; taking them in raises as `note` does."""
         found = [(rows, partial(self.shortened.__setitem__, index)) for index, rows in self.shortened.items()]
         magnitudes = [one.double() for *_, one in self._open]

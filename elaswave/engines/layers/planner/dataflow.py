@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, pairwise
 
-from elaswave.base.encoding import Ranges, ranges_of
+from elaswave.base.ranges import Ranges, ranges_of
 from elaswave.engines.layers.planner.plan import Leg, Plan, Task
 
 # A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import reduce
 
-from elaswave.base.encoding import extent
+from elaswave.base.formatting import min_to_max
 from elaswave.config import Dvfs, Parallelism
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.timetable import Timetable, ends_of, plan_timetable
@@ -225,7 +225,7 @@ def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], a
     rows = [(clock, count) for clock, count in zip(mhz, request.counts, strict=True) if count]
     moved = {"raised": [row for row in rows if row[0] > usual], "lowered": [row for row in rows if row[0] < usual]}
     parts = [
-        f"{sum(count for _, count in some)} {word} to {extent([clock for clock, _ in some])} MHz"
+        f"{sum(count for _, count in some)} {word} to {min_to_max([clock for clock, _ in some])} MHz"
         for word, some in moved.items()
         if some
     ]

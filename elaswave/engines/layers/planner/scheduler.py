@@ -8,7 +8,7 @@ from enum import IntEnum
 from functools import lru_cache
 from itertools import accumulate, pairwise, repeat
 
-from elaswave.base.encoding import runs
+from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
 from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
@@ -333,7 +333,9 @@ def _work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]])
         return f"{len(tasks)} micro-batches over {len(layers)} workers ({each})"
     workers = "+".join(str(len(members)) for members in stages)
     spans = [sorted({layers[member] for member in members}) for members in stages]
-    cuts = " | ".join("; ".join(map(runs, each)) or "none" if len(each) < 4 else f"{len(each)} ways" for each in spans)
+    cuts = " | ".join(
+        "; ".join(map(number_ranges, each)) or "none" if len(each) < 4 else f"{len(each)} ways" for each in spans
+    )
     sizes = sorted((dataflow.size(team) for team in division.teams), reverse=True)
     teams = f" in teams of {'+'.join(map(str, sizes))}" if len(set(sizes)) > 1 and len(sizes) < 9 else ""
     return f"stages of {workers} workers{teams}, layers {cuts}, {len(tasks)} micro-batches ({each})"

@@ -16,8 +16,8 @@ from itertools import accumulate, pairwise
 from operator import add
 from typing import Literal
 
-from elaswave.base.encoding import Ranges
 from elaswave.base.kernels import library
+from elaswave.base.ranges import Ranges
 from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import passes
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team

@@ -1,0 +1,65 @@
+"""Numbers as people read them, and as JSON can hold them."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+
+def milliseconds(seconds: float | None) -> str:
+    """Milliseconds without a unit, with one decimal below 100; `-` for None."""
+    if seconds is None:
+        return "-"
+    value = 1e3 * seconds
+    return f"{value:,.0f}" if abs(value) >= 99.95 else f"{value:.1f}"
+
+
+def duration(seconds: float | None) -> str:
+    """A time, such as `12.5 ms`, `3.20 s` or `4.0 min`; `-` for None."""
+    if seconds is None:
+        return "-"
+    if abs(seconds) < 0.9995:
+        return f"{milliseconds(seconds)} ms"
+    if abs(seconds) < 120:
+        return f"{seconds:.2f} s"
+    return f"{seconds / 60:.1f} min"
+
+
+def percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
+
+
+def size(num_bytes: int) -> str:
+    for factor, unit in ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")):
+        if num_bytes >= factor:
+            return f"{num_bytes / factor:.1f} {unit}"
+    return f"{num_bytes} B"
+
+
+def energy(joules: float) -> str:
+    for factor, unit in ((1e9, "GJ"), (1e6, "MJ"), (1e3, "kJ")):
+        if joules >= factor:
+            return f"{joules / factor:.3g} {unit}"
+    return f"{joules:.3g} J"
+
+
+def min_to_max(values: Sequence[int]) -> str:
+    """Minimum and maximum of some numbers, such as `820-910`; a single number when they are equal."""
+    low = min(values)
+    high = max(values)
+    return str(low) if low == high else f"{low}-{high}"
+
+
+def number_ranges(numbers: Sequence[int]) -> str:
+    """Ascending numbers, with consecutive ones combined: `0-3, 8`; `none` if there are none."""
+    firsts = [number for number in numbers if number - 1 not in numbers]
+    lasts = [number for number in numbers if number + 1 not in numbers]
+    return ", ".join(min_to_max(pair) for pair in zip(firsts, lasts, strict=True)) or "none"
+
+
+def for_json(value: Any) -> Any:
+    """A value without infinities and NaN, which JSON lacks: they become null."""
+    if isinstance(value, Mapping):
+        return {str(key): for_json(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [for_json(item) for item in value]
+    return None if isinstance(value, float) and not math.isfinite(value) else value
