@@ -2,9 +2,11 @@
 
 import os
 import signal
+from dataclasses import replace
 
-from support.control import Cluster
+from support.control import FAST, PATIENCE_S, Cluster, held_up
 
+from elaswave.base.clock import Deadline
 from elaswave.launch.launch_settings import free_port
 
 
@@ -74,6 +76,35 @@ def test_a_node_that_leaves_hands_the_job_over():
         assert len(view["departed"]) == 2
         second.tell("finish")
         assert second.exit_code() == 0
+
+
+def test_a_node_that_reads_the_primarys_goodbye_and_hangup_at_once_follows_the_next_primary():
+    """The hangup is no answer of the next node in the roster, which it dials because of the goodbye."""
+
+    def wait_for_addresses(node, addresses):
+        def has_them():
+            return node.view is not None and [member.address for member in node.view.members] == addresses
+
+        node.wait(has_them, Deadline(PATIENCE_S / 4), f"see {addresses}")
+
+    with Cluster(replace(FAST, suspicion_s=PATIENCE_S, grace_s=0.01)) as cluster:
+        seeds = [("127.0.0.1", free_port())]
+        nodes = []
+        for index in range(3):
+            node = cluster.node(1, seeds, min_nodes=3)
+            assert node.node_index == index
+            node.announce(node.node_id, {"news": index})
+            nodes.append(node)
+        first, second, third = nodes
+        for node in nodes:
+            wait_for_addresses(node, [{"news": 0}, {"news": 1}, {"news": 2}])
+
+        with held_up(third):
+            first.stop()
+        wait_for_addresses(second, [{"news": 1}, {"news": 2}])
+        third.announce(third.node_id, {"news": 3})
+        wait_for_addresses(second, [{"news": 1}, {"news": 3}])
+        assert {event["node_id"] for event in cluster.sink.of("view")} == {first.node_id, second.node_id}
 
 
 def test_a_stopped_standby_is_dropped_and_its_workers_are_fenced_when_it_wakes(tmp_path):

@@ -37,6 +37,24 @@ def wait_finished(service, timeout_s=PATIENCE_S):
     service.wait(lambda: service.finished, Deadline(timeout_s), "see the end of the job")
 
 
+@contextlib.contextmanager
+def held_up(service):
+    """The node's thread stands still, as on a busy machine; afterwards it finds all that has arrived at once."""
+    stands_still = threading.Event()
+    may_go_on = threading.Event()
+
+    def stand_still(core, now):
+        stands_still.set()
+        may_go_on.wait(PATIENCE_S)
+
+    service._command(stand_still)
+    assert stands_still.wait(PATIENCE_S)
+    try:
+        yield
+    finally:
+        may_go_on.set()
+
+
 class Child:
     """A process that prints JSON lines, and is killed at the end whatever happens."""
 

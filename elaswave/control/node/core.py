@@ -1,7 +1,8 @@
 """A node's state machine: looks after its workers, finds the primary, and becomes it at a failover. Does no I/O.
 
 Inputs are method calls with the time; the resulting actions are appended to `actions`. `service/node.py` carries them
-out with sockets and processes, tests and the simulator without.
+out with sockets and processes, tests and the simulator without. They must be carried out before the next input:
+inputs about the link to the primary don't say which connection they mean, so it is always the one dialled last.
 """
 
 from collections.abc import Callable

@@ -189,6 +189,11 @@ class Stream:
         return self.socket.fileno()
 
     @property
+    def is_closed(self) -> bool:
+        """Whether this side has closed it."""
+        return self.fileno() < 0
+
+    @property
     def unsent(self) -> bool:
         return bool(self.channel.outgoing)
 

@@ -92,7 +92,7 @@ class WorkerDoor:
         self._reactor.close_stream(worker.stream)
 
     def _read(self, worker: _Worker) -> None:
-        if worker.stream.fileno() < 0:
+        if worker.stream.is_closed:
             return
         error = self._reactor.receive(worker.stream, lambda message: self._on_message(worker, message))
         if error is None:
@@ -153,12 +153,16 @@ class WorkerDoor:
         """Send a message; a worker that doesn't read its messages counts as disconnected."""
         worker = self._workers.get(worker_id)
         if worker is not None and not self._reactor.send(worker.stream, message):
-            self._read(worker)  # its last message may be that it has finished
+            self._reactor.notify(lambda: self._hang_up(worker))  # an input, so not in the middle of the actions
+
+    def _hang_up(self, worker: _Worker) -> None:
+        self._read(worker)  # its last message may be that it has finished
+        if not worker.stream.is_closed:
             self._close(worker)
-            self._death_sign(worker_id, Evidence.HANGUP)
+            self._death_sign(worker.worker_id, Evidence.HANGUP)
 
     def _owner_died(self, worker: _Worker) -> None:
-        if worker.worker_id and worker.stream.fileno() >= 0:
+        if worker.worker_id and not worker.stream.is_closed:
             self._read(worker)  # messages that it sent before count
             self._death_sign(worker.worker_id, Evidence.MUTEX)
 
@@ -270,8 +274,12 @@ class NodeDoor:
     def send_to_peer(self, key: int, message: msg.Message) -> None:
         peer = self._peers.get(key)
         if peer is not None and not self._reactor.send(peer.stream, message):
+            self._reactor.notify(lambda: self._hang_up(peer))  # an input, so not in the middle of the actions
+
+    def _hang_up(self, peer: _Peer) -> None:
+        if not peer.stream.is_closed:
             self._read_peer(peer)  # its last messages may say why it closed
-            self.close_peer(key)
+            self.close_peer(peer.key)
 
     def close_peer(self, key: int) -> None:
         peer = self._peers.pop(key, None)
@@ -321,7 +329,7 @@ class NodeDoor:
             self._core.on_primary_message(now, message)
 
         error = self._reactor.receive(link.stream, handle)
-        if error is None or link is not self._link:
+        if error is None:
             return
         if isinstance(error, ProtocolError) and not link.answered:
             self._dial_failed(link, error)

@@ -119,7 +119,7 @@ class NodeService:
             started_ticks=core.entry.started_ticks,
             listeners=[os.fstat(listener.fileno()).st_ino],
         )
-        self._reactor = reactor.Reactor()
+        self._reactor = reactor.Reactor(after_input=lambda: self._carry_out(core))
         self._nodes = NodeDoor(self, core, self._reactor, listener)
         self._workers = WorkerDoor(self, core, self._reactor)
         self._thread = threading.Thread(target=self._run, args=(core,), name="elaswave-node", daemon=True)
@@ -180,7 +180,7 @@ class NodeService:
                     now = self.clock.monotonic()
                     self._commands.popleft()(core, now)
                     core.settle(now)
-                self._carry_out(core)
+                    self._carry_out(core)
                 left = core.workers.left
                 self._publish(view=core.view, error=core.error, finished=core.finished, _index=core.index, _left=left)
         except BaseException as error:
@@ -207,8 +207,9 @@ class NodeService:
             self._tick_at = now + self.timeouts.heartbeat_s / TICKS_PER_HEARTBEAT
             self._workers.close_strangers(now)
             self._nodes.tick(now)
+            self._carry_out(core)
             core.tick(now)
-        self._carry_out(core)
+            self._carry_out(core)
 
     def _publish(self, **seen: object) -> None:
         if any(getattr(self, name) is not value for name, value in seen.items()):

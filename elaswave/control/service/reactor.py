@@ -21,10 +21,16 @@ READS_MAX = 16  # limit of reads per connection, and of accepts per listener, in
 
 
 class Reactor:
-    """Calls handlers of readable descriptors; other threads than that of `poll` may only call `wake` and `notify`."""
+    """Calls handlers of readable descriptors; other threads than that of `poll` may only call `wake` and `notify`.
 
-    def __init__(self) -> None:
+    `after_input` is called after every message, handler and notice, so that what was decided about one input is done
+    before the next. An input that was already waiting is dropped if that has closed its connection: otherwise the end
+    of one connection would be taken for the end of the connection that replaces it.
+    """
+
+    def __init__(self, after_input: Callable[[], None]) -> None:
         self.closed = False
+        self._after_input = after_input
         self._epoll = select.epoll()
         self._handlers: dict[int, Callable[[], object]] = {}
         self._writers: dict[int, Stream] = {}
@@ -48,17 +54,19 @@ class Reactor:
         act()
 
     def poll(self, timeout_s: float) -> None:
-        for descriptor, events in self._epoll.poll(timeout_s):
+        ready = self._epoll.poll(timeout_s)
+        handlers = [self._handlers[descriptor] for descriptor, _ in ready]
+        for (descriptor, events), handler in zip(ready, handlers, strict=True):
+            if self._handlers.get(descriptor) is not handler:  # closed meanwhile; its number may be in use again
+                continue
             if events & select.EPOLLOUT and descriptor in self._writers:
                 self.flush(self._writers[descriptor])
-            handler = self._handlers.get(descriptor)
-            if handler is not None and events & ~select.EPOLLOUT:
+            if events & ~select.EPOLLOUT:
                 handler()
-        self._run_notices()
-
-    def _run_notices(self) -> None:
+                self._after_input()
         while self._notices:
             self._notices.popleft()()
+            self._after_input()
 
     def watch(self, descriptor: int, handler: Callable[[], object]) -> None:
         self._handlers[descriptor] = handler
@@ -84,7 +92,8 @@ class Reactor:
         """Stop watching all descriptors; their owners close them."""
         with self._lock:
             self.closed = True
-        self._run_notices()
+        while self._notices:
+            self._notices.popleft()()
         self._handlers.clear()
         self._writers.clear()
         self._epoll.close()
@@ -136,6 +145,9 @@ class Reactor:
         try:
             for message in messages:
                 handle(message)
+                self._after_input()
+                if stream.is_closed:
+                    return None
         except ProtocolError as wrong:
             error = wrong
         if error is not None:
@@ -144,7 +156,7 @@ class Reactor:
         return error
 
     def close_stream(self, stream: Stream) -> None:
-        if stream.fileno() >= 0:
+        if not stream.is_closed:
             self.unwatch(stream.fileno())
             with contextlib.suppress(Closed):
                 stream.flush()
