@@ -12,6 +12,7 @@ from typing import Any
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
 from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.files import write_file
 from elaswave.base.spelling import did_you_mean
 from elaswave.config import ENGINE, LOOP, Config, read_toml
 from elaswave.config.schema import Section
@@ -133,11 +134,7 @@ def is_claimed(run_folder: Path, name: int | str, rank: int) -> bool:
 def settle(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
     """The victims of a fault that are chosen at run time: those that the first caller names."""
     path = _place(run_folder, f"{name}-victims")
-    aside = path.with_name(f"{path.name}.{os.getpid()}")
-    aside.write_text(json.dumps(list(ranks)))
-    with contextlib.suppress(FileExistsError):
-        os.link(aside, path)
-    aside.unlink()
+    write_file(path, json.dumps(list(ranks)), overwrites=False)
     return tuple(json.loads(path.read_text()))
 
 
@@ -154,9 +151,7 @@ def give(run_folder: Path, name: str, scenario: Scenario) -> None:
     """Have the workers of a running job inject a scenario into themselves; its name must be unique in the run."""
     folder = _place(run_folder, "orders")
     folder.mkdir(exist_ok=True)
-    aside = folder / f".{name}"
-    aside.write_text(scenario_toml(scenario.fault))
-    aside.replace(folder / f"{name}.toml")
+    write_file(folder / f"{name}.toml", scenario_toml(scenario.fault))
 
 
 class Orders:

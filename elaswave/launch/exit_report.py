@@ -18,6 +18,7 @@ from typing import Any
 
 from elaswave import errors
 from elaswave.base.clock import SYSTEM
+from elaswave.base.files import write_file
 from elaswave.launch import bootstrap, seal
 
 _LASTING = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
@@ -139,9 +140,7 @@ def report_of(error: BaseException) -> ExitReport:
 
 def _write(path: Path, report: ExitReport) -> None:
     values = {"message": report.error, "timestamp": int(SYSTEM.wall()), "elaswave": asdict(report)}
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    aside.write_text(json.dumps(values))
-    aside.replace(path)
+    write_file(path, json.dumps(values))
 
 
 def _shares_stderr() -> bool:

@@ -4,17 +4,16 @@ Both send a nonce, then both send HMAC-SHA256(secret, direction, context, both n
 nonces) or reflected to its sender (direction). The keys for the messages that follow are derived from the same nonces.
 """
 
-import contextlib
 import hashlib
 import hmac
 import os
 import secrets
 import ssl
 import stat
-import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Self
 
+from elaswave.base.files import write_file
 from elaswave.errors import AuthenticationError, ConfigError, LaunchError, TlsError
 
 if TYPE_CHECKING:
@@ -176,14 +175,14 @@ def _create(path: Path) -> None:
     """Create the file with a random secret if it is missing; of several concurrent processes, one wins."""
     if path.exists():
         return
+
+    def write_secret(hidden: Path) -> None:
+        hidden.touch(mode=0o600, exist_ok=False)  # others can't read it at any time
+        hidden.write_text(secrets.token_hex(32) + "\n")
+
     try:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with tempfile.NamedTemporaryFile("w", dir=path.parent) as file:  # others can't read it
-            file.write(secrets.token_hex(32) + "\n")
-            file.flush()
-            os.fsync(file.fileno())
-            with contextlib.suppress(FileExistsError):
-                os.link(file.name, path)
+        write_file(path, write_secret, is_durable=True, overwrites=False)
     except OSError as error:
         raise LaunchError(
             f"cannot create {path}: {error.strerror}; set {VARIABLE} to a secret or {FILE_VARIABLE} to its file"

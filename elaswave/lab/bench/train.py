@@ -16,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.files import write_file
 from elaswave.launch import bootstrap
 
 if TYPE_CHECKING:
@@ -159,9 +160,8 @@ def restart(worker: Worker) -> None:
 
     def save(step: int) -> None:
         if worker.rank == 0:  # not forced to the disk, which only helps this contender
-            aside = path.with_suffix(".new")
-            torch.save((step, model.module.state_dict(), optimizer.state_dict()), aside)
-            aside.replace(path)
+            state = step, model.module.state_dict(), optimizer.state_dict()
+            write_file(path, lambda hidden: torch.save(state, hidden))
 
     for step in worker.steps(done, save):
         optimizer.zero_grad()
@@ -239,9 +239,7 @@ def lighthouse() -> None:
     path = Path(sys.argv[2])
     settings = json.loads(sys.argv[3])
     server = LighthouseServer(bind="[::]:0", min_replicas=1, **settings)
-    aside = path.with_suffix(f".{os.getpid()}")
-    aside.write_text(server.address())
-    aside.replace(path)
+    write_file(path, server.address())
     signal.pause()
 
 

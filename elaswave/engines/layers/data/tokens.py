@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 
 from elaswave.base.encoding import detect, is_plain_utf8, read_text
+from elaswave.base.files import write_file
 from elaswave.config import Config, Data
 from elaswave.errors import ConfigError
 
@@ -357,14 +358,13 @@ def _cache() -> Path:
 
 def _write(place: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
     """Write a file of tokens; `place` exists only once the file is complete."""
-    aside = place.with_suffix(f".{os.getpid()}")
-    try:
-        with aside.open("wb") as file:
+
+    def write_tokens(hidden: Path) -> None:
+        with hidden.open("wb") as file:
             for tokens in texts:
                 file.write(np.asarray(tokens, dtype).tobytes())
-        os.replace(aside, place)
-    finally:
-        aside.unlink(missing_ok=True)
+
+    write_file(place, write_tokens)
 
 
 def _tokenizer(path: str) -> Any:
