@@ -20,9 +20,8 @@ from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras
 from elaswave.run.monitor.console import PlainProgress
-from elaswave.run.monitor.runs import CONFIG_FILE, write_config
 from elaswave.run.monitor.sinks import CallbackSink, Detail, Logger, LoggerSink, OpenTelemetry, SafeSink, TensorBoard
-from elaswave.run.run_folder import LATER, VARIABLE
+from elaswave.run.run_folder import CONFIG_FILE, LATER, VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 
 FIRST = "ELASWAVE_FIRST_RUN_FOLDER"

@@ -63,3 +63,10 @@ def for_json(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [for_json(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value
+
+
+def bounded_integer(digits: str) -> int:
+    """Parse an integer of at most 64 bits; no file of a run has a larger one, and a float could not hold it."""
+    if abs(number := int(digits)) >= 2**63:
+        raise ValueError("an integer out of range")
+    return number

@@ -10,8 +10,9 @@ from elaswave.errors import ConfigError
 from elaswave.faults import checker
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import STATE_STYLES
-from elaswave.run.monitor.runs import find_run, is_over, trainings_of
+from elaswave.run.monitor.runs import is_over
 from elaswave.run.monitor.state import RunState
+from elaswave.run.run_folder import find_run, trainings_of
 
 EPILOG = """\
 It reads the events of the run, and searches this machine for processes, sockets

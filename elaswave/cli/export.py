@@ -6,7 +6,7 @@ from pathlib import Path
 
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
-from elaswave.run.monitor.runs import find_run
+from elaswave.run.run_folder import find_run
 from elaswave.state.checkpoint import folders
 
 

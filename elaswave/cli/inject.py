@@ -16,8 +16,8 @@ from elaswave.faults.scenario import Scenario, claim, fit, give, limits_of
 from elaswave.run.event_fields import Raw
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.runs import find_run, read_config
 from elaswave.run.monitor.state import RunState
+from elaswave.run.run_folder import find_run, read_config
 
 LOOK_S = 0.05
 EPILOG = """\

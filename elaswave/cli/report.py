@@ -14,8 +14,9 @@ from elaswave.base.formatting import duration
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recoveries import recovery_table
-from elaswave.run.monitor.runs import find_run, trainings_of, write_report
+from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.summary import Report, as_json, carriers_text, devices_text, energy_text
+from elaswave.run.run_folder import find_run, trainings_of
 
 EPILOG = """\
 It writes report.html, report.json and trace.json into the run's folder.

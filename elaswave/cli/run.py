@@ -19,7 +19,7 @@ from elaswave.errors import ConfigError
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
 from elaswave.run import run_folder
-from elaswave.run.event_files import EVENTS_FOLDER
+from elaswave.run.run_folder import EVENTS_FOLDER
 
 FEW = 2  # default number of workers without accelerators: the job can continue when one is lost
 ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")

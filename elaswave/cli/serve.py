@@ -7,7 +7,7 @@ from pathlib import Path
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.run.monitor.live_page import LiveServer, Window
-from elaswave.run.monitor.runs import find_run
+from elaswave.run.run_folder import find_run
 
 DEFAULT_LISTEN = "127.0.0.1:8080"
 TRY_AGAIN_S = 2.0

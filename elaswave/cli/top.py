@@ -13,7 +13,8 @@ from elaswave.cli.arguments import Parser
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import screen
 from elaswave.run.monitor.recoveries import LiveRun
-from elaswave.run.monitor.runs import find_run, is_over, trainings_of
+from elaswave.run.monitor.runs import is_over
+from elaswave.run.run_folder import find_run, trainings_of
 
 EVERY_S = 0.25
 TRAININGS = 2  # lines that the names of a script's trainings may take

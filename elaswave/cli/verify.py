@@ -6,8 +6,9 @@ from dataclasses import asdict
 
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.recoveries import table
-from elaswave.run.monitor.runs import find_run, read_history
+from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.steps import Verdict, compare
+from elaswave.run.run_folder import find_run
 
 EXIT_STATUS = {Verdict.EQUAL: 0, Verdict.DIFFERENT: 1, Verdict.INCOMPARABLE: 2}
 

@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Unpack
 
 import torch
@@ -31,7 +30,7 @@ from elaswave.links.mesh import Mesh
 from elaswave.links.torch_group import check
 from elaswave.run.event_fields import Error, Left, Metrics, PassFields, Span
 from elaswave.run.events import Phase, Recorder, StepPart
-from elaswave.run.run_folder import VARIABLE, mark_begun
+from elaswave.run.run_folder import current_run_folder, mark_begun
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
@@ -153,10 +152,6 @@ Probe = Callable[[int, str, Any], None]
 Offer = tuple[str, Mapping[str, str]]  # digest of what must be equal on all workers, and readable parts of it
 
 
-def run_folder() -> Path | None:
-    return Path(folder) if (folder := os.environ.get(VARIABLE)) else None
-
-
 def _is_first_process(client: "Client") -> bool:
     is_alone = client.fileno() is None
     return is_alone or (os.environ.get("RANK", "0") == "0" and not arrival.is_late())
@@ -195,7 +190,7 @@ class Member:
         self.step = 0
         self.loss = float("nan")
         self.last_step = config.training.steps
-        self.run_folder = run_folder()
+        self.run_folder = current_run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder)
         self.stay = stay
         self.stays = False

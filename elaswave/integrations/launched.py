@@ -25,12 +25,12 @@ from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
 from elaswave.config import Config
 from elaswave.core.joining import leave_job, take_place
-from elaswave.core.member import run_folder
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch import arrival, exit_report
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES
+from elaswave.run.run_folder import current_run_folder
 
 LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
@@ -160,7 +160,7 @@ def atomic_folder(final: Path) -> Iterator[Path]:
     It is made outside of the checkpoint folder, where a starting script looks for its latest checkpoint.
     """
     final.parent.mkdir(parents=True, exist_ok=True)
-    parent = run_folder()
+    parent = current_run_folder()
     if parent is None or not parent.is_dir() or parent.stat().st_dev != final.parent.stat().st_dev:
         parent = final.parent
     with tempfile.TemporaryDirectory(prefix=f".{final.name}-", dir=parent, ignore_cleanup_errors=True) as temporary:
@@ -218,7 +218,7 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
     """
     role.meet()
-    run = run_folder()
+    run = current_run_folder()
     number = next(_numbers)
     if run is None:
         yield True

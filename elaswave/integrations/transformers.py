@@ -19,7 +19,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.integrations import TensorBoardCallback
 from transformers.utils.logging import set_verbosity
 
-from elaswave.core.member import run_folder
 from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
@@ -33,6 +32,7 @@ from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl.metrics import StepMetrics
 from elaswave.integrations.trl.rollouts import batches_per_generation, generated_tokens
 from elaswave.job import Job, loop_of
+from elaswave.run.run_folder import current_run_folder
 from elaswave.script.variables import openings
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
@@ -45,7 +45,7 @@ SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the
 
 def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
     """Name TensorBoard's folder after the job; by default it has the time at which the main worker opens it."""
-    if (folder := run_folder()) is not None:
+    if (folder := current_run_folder()) is not None:
         for callback in callbacks:
             if isinstance(callback, TensorBoardCallback) and callback.logging_dir is None:
                 callback.logging_dir = str(Path(output_dir, "runs", folder.name))

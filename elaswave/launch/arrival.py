@@ -8,7 +8,7 @@ from elaswave.launch import seal
 from elaswave.launch.exit_report import ERROR_FILE, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES
-from elaswave.run.run_folder import LATER, VARIABLE, began
+from elaswave.run.run_folder import began, current_run_folder, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
@@ -22,9 +22,8 @@ def is_spare() -> bool:
 
 def _first_folder() -> Path | None:
     """The run folder of the script's first training."""
-    folder = os.environ.get(VARIABLE, "")
-    first, _, number = folder.rpartition(LATER)
-    return Path(first if first and number.isdigit() else folder) if folder else None
+    folder = current_run_folder()
+    return None if folder is None else of_first_training(folder)
 
 
 def is_late() -> bool:

@@ -17,10 +17,10 @@ from typing import Any
 
 from pydantic_core import from_json
 
-from elaswave.base.formatting import for_json
+from elaswave.base.formatting import bounded_integer, for_json
 from elaswave.run.event_fields import Raw, time_of
+from elaswave.run.run_folder import EVENTS_FOLDER
 
-EVENTS_FOLDER = "events"
 WAITING_MAX = 20_000  # limit of events that wait in memory; the oldest are dropped first
 
 _FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
@@ -148,8 +148,7 @@ class JsonlSink:
 
 
 CHUNK_BYTES = 1 << 20  # limit of bytes read from one file at a time
-INTEGER_MAX = 2**63 - 1
-LONG = re.compile(rb"(?<![.\d])\d{19}")  # matches every integer that may exceed `INTEGER_MAX`
+LONG = re.compile(rb"(?<![.\d])\d{19}")  # matches every integer that may have more than 64 bits
 
 
 class Follower:
@@ -228,10 +227,3 @@ def _parsed(line: bytes, quick: bool) -> Any:
         return json.loads(line, parse_int=bounded_integer)
     except (ValueError, RecursionError):
         return None
-
-
-def bounded_integer(digits: str) -> int:
-    """Parse an integer of at most 64 bits; no valid event has a larger one, and a float could not hold it."""
-    if abs(number := int(digits)) > INTEGER_MAX:
-        raise ValueError("an integer out of range")
-    return number

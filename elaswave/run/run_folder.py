@@ -1,24 +1,83 @@
-"""Creates a run's folder: finds a new name, checks that it is writable, and points `latest` at it."""
+"""A run's folder: its name, how it is created and found, and the small files that all processes know in it.
+
+runs/<utc>-<name>/{config.json, began, events/*.jsonl}
+runs/<utc>-<name>-training-2/     a script's second training
+runs/latest -> the newest
+"""
 
 import contextlib
+import json
 import os
 import re
 import shutil
 import time
 from collections.abc import Callable, Mapping
+from itertools import count
 from pathlib import Path
+from typing import Any
 
 from elaswave.base.clock import SYSTEM
+from elaswave.base.files import write_file
+from elaswave.base.formatting import bounded_integer
+from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, LaunchError
 
 VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launcher sets it for the workers
-PARENT_VARIABLE = "ELASWAVE_RUNS"
-"""Where plain torchrun makes run folders; `runs` in the working directory when not set."""
-
+PARENT_VARIABLE = "ELASWAVE_RUNS"  # where plain torchrun makes run folders
+RUNS = "runs"  # default parent of all run folders
+RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
 LATER = "-training-"
 """Ends the names of the run folders of a script's later trainings, with their numbers; they lie beside the first."""
+
+CONFIG_FILE = "config.json"
+EVENTS_FOLDER = "events"
 BEGAN = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
+
+
+# -- names -----------------------------------------------------------------------------------------------------
+
+
+def stamp(wall_s: float) -> str:
+    """UTC time as in the folders' names: `20260131-235959`."""
+    return time.strftime("%Y%m%d-%H%M%S", time.gmtime(wall_s))
+
+
+def name_of(folder: Path | None) -> str:
+    """The `name` given to `create` for this folder; empty for any other folder."""
+    match = None if folder is None else RUN_NAME.fullmatch(folder.name)
+    return match["name"] if match else ""
+
+
+def of_first_training(folder: Path) -> Path:
+    """The run folder of a script's first training, from that of any of its trainings."""
+    return folder.parent / re.sub(rf"{LATER}\d+$", "", folder.name)
+
+
+def parent_of_runs(environ: Mapping[str, str]) -> Path:
+    """Where torchrun's jobs create their run folders; must be on shared storage when a job spans hosts."""
+    return Path(environ.get(PARENT_VARIABLE) or RUNS).absolute()
+
+
+def known_before_start(run_id: str, environ: Mapping[str, str]) -> Path | None:
+    """The run folder that `elaswave launch` created, from the environment or the job's name; None for other jobs."""
+    if environ.get(VARIABLE):
+        return Path(environ[VARIABLE]).absolute()
+    if RUN_NAME.fullmatch(run_id):
+        return parent_of_runs(environ) / run_id
+    return None
+
+
+def of_torchrun(run_id: str, started: str, environ: Mapping[str, str]) -> Path:
+    """The run folder of a job that torchrun started; every node derives the same path from the job's start time."""
+    return parent_of_runs(environ) / f"{_safe_name(started)}-{_safe_name(run_id)}"
+
+
+def _safe_name(name: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-.") or "run"
+
+
+# -- creating --------------------------------------------------------------------------------------------------
 
 
 def create(
@@ -28,55 +87,17 @@ def create(
 
     `option` is the setting that chooses another parent, for the error; `space_bytes` must be free on the disk.
     """
+    started = stamp(SYSTEM.wall() if wall_s is None else wall_s)
     try:
         parent.mkdir(parents=True, exist_ok=True)
-        folder = _make_new(parent, f"{stamp(SYSTEM.wall() if wall_s is None else wall_s)}-{_safe(name)}")
+        folder = _make_new(parent, f"{started}-{_safe_name(name)}")
         _check_writable(folder)
     except OSError as error:
-        told = f"no run folder can be made there ({error.strerror}); choose another place"
-        raise ConfigError(option, str(parent), told) from error
+        problem = f"no run folder can be made there ({error.strerror}); choose another place"
+        raise ConfigError(option, str(parent), problem) from error
     check_space(parent, space_bytes, f"choose another place with {option}")
     point_latest(folder)
     return folder.absolute()
-
-
-def known_before_start(run_id: str, environ: Mapping[str, str]) -> Path | None:
-    """The run folder that `elaswave launch` created, from the environment or the job's name; None for other jobs."""
-    if environ.get(VARIABLE):
-        return Path(environ[VARIABLE]).absolute()
-    if re.fullmatch(r"\d{8}-\d{6}-.+", run_id):
-        return parent_of_runs(environ) / run_id
-    return None
-
-
-def of_torchrun(run_id: str, started: str, environ: Mapping[str, str]) -> Path:
-    """The run folder of a job that torchrun started; every node derives the same path from the job's start time."""
-    return parent_of_runs(environ) / f"{_safe(started)}-{_safe(run_id)}"
-
-
-def ensure(folder: Path, index: int) -> Path:
-    """Create the run folder of a job that torchrun started, unless another node has; `index` is that of this node."""
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        is_new = not any(folder.iterdir())
-    except OSError as error:
-        remedy = f"set {PARENT_VARIABLE} to a writable folder"
-        raise LaunchError(f"cannot create the run folder {folder}: {error.strerror}; {remedy}") from error
-    if is_new:
-        check_space(folder, SPACE_BYTES, f"set {PARENT_VARIABLE} to a folder on another disk")
-    if index == 0 or is_new:  # the nodes may share no disk
-        point_latest(folder)
-    return folder
-
-
-def parent_of_runs(environ: Mapping[str, str]) -> Path:
-    """Where torchrun's jobs create their run folders; must be on shared storage when a job spans hosts."""
-    return Path(environ.get(PARENT_VARIABLE) or "runs").absolute()
-
-
-def stamp(wall_s: float) -> str:
-    """UTC time as in the folders' names: `20260131-235959`."""
-    return time.strftime("%Y%m%d-%H%M%S", time.gmtime(wall_s))
 
 
 def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
@@ -93,10 +114,19 @@ def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
     return stamp(wall_s)
 
 
-def name_of(folder: Path | None) -> str:
-    """The `name` given to `create` for this folder; empty for any other folder."""
-    found = None if folder is None else re.fullmatch(r"\d{8}-\d{6}-(.+)", folder.name)
-    return found[1] if found else ""
+def ensure(folder: Path, node_index: int) -> Path:
+    """Create the run folder of a job that torchrun started, unless another node has."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        is_new = not any(folder.iterdir())
+    except OSError as error:
+        remedy = f"set {PARENT_VARIABLE} to a writable folder"
+        raise LaunchError(f"cannot create the run folder {folder}: {error.strerror}; {remedy}") from error
+    if is_new:
+        check_space(folder, SPACE_BYTES, f"set {PARENT_VARIABLE} to a folder on another disk")
+    if node_index == 0 or is_new:  # the nodes may share no disk
+        point_latest(folder)
+    return folder
 
 
 def check_space(folder: Path, space_bytes: int, remedy: str) -> None:
@@ -109,18 +139,9 @@ def check_space(folder: Path, space_bytes: int, remedy: str) -> None:
 
 
 def point_latest(folder: Path) -> None:
-    """Point the link `latest` beside the folder at it, atomically, so that runs may start concurrently."""
-    aside = folder.parent / f".latest-{os.getpid()}"
-    try:
-        aside.unlink(missing_ok=True)
-        aside.symlink_to(folder.name, target_is_directory=True)
-        aside.replace(folder.parent / "latest")
-    except OSError:  # the file system has no links, or `latest` is no link: the run works without it
-        aside.unlink(missing_ok=True)
-
-
-def _safe(name: str) -> str:
-    return re.sub(r"[^A-Za-z0-9._-]+", "-", name).strip("-.") or "run"
+    """Point the link `latest` beside the folder at it."""
+    with contextlib.suppress(OSError):  # the file system has no links, or `latest` is no link: the run needs none
+        write_file(folder.parent / "latest", lambda link: link.symlink_to(folder.name, target_is_directory=True))
 
 
 def _make_new(parent: Path, name: str) -> Path:
@@ -140,13 +161,66 @@ def _check_writable(folder: Path) -> None:
     probe.unlink()
 
 
-def began(run_folder: Path | None) -> bool:
+# -- finding ---------------------------------------------------------------------------------------------------
+
+
+def current_run_folder() -> Path | None:
+    """The run folder of this worker's training; None without a launcher."""
+    folder = os.environ.get(VARIABLE)
+    return Path(folder) if folder else None
+
+
+def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
+    """Find a run by path, by a name in `parent` such as `latest`, or by its `run.name`, which finds the newest one."""
+    parents = [Path(parent)]
+    if str(parent) == RUNS and (parent_of_torchrun := os.environ.get(PARENT_VARIABLE)):
+        parents.append(Path(parent_of_torchrun))
+    runs = [path for folder in parents if folder.is_dir() for path in folder.iterdir() if name_of(path)]
+    candidates = [folder / name for folder in parents]
+    candidates += [run for run in runs if name_of(run) == str(name)]
+    newest_first = sorted(filter(Path.is_dir, candidates), key=lambda path: path.resolve().name, reverse=True)
+    for candidate in (Path(name), *newest_first):
+        if (candidate / EVENTS_FOLDER).is_dir():
+            return candidate
+        if candidate.is_dir() and name_of(candidate.resolve()):
+            raise ConfigError("run", str(name), "has no events: it is about to start, or was stopped before")
+    known_names = [known_name for run in runs for known_name in (run.name, name_of(run))]
+    remedy = did_you_mean(str(name), known_names).strip() or "start one with `elaswave launch`"
+    raise ConfigError("run", str(name), f"there is no such run here or in {parent}/; {remedy}")
+
+
+def trainings_of(folder: Path) -> str:
+    """A line with the run folders of all trainings of the same script; empty if it has only this one."""
+    first = of_first_training(folder.resolve())
+    last = next(n for n in count(1) if not first.with_name(f"{first.name}{LATER}{n + 1}").is_dir())
+    if last == 1 or not first.is_dir():
+        return ""
+    names = f"{LATER}2" + (f" to {LATER}{last}" if last > 2 else "")
+    return f"one of {last} trainings of this script: {first.name}, and the same with {names}"
+
+
+# -- its files -------------------------------------------------------------------------------------------------
+
+
+def read_config(folder: Path) -> Mapping[str, Any]:
+    try:
+        values = json.loads((folder / CONFIG_FILE).read_text(), parse_int=bounded_integer)
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return values if isinstance(values, dict) else {}
+
+
+def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
+    Path(folder).mkdir(parents=True, exist_ok=True)
+    write_file(Path(folder) / CONFIG_FILE, json.dumps(config, indent=1) + "\n")
+
+
+def began(folder: Path | None) -> bool:
     """Whether some worker of the job has committed a step; false when there is no run folder."""
-    return run_folder is not None and (run_folder / BEGAN).exists()
+    return folder is not None and (folder / BEGAN).exists()
 
 
-def mark_begun(run_folder: Path | None) -> None:
-    """A full disk must not stop a step."""
-    if run_folder is not None:
-        with contextlib.suppress(OSError):
-            (run_folder / BEGAN).touch()
+def mark_begun(folder: Path | None) -> None:
+    if folder is not None:
+        with contextlib.suppress(OSError):  # a full disk must not stop a step
+            (folder / BEGAN).touch()

@@ -16,7 +16,7 @@ from elaswave.cli.serve import address_of
 from elaswave.config import load
 from elaswave.launch.launch_settings import seeds_of, settings_of
 from elaswave.launch.unedited import frameworks
-from elaswave.run.event_files import EVENTS_FOLDER
+from elaswave.run.run_folder import EVENTS_FOLDER
 
 ROOT = Path(__file__).parents[2]
 BIN = Path(sys.executable).parent

@@ -29,12 +29,11 @@ from elaswave.integrations.deepspeed.settings import batch_of, overrides_for
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import Kind, Link, pack
-from elaswave.run.event_files import EVENTS_FOLDER
 from elaswave.run.monitor.live_page import Window
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.runs import CONFIG_FILE, read_history
+from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.summary import as_json, report_build
-from elaswave.run.run_folder import known_before_start, of_torchrun
+from elaswave.run.run_folder import CONFIG_FILE, EVENTS_FOLDER, known_before_start, of_torchrun
 from elaswave.state.checkpoint import folders
 
 SECRET, PEER = b"s" * 32, "a" * 12

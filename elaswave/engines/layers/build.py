@@ -17,7 +17,6 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Optimizer, Precision, Rates, Training
-from elaswave.core.member import run_folder
 from elaswave.engines.layers.data.dataset import Dataset, span_of
 from elaswave.engines.layers.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.layers.data.torch_dataset import At, Draws
@@ -26,6 +25,7 @@ from elaswave.engines.layers.pipeline.counting import LossSum, numel
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError
+from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import folders
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.numerics.sums import Accumulator
@@ -296,7 +296,7 @@ def began_with_config_rates(config: Config) -> bool:
     """Whether this run goes on from the first release, which ignored the optimizer's rates; the same on all workers."""
     if not config.checkpoint.resume:
         return False
-    own = run_folder()
+    own = current_run_folder()
     place = folders.place(config, own)
     written = [] if own is None or place is None else folders.found(place, own.name)
     with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded

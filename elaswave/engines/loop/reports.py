@@ -10,13 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from elaswave.base.files import write_file
 from elaswave.config import ENDLESS, LOOP, Numerics
 from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, SizeFields
-from elaswave.run.monitor.runs import write_config
+from elaswave.run.run_folder import write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.script.replay.replay import Kind
 from elaswave.state.checkpoint import folders
@@ -274,17 +275,17 @@ class Files:
         """
         if folders.is_remote(own) or not own.parent.is_dir():
             return True
-        aside = own.with_name(f".{own.name}.{os.getpid()}")
-        try:
+
+        def link_or_copy(hidden: Path) -> None:
             try:
-                aside.hardlink_to(used)
+                hidden.hardlink_to(used)
             except OSError:  # another file system, or one without links
-                shutil.copyfile(used, aside)
-            aside.replace(own)
+                shutil.copyfile(used, hidden)
+
+        try:
+            write_file(own, link_or_copy)
         except OSError:
             return False
-        finally:
-            aside.unlink(missing_ok=True)
         self._links[own] = used
         return True
 

@@ -24,7 +24,7 @@ from elaswave.core.checkpoints import record
 from elaswave.core.engine import Engine, denormals_of, mark_denormals, replicated, settle_denormals
 from elaswave.core.joining import connect
 from elaswave.core.life import Life
-from elaswave.core.member import Member, run_folder
+from elaswave.core.member import Member
 from elaswave.core.speeds import Speeds
 from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
@@ -38,6 +38,7 @@ from elaswave.job import Handle
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
 from elaswave.run.events import Phase, StepPart
+from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.threads import pin_threads
 
 
@@ -96,7 +97,9 @@ class Training(Engine):
     """Trains an engine of DeepSpeed, which is built again for every number of ranks, with its state restored."""
 
     def __init__(self, settings: Mapping[str, Any], build: Build, config: Config) -> None:
-        self.checkpoints = UniversalCheckpoints(config, run_folder())  # raises its errors before anything is connected
+        self.checkpoints = UniversalCheckpoints(
+            config, current_run_folder()
+        )  # raises its errors before anything is connected
         client, mesh = connect(config)
         recorder = session.open_recorder(config)
         self.member = Member(config, client, mesh, recorder, session.open_probe(recorder))

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from transformers.trainer_callback import ExportableState, TrainerControl
 
-from elaswave.core.member import run_folder
 from elaswave.integrations.trl.metrics import TOKEN_COUNT, metric_lists
+from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.digests import digest_of_all, flat
 
 PER_WORKER_FIELDS = ("is_local_process_zero", "is_world_process_zero", "stateful_callbacks")
@@ -68,7 +68,7 @@ class Progress:
             sums["_tr_loss"] = float(trainer._tr_loss)
         state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
         state["callbacks"] = [callback.state() for callback in self._callbacks()]
-        state["output"] = [str(run_folder()), trainer.args.output_dir]
+        state["output"] = [str(current_run_folder()), trainer.args.output_dir]
         return {"trainer": json.dumps(state), "others": self._others.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -83,7 +83,7 @@ class Progress:
         self._trainer.current_flos = trainer["flos"]
         self._sums = trainer["sums"]
         run, folder = trainer.get("output", ("", ""))
-        if run_folder() is not None and run == str(run_folder()) and Path(folder).is_dir():
+        if current_run_folder() is not None and run == str(current_run_folder()) and Path(folder).is_dir():
             self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
         metric_lists(self._trainer).update(trainer.get("numbers", {}))
 

@@ -13,9 +13,10 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
+from elaswave.base import files
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import KEY, is_whole_archive, sync, write_file
+from elaswave.state.checkpoint.folders import KEY, is_whole_archive, write_file
 from elaswave.state.checkpoint.tensors import MASTER, Piece, pieces, read_into, reader_of
 
 # DeepSpeed's universal checkpoints have a folder per parameter, `zero/<name>/`, with a file for each kind of state, and
@@ -94,7 +95,7 @@ def finish(aside: Path, rest: Rest) -> Path:
         shutil.rmtree(final)
     os.rename(aside, final)
     write_file(final.parent / LATEST, final.name)
-    sync(final.parent)
+    files.flush_to_disk(final.parent)
     return final
 
 
@@ -154,9 +155,9 @@ def _whole(folder: Path) -> bool:
     if not (folder / MODEL).is_file() or not (folder / OPTIMIZER).is_file():
         return False
     parameters = list(_parameters(folder))
-    kinds = {frozenset(file.name for file in files) for files in parameters if len(files) > 1}
-    files = [folder / MODEL, folder / OPTIMIZER, *(file for files in parameters for file in files)]
-    return len(kinds) == 1 and all(map(is_whole_archive, files))
+    kinds = {frozenset(file.name for file in states) for states in parameters if len(states) > 1}
+    archives = [folder / MODEL, folder / OPTIMIZER, *(file for states in parameters for file in states)]
+    return len(kinds) == 1 and all(map(is_whole_archive, archives))
 
 
 def _parameters(folder: Path) -> Iterator[list[Path]]:
@@ -208,11 +209,8 @@ def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Man
 
 def write(target: Path, tensors: Mapping[str, torch.Tensor], found: folders.Manifest) -> None:
     """Write tensors, which must not share memory, as a safetensors file; it appears complete or not at all."""
-    aside = target.with_name(f".{target.name}.{os.getpid()}")
+    metadata = {"step": str(found.step), "digest": found.digest, "format": "pt"}
     try:
-        save_file(dict(tensors), aside, {"step": str(found.step), "digest": found.digest, "format": "pt"})
-        os.replace(aside, target)
+        files.write_file(target, lambda hidden: save_file(dict(tensors), hidden, metadata))
     except SafetensorError as error:
         raise OSError(str(error)) from error
-    finally:
-        aside.unlink(missing_ok=True)

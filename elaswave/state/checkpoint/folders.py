@@ -25,8 +25,10 @@ from urllib.request import url2pathname
 
 from pydantic import TypeAdapter
 
+from elaswave.base import files
 from elaswave.config import LOOP, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
+from elaswave.run.run_folder import RUN_NAME
 
 FILE = "elaswave.json"
 KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
@@ -208,7 +210,6 @@ SUBFOLDER = "checkpoints"  # subfolder of a run folder
 
 AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
 
-_RUN = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # how names of runs begin: with their start in UTC
 _COMPLETE = re.compile(r"step-(\d{8,})")
 _PARTIAL = re.compile(r"\.step-(\d{8,})\.(\d+)")
 
@@ -279,7 +280,7 @@ def _age(run: str | None) -> tuple[str, int, str]:
     """Sorts names of runs by their start; other names come first. A damaged checkpoint comes last, to be noticed."""
     if run is None:
         return "~", 0, ""
-    match = _RUN.fullmatch(run)
+    match = RUN_NAME.fullmatch(run)
     return (match["began"], len(match["name"]), match["name"]) if match else ("", 0, "")
 
 
@@ -316,12 +317,12 @@ def _elsewhere(run_folder: Path) -> list[Path]:
 
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     """Folders of earlier runs in the same parent folder, the newest first; perhaps only those with the same name."""
-    own = _RUN.fullmatch(run_folder.name)
+    own = RUN_NAME.fullmatch(run_folder.name)
     if own is None or not run_folder.parent.is_dir():
         return []
     found = []
     for path in run_folder.resolve().parent.iterdir():
-        other = _RUN.fullmatch(path.name)
+        other = RUN_NAME.fullmatch(path.name)
         if other is None or path.is_symlink() or not path.is_dir():
             continue
         if _age(path.name) < _age(run_folder.name) and (not same_name or other["name"] == own["name"]):
@@ -419,7 +420,7 @@ def publish(aside: Path, final: Path) -> bool:
                 raise
             remove(final)
             continue
-        sync(final.parent)
+        files.flush_to_disk(final.parent)
         return True
     return False
 
@@ -465,24 +466,12 @@ def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None
             write_file(local / path.name, content)
             put(local / path.name, path)
         return
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        with open(aside, "wb") as file:
+
+    def write(hidden: Path) -> None:
+        with hidden.open("wb") as file:
             if isinstance(content, str):
                 file.write(content.encode())
             else:
                 content(file)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(aside, path)
-    finally:
-        with contextlib.suppress(OSError):
-            aside.unlink(missing_ok=True)
 
-
-def sync(folder: Path) -> None:
-    handle = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(handle)
-    finally:
-        os.close(handle)
+    files.write_file(path, write, is_durable=True)

@@ -31,6 +31,7 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 from torch.distributed.checkpoint.storage import WriteResult
 
 from elaswave.base.device import Block
+from elaswave.base.files import flush_to_disk
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
@@ -271,7 +272,7 @@ def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, 
             return num_bytes, False
         finish(aside, num_parts, f"finish-{part.index}-{os.getpid()}")
         write_file(aside / folders.FILE, part.manifest.text())
-        folders.sync(aside)
+        flush_to_disk(aside)
     except FileNotFoundError:  # another worker has finished the checkpoint already
         if not final.exists():
             raise

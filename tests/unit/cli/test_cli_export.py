@@ -7,7 +7,7 @@ import torch
 from safetensors import safe_open
 
 from elaswave.cli.main import main
-from elaswave.run.monitor.runs import write_config
+from elaswave.run.run_folder import write_config
 from elaswave.state.checkpoint import folders, tensors
 
 SHAPES = {"stack.0.weight": (3, 4), "scale": ()}

@@ -8,7 +8,7 @@ from support.events import CONFIG, Kill, MadeUpRun, write_run
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
-from elaswave.run.monitor.runs import find_run, trainings_of
+from elaswave.run.run_folder import find_run, trainings_of
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from support.events import Kill, MadeUpRun, write_run
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import Console, PlainProgress
 from elaswave.run.monitor.history import history_build
-from elaswave.run.monitor.runs import read_config, write_config
 from elaswave.run.monitor.state import RunState, Tone
+from elaswave.run.run_folder import read_config, write_config
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12)]
 
