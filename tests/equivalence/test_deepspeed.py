@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import load_file
-from support import tied_pipeline
+from support import given_times, tied_pipeline
 from support.lazy import Lazy, needs
 from support.training import ROOT, MiniJob, Starter, fault
 
-from elaswave.base.clock import Deadline
 from elaswave.config import load
 from elaswave.engines.layers.planner.plan import Choice
 from elaswave.errors import BenchError
@@ -147,32 +146,18 @@ def test_a_worker_that_hangs_is_found(warm: Starter, folder: Path, expected: dic
 def test_a_replacement_is_waited_for_when_it_is_known_how_soon_it_comes(
     warm: Starter, folder: Path, expected: dict[int, float]
 ) -> None:
-    """Steps are long beside the time that a worker takes to come. It starts when the survivor has seen the loss."""
-    slow = '[[fault]]\nwhat = "slow"\nranks = [0, 1]\nfactor = 200.0\nuntil = 4\n'
-    faults = slow + fault([1], "backward", 2) + fault([1], "backward", 4)
-    words = ("--run.name", "stage-1", "--elasticity.collective_timeout_s", "200")
-    options = {"workers": 2, "replace": False, "module": SCRIPT, "suspicion_s": 10.0}
-    with MiniJob(warm, folder, steps=STEPS, overrides=words, faults=faults, **options) as job:
-        follower, events = Follower(folder), []
-        for seen in (Kind.RECOVERY, Kind.SPAN):
-            assert job.ended(200) is not None, job.log()
-            deadline = Deadline(200)
-            while not any(
-                event["kind"] == seen
-                and event.get("rank") == 0
-                and job.service.view is not None
-                and len(job.service.view.members) == 1
-                and event["epoch"] == job.service.view.epoch
-                and event.get("name", "plan") == "plan"
-                for event in events
-            ):
-                assert not deadline.passed(), job.log()
-                events += follower.poll()
-            job.spawn(1)
+    """The replacement starts when the survivor has seen the loss."""
+    variables = {given_times.MODULE: SCRIPT, given_times.KNOWN_AT_START: "1"}
+    options = {"workers": 2, "replace": False, "module": given_times.__name__, "variables": variables}
+    words = ("--run.name", "stage-1")
+    faults = fault([1], "backward", 2)
+    with MiniJob(warm, folder, steps=STEPS, overrides=words, faults=faults, suspicion_s=10.0, **options) as job:
+        job.await_loss(Kind.SPAN)
+        job.spawn(1)
         history = job.wait(200)
     assert losses(history) == pytest.approx(expected, rel=1e-6)
     events = [e for e in Follower(folder).drain() if e["kind"] == Kind.RECOVERY and e["rank"] == 0 and e["lost"]]
-    assert [event["choice"] for event in events] == [Choice.SHRINK, Choice.SWAP], events
+    assert [event["choice"] for event in events] == [Choice.SWAP], events
 
 
 def test_a_step_that_kills_whoever_computes_it_ends_the_job(warm: Starter, folder: Path) -> None:

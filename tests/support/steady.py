@@ -6,7 +6,6 @@ import torch
 from torch.nn import functional
 
 from elaswave.config import Config, Model
-from elaswave.core import views
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.lab.bench.paced import Block, Vectors
 
@@ -35,16 +34,6 @@ class Quick(Steady):
     """The same numbers without sleep."""
 
     layer_s = 0.0
-
-
-class Patient(Steady):
-    """Slower; its workers wait for a replacement although a busy machine starts it ten times as slowly as before."""
-
-    layer_s = 8 * LAYER_S
-
-    def __init__(self, config: Model) -> None:
-        super().__init__(config)
-        views.PATIENCE = 20.0
 
 
 class SteadyVectors(Vectors):

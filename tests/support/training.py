@@ -3,16 +3,20 @@
 import json
 import os
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from elaswave.base.clock import Deadline
 from elaswave.faults.checker import check, violations
 from elaswave.lab.bench import miniature
-from elaswave.lab.bench.miniature import SECRET
+from elaswave.lab.bench.miniature import SECRET, WAIT_TIMEOUT_S
+from elaswave.run.event_files import Follower
+from elaswave.run.events import Kind, Phase
 from elaswave.run.monitor.history import History
 
-__all__ = ["ROOT", "SECRET", "TINY", "MiniJob", "Starter", "as_soon_as", "digests", "fault"]
+__all__ = ["ROOT", "SECRET", "TINY", "MiniJob", "Starter", "as_soon_as", "digests", "fault", "wait_until"]
 
 LOOK_S = 0.01
 """Between two looks at a job."""
@@ -53,12 +57,33 @@ class MiniJob(miniature.MiniJob):
         text = TINY.format(steps=steps) if config is None else config
         super().__init__(starter, folder, config=text, **options)  # type: ignore[arg-type]
 
+    def await_loss(self, kind: Kind) -> None:
+        """Wait until one of two workers has ended, and rank 0 has written an event of this kind in its view alone."""
+        assert self.ended(WAIT_TIMEOUT_S) is not None, self.log()
+        follower = Follower(self.folder)
+        epochs = set()
+
+        def has_written() -> bool:
+            events = (event for event in follower.poll() if event["kind"] == kind and event.get("rank") == 0)
+            epochs.update(event["epoch"] for event in events if event.get("name", Phase.PLAN) == Phase.PLAN)
+            view = self.service.view
+            return view is not None and len(view.members) == 1 and view.epoch in epochs
+
+        wait_until(has_written)
+
     def stop(self) -> None:
         """Leave nothing running; a run that came to its end has kept every promise."""
         ended = bool(self.statuses) and not self.running and all(status <= 0 for status in self.statuses)
         super().stop()
         if ended and self.service.finished:
             assert not (broken := violations(check(self.folder))), "\n".join(broken)
+
+
+def wait_until(ready: Callable[[], bool]) -> None:
+    deadline = Deadline(WAIT_TIMEOUT_S)
+    while not ready():
+        assert not deadline.passed(), f"{ready.__qualname__} has not come true"
+        time.sleep(LOOK_S)
 
 
 @contextmanager
