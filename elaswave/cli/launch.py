@@ -64,7 +64,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.spares is not None:
         overrides = [*overrides, f"--elasticity.spares={arguments.spares}"]
     if arguments.deepspeed is not None:
-        from elaswave.integrations.deepspeed.settings import overrides_of
+        from elaswave.engines.deepspeed.settings import overrides_of
 
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers), *overrides]
     config = load(arguments.config, overrides)

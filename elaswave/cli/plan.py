@@ -15,10 +15,11 @@ from elaswave.base.topology import Member, View
 from elaswave.cli import estimate
 from elaswave.cli.arguments import Parser
 from elaswave.config import Config, DvfsBackend, load
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import Simulated
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of
-from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.errors import ConfigError

@@ -1,15 +1,13 @@
 """What a job trains, as a member's life sees it."""
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from elaswave.base.topology import View, failure_domains
-from elaswave.config import DENORMALS_MARK, Denormals
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import is_failure
 from elaswave.links.group import Group, GroupSpec
-from elaswave.run.event_fields import Error, RecoveryFields
-from elaswave.state.numerics import threads
+from elaswave.run.event_fields import RecoveryFields
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
@@ -140,41 +138,3 @@ def replicated(view: View, reason: str = "") -> Plan:
         tasks=(),
         reason=reason,
     )
-
-
-def settle_denormals(member: "Member", before: Denormals) -> None:
-    """Treat denormals by the config, or else as the run did `before`; every member calls this before its first step."""
-    training = member.config.training
-    found = before if training.denormals is Denormals.AUTO else training.denormals
-    if found is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
-        found = Denormals.KEEP
-        if member.rank == min(member.client.newest.ranks()):
-            text = "this processor can't flush denormals to zero: a run on one that can has other bits"
-            member.recorder.emit(Error, message=text)
-    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": found})})
-    if found is Denormals.FLUSH and not member.flushes:
-        member.flushes = not threads.are_flushed()
-        threads.flush(True, member.device)
-
-
-def denormals_of(optimizers: Iterable[Any]) -> Denormals:
-    """How the run of DeepSpeed that trained these optimizers treated denormals.
-
-    A run that flushes them marks its optimizers, and so every checkpoint with their state, even a script's own.
-    """
-    groups = [group for one in optimizers for group in one.param_groups]
-    return Denormals.FLUSH if any(DENORMALS_MARK in group for group in groups) else Denormals.KEEP
-
-
-def mark_denormals(optimizers: Iterable[Any], member: "Member") -> None:
-    for group in (group for one in optimizers for group in one.param_groups):
-        if member.config.training.denormals is Denormals.FLUSH:
-            group[DENORMALS_MARK] = Denormals.FLUSH.value
-        else:
-            group.pop(DENORMALS_MARK, None)
-
-
-def unmark_denormals(optimizers: Iterable[Any]) -> None:
-    """Remove the mark of an old checkpoint: torch's `set_optimizer_state_dict` fails on keys that it doesn't know."""
-    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
-        group.pop(DENORMALS_MARK, None)

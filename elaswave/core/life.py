@@ -16,11 +16,12 @@ import torch
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, all_on_one_machine, lost_between
 from elaswave.core.carrier import gather_rows
+from elaswave.core.choice import Choice
 from elaswave.core.engine import Engine
 from elaswave.core.joining import Client, SoloClient, next_view, take_rank
 from elaswave.core.member import WORLD, Member
 from elaswave.core.views import PATIENCE, choose, merge, wait
-from elaswave.engines.layers.planner.plan import Choice, Plan
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import Damaged, Dismissed, Fenced, LaunchError, PeerLost, is_failure
 from elaswave.launch import bootstrap, exit_report, seal
 from elaswave.launch.bootstrap import EXIT_FENCED

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Unpack
@@ -14,14 +14,15 @@ from elaswave.base import device
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
-from elaswave.config import ENGINE, Collectives, Config, Elasticity, Numerics
+from elaswave.config import ENGINE, Collectives, Config, Numerics
 from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
 from elaswave.core.identity import digest_of, lacking, settings
+from elaswave.core.liveness import Liveness
 from elaswave.core.views import Course, Replacements
 from elaswave.engines.layers.planner.plan import NOBODY
-from elaswave.errors import ConfigError, Dismissed, LaunchError
+from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
@@ -35,111 +36,6 @@ from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
     from elaswave.core.joining import Client, Stay
-
-
-REMEMBERED = 8  # number of last steps whose longest duration is the estimate for the next
-KNOWN_AFTER = 2  # steps with the same layers before the estimate is used: the first may compile them
-UNKNOWN_SHARE = 0.75  # patience for work of unknown duration, as a share of the longest wait between members
-LOADING = "loading"  # name of the wait for a batch
-GROWTH = 4.0
-LOSSES_MAX = 9
-SHAPES_MAX = 8  # the first batch of a shape may be compiled; `torch.compile` does this for so many shapes
-COMPLAINT_SHARE = 0.5  # a worker reports whom it waits for after this share of `hang_s`
-NAMED_MAX = 8  # maximum number of workers in such a report
-
-
-def patience_s(
-    settings: Elasticity, steps_s: Sequence[float], point: StepPart | Phase, *, is_new: bool = False, losses: int = 0
-) -> float:
-    """How long a worker may stand still at a point before it counts as hung; 0: forever.
-
-    `is_new`: the last steps say nothing about what the worker does now. `losses`: how often workers were lost in this
-    step; if that was for their slowness, the next ones need as long.
-    """
-    if not settings.hang_factor:
-        return 0.0
-    unknown_s = UNKNOWN_SHARE * settings.collective_timeout_s
-    # after the commit the script runs, which may evaluate or write for minutes
-    if is_new or len(steps_s) < KNOWN_AFTER or point is StepPart.SNAPSHOT or point in tuple(Phase):
-        return unknown_s
-    return min(unknown_s, max(settings.hang_s, settings.hang_factor * max(steps_s)) * GROWTH**losses)
-
-
-class Liveness:
-    """Reports to the node every point that a worker reaches, and every long wait.
-
-    Attributes:
-        check: called with the workers that are waited for; raises if they will never come.
-        is_last: no other member has the state, so this one must not be ended for being slow.
-    """
-
-    def __init__(self, settings: Elasticity, client: "Client") -> None:
-        self._settings = settings
-        self._client = client
-        self.check: Callable[[Iterable[str]], None] = lambda peers: None
-        self._steps_s: deque[float] = deque(maxlen=REMEMBERED)
-        self._where = ""
-        self._waiting = False
-        self._losses = 0
-        self._step = -1
-        self._shapes = set[Hashable]()
-        self.is_last = self._is_new = False
-
-    def reached(self, step: int, point: StepPart | Phase) -> None:
-        """The worker has reached a point of the step after `step`."""
-        self._where = f"{point} of step {step + 1}"
-        self._waiting = False
-        is_new = self.is_last or self._is_new
-        losses = self._losses if step == self._step else 0
-        limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=min(losses, LOSSES_MAX))
-        self._client.progress(step, str(point), limit_s)
-        self._is_new = False
-
-    def loads(self, step: int) -> None:
-        """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
-        self._where = f"loading of step {step + 1}"
-        self._waiting = False
-        self._client.progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
-
-    def begins(self, shape: Hashable) -> None:
-        """The worker is about to reach the computation of a batch of this shape."""
-        self._is_new = shape not in self._shapes and len(self._shapes) < SHAPES_MAX
-        if self._is_new:
-            self._shapes.add(shape)
-
-    def stepped(self, seconds: float) -> None:
-        self._steps_s.append(seconds)
-
-    def changed(self) -> None:
-        """The worker holds other layers than before, which may have to be compiled."""
-        self._steps_s.clear()
-
-    def lost_again(self, step: int) -> None:
-        """Members were lost in the step after `step`; raises LaunchError after too many times in a row."""
-        self._losses = self._losses + 1 if step == self._step else 1
-        self._step = step
-        if 0 < self._settings.tries <= self._losses:
-            raise LaunchError(
-                f"the job gives up: members were lost in step {step + 1}, {self._losses} times in a row, so something "
-                "in that step probably kills or hangs them; see their messages in the logs (elasticity.tries = "
-                f"{self._settings.tries})"
-            )
-
-    def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """The worker is blocked until `peers` continue; see `communicator.mesh.Watcher`."""
-        peers = list(peers)
-        self.check(peers)
-        if not self._waiting:
-            self._waiting = True
-            self._client.waiting(True)
-        if self._settings.hang_factor and quiet_s >= COMPLAINT_SHARE * self._settings.hang_s:
-            for peer in peers[:NAMED_MAX]:
-                self._client.awaits(peer, f"{self._where} ({what})", quiet_s)
-
-    def goes_on(self) -> None:
-        if self._waiting:
-            self._waiting = False
-            self._client.waiting(False)
 
 
 WORLD = "world"  # name of the group of all members

@@ -10,10 +10,11 @@ from dataclasses import replace
 from elaswave.config import Config
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.core.carrier import gather_json
+from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.cost_model import Agreed, Report, Rules, fold, slowdowns
 from elaswave.core.member import Member
+from elaswave.core.profile import Profile
 from elaswave.core.views import Seen, merge
-from elaswave.engines.layers.planner.cost_model import Agreed, Report, Rules, fold, slowdowns
-from elaswave.engines.layers.planner.plan import Choice, Outlook, Profile, decide
 from elaswave.run.event_fields import Slow
 
 ADMIT_S = 1.0  # assumed duration of admitting a spare, until one was measured

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from elaswave.base.clock import SYSTEM, Clock, Deadline
 from elaswave.base.topology import View, absent_from, lost_between
 from elaswave.core.carrier import gather_rows
-from elaswave.engines.layers.planner.plan import Choice, Outlook, decide
+from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.errors import DeadlineExceeded, Dismissed, Fenced
 from elaswave.launch.exit_report import this_worker
 

@@ -15,8 +15,8 @@ from torch.nn import functional
 
 from elaswave.base.splitmix import mix
 from elaswave.config import Config, Model
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.data.microbatch import permute
-from elaswave.engines.layers.models.shape import Profile
 from elaswave.engines.layers.models.transformer import Keyed, KeyedDropout, LayerSpec
 from elaswave.errors import ConfigError
 from elaswave.lab import shapes

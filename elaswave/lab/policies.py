@@ -13,7 +13,8 @@ from itertools import pairwise
 
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
-from elaswave.engines.layers.planner.plan import WHOLE, Leg, Plan, Profile, Task, buckets, cut
+from elaswave.core.profile import WHOLE, Profile
+from elaswave.engines.layers.planner.plan import Leg, Plan, Task, buckets, cut
 from elaswave.engines.layers.planner.scheduler import Policy, changes
 from elaswave.errors import ConfigError
 

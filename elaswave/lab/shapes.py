@@ -4,7 +4,7 @@ import math
 from functools import partial
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.shape import Profile
+from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
 
 

@@ -14,10 +14,10 @@ from support.lazy import Lazy, needs
 from support.training import ROOT, MiniJob, Starter, fault
 
 from elaswave.config import load
-from elaswave.engines.layers.planner.plan import Choice
+from elaswave.core.choice import Choice
+from elaswave.engines.deepspeed.settings import Batch, overrides_for
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import scenario_toml
-from elaswave.integrations.deepspeed.settings import Batch, overrides_for
 from elaswave.lab.bench.campaign import Conductor, random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.run.event_files import Follower

@@ -22,10 +22,10 @@ from elaswave.control.protocol import wire
 from elaswave.control.protocol.handshake import Handshake
 from elaswave.control.protocol.wire import Channel
 from elaswave.core.carrier import read_row
+from elaswave.engines.deepspeed import settings as deepspeed
+from elaswave.engines.deepspeed.settings import batch_of, overrides_for
 from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolError
 from elaswave.faults import checker, scenario
-from elaswave.integrations.deepspeed import settings as deepspeed
-from elaswave.integrations.deepspeed.settings import batch_of, overrides_for
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import Kind, Link, pack

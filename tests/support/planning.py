@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 
 from elaswave.base.topology import Member, View
 from elaswave.config import Config, Schedule, from_mapping
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.frequency import Clocks, recost
-from elaswave.engines.layers.planner.plan import Plan, Profile, Task
+from elaswave.engines.layers.planner.plan import Plan, Task
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import Op, OpKind
 

@@ -15,23 +15,16 @@ from elaswave.base import device
 from elaswave.base.topology import View
 from elaswave.config import Config, DvfsBackend, PolicyName
 from elaswave.core import speeds as slow_members
+from elaswave.core.cost_model import Report, freeze, has_news, message_of, message_s, pass_times, slowdowns
 from elaswave.core.member import Member
+from elaswave.core.profile import Profile
 from elaswave.core.speeds import Speeds
 from elaswave.engines.layers.dvfs import build
 from elaswave.engines.layers.dvfs.build import Backend, open_backend
 from elaswave.engines.layers.pipeline.meter import LAYER_WORDS
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.cost_model import (
-    Report,
-    freeze,
-    has_news,
-    message_of,
-    message_s,
-    pass_times,
-    slowdowns,
-)
 from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of, common, recost
-from elaswave.engines.layers.planner.plan import Plan, Profile, limit_of
+from elaswave.engines.layers.planner.plan import Plan, limit_of
 from elaswave.engines.layers.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.errors import ConfigError
 from elaswave.launch.node_client import given_local_rank

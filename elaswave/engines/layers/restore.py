@@ -18,7 +18,7 @@ from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.carrier import gather_json, signed, unsigned
 from elaswave.core.checkpoints import differs, find_whole, go_on_from, made
-from elaswave.core.engine import settle_denormals
+from elaswave.core.denormals import choose_denormals
 from elaswave.engines.layers.holding import Holding, Migration, bring_together, holders_of, prove
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -84,7 +84,7 @@ def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int 
         return _load_universal(engine, held, theirs), None
     found = folders.read_manifest(folder)
     engine.checkpoints.origin = folder
-    settle_denormals(engine.member, Denormals(found.setting("training", "denormals")))
+    choose_denormals(engine.member, Denormals(found.setting("training", "denormals")))
     changed = folders.check_manifest(found, engine.member.config, folder)
     if found.corpus != engine.member.corpus:
         changed = (*changed, f"data.corpus = {engine.member.corpus!r}, was {found.corpus!r}")
@@ -108,7 +108,7 @@ def _load_universal(engine: "LayersEngine", held: Holding, folder: Path) -> int:
         why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
         raise ConfigError("checkpoint.resume", str(folder), why)
     flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
-    settle_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
+    choose_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
     target = held.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()
     export.read_universal_into(folder, list(pieces(spans, held.layout.ranges(held.index), target.tensors)))
@@ -205,7 +205,7 @@ def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) ->
         if not load_buffers(layers, folder):
             align_buffers(layers, engine.member.world(), survey.given)
     else:
-        settle_denormals(engine.member, Denormals.FLUSH)
+        choose_denormals(engine.member, Denormals.FLUSH)
         align_buffers(layers, engine.member.world(), survey.given)
         align_weights(layers, engine.member.world(), survey.given)
         held.optimizer.initialise(_initial(layers, engine.member.world(), held.layout.ranges(held.index)))

@@ -15,7 +15,7 @@ import torch
 from elaswave.base.device import Scalars
 from elaswave.config import Denormals
 from elaswave.core.carrier import gather_json, gather_rows, signed
-from elaswave.core.engine import settle_denormals
+from elaswave.core.denormals import choose_denormals
 from elaswave.engines.layers.pipeline.copies import as_bytes, digest_of_tensor
 from elaswave.engines.layers.pipeline.executor import passes_from_json, passes_to_json
 from elaswave.engines.layers.pipeline.layers import Layers
@@ -140,7 +140,7 @@ def take(engine: "LayersEngine", layout: int, bad: set[Offer]) -> Survey:
     engine.governor.set_offers([row["clocks"] for row in rows])
     compare([row["rank"] for row in rows], [row["same"] for row in rows])
     if known := next((row["same"][DENORMALS] for row in rows if DENORMALS in row["same"]), None):
-        settle_denormals(engine.member, Denormals(known))
+        choose_denormals(engine.member, Denormals(known))
     known = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
         offers={row["worker_id"]: [Offer(**values) for values in row["offers"]] for row in rows},

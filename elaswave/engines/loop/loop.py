@@ -15,7 +15,7 @@ from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
 from elaswave.config import Denormals
-from elaswave.core.engine import settle_denormals, unmark_denormals
+from elaswave.core.denormals import choose_denormals, unmark_denormals
 from elaswave.core.life import by_choice, reported, status_of
 from elaswave.core.member import Member
 from elaswave.engines.loop.buffers import Alike, Buffers
@@ -321,7 +321,7 @@ class Loop(WholeState):
             self.load(self.restored)
         elif self.is_new or crew.loop < self.index:
             if self.is_new:
-                settle_denormals(member, Denormals.FLUSH)
+                choose_denormals(member, Denormals.FLUSH)
             self.before = member.step
             if crew.loop < self.index:
                 crew.loop = self.index

@@ -8,7 +8,8 @@ import torch
 
 from elaswave.base.topology import View
 from elaswave.config import Denormals
-from elaswave.core.engine import Engine, replicated, settle_denormals
+from elaswave.core.denormals import choose_denormals
+from elaswave.core.engine import Engine, replicated
 from elaswave.core.identity import everything
 from elaswave.core.member import Member
 from elaswave.engines.layers.planner.plan import Plan
@@ -278,7 +279,7 @@ class WholeState(Engine):
     def take(self, source: int, *, joins: bool) -> int:
         """Receive the state, and load it if this worker `joins`; returns the number of agreements before it."""
         state = states.broadcast(self.member.world(), None, source)
-        settle_denormals(self.member, Denormals(state["denormals"]))
+        choose_denormals(self.member, Denormals(state["denormals"]))
         if joins:
             self._join(state)
         return state["agreed"]
@@ -297,7 +298,7 @@ class WholeState(Engine):
             one.load_state_dict(holders)
 
     def load(self, state: Mapping[str, Any]) -> None:
-        settle_denormals(self.member, Denormals(state.get("denormals", Denormals.KEEP)))
+        choose_denormals(self.member, Denormals(state.get("denormals", Denormals.KEEP)))
         self.seed, self.script_seed = state.get("seed", (self.member.config.training.seed, self.script_seed))
         self.batches.reseed(self.data_seed)
         self.place = state.get("place")

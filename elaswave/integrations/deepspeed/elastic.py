@@ -21,19 +21,21 @@ from elaswave.config import ENGINE, Config, Denormals, Numerics
 from elaswave.core import speeds
 from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.core.checkpoints import record
-from elaswave.core.engine import Engine, denormals_of, mark_denormals, replicated, settle_denormals
+from elaswave.core.cost_model import Report, slowdowns
+from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
+from elaswave.core.engine import Engine, replicated
 from elaswave.core.joining import connect
 from elaswave.core.life import Life
 from elaswave.core.member import Member
+from elaswave.core.profile import WHOLE
 from elaswave.core.speeds import Speeds
 from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
+from elaswave.engines.deepspeed.settings import SIZES, Batch, batch_of, check_engine, read
 from elaswave.engines.deepspeed.state import State, layout_of
-from elaswave.engines.layers.planner.cost_model import Report, slowdowns
-from elaswave.engines.layers.planner.plan import WHOLE, Plan
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import Unrecoverable
 from elaswave.integrations import launched
-from elaswave.integrations.deepspeed.settings import SIZES, Batch, batch_of, check_engine, read
 from elaswave.job import Handle
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
@@ -281,9 +283,9 @@ class Training(Engine):
             member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
             self.saved = member.step
         else:
-            settle_denormals(member, Denormals.FLUSH)
+            choose_denormals(member, Denormals.FLUSH)
         optimizers = [self.engine.zero.optimizer]
-        settle_denormals(member, denormals_of(optimizers))
+        choose_denormals(member, denormals_of(optimizers))
         mark_denormals(optimizers, member)
 
     # -- between two steps -------------------------------------------------------------------------------------

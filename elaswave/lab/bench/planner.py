@@ -10,8 +10,9 @@ import numpy as np
 
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Schedule
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import Profile, cut
+from elaswave.engines.layers.planner.plan import cut
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.lab.bench.result import HERE, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline

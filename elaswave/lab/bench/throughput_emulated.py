@@ -15,11 +15,12 @@ from typing import Any
 import torch
 
 from elaswave.config import Config, Schedule, Transport
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.build import build_stage
 from elaswave.engines.layers.engine import operations_of
 from elaswave.engines.layers.pipeline.executor import Executor, Operation
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.forked import Rank, run_ranks

@@ -13,9 +13,9 @@ from elaswave.cli.arguments import Parser
 from elaswave.cli.plan import profile_of
 from elaswave.config import Config, load
 from elaswave.control.detector import Timeouts
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import NOMINAL_MHZ
 from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
-from elaswave.engines.layers.planner.plan import Profile
 from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.cluster import Cluster

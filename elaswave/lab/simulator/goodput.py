@@ -13,8 +13,9 @@ from rich.table import Column, Table
 from rich.text import Text
 
 from elaswave.control.detector import Timeouts
+from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import PASSES, Choice, Outlook, decide
+from elaswave.engines.layers.planner.plan import PASSES
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Moment, failures, moments
 from elaswave.lab.simulator.workload import Periods, Workload, busy
 

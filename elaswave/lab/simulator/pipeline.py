@@ -9,7 +9,8 @@ from itertools import accumulate
 
 from elaswave.base.topology import Member, View
 from elaswave.config import Config, Parallelism, Schedule, from_mapping
-from elaswave.engines.layers.planner.plan import Plan, Profile
+from elaswave.core.profile import Profile
+from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES, Policy
 from elaswave.engines.layers.planner.timetable import Op, plan_timetable
 from elaswave.errors import ConfigError

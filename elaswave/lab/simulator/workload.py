@@ -8,9 +8,10 @@ from itertools import accumulate, pairwise
 import numpy as np
 
 from elaswave.config import Schedule
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.dataflow import way_through
 from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose
-from elaswave.engines.layers.planner.plan import PASSES, Profile, cut, fractions
+from elaswave.engines.layers.planner.plan import PASSES, cut, fractions
 from elaswave.lab.policies import ROOM
 
 # Plans for very many workers, as arrays: the same decisions as `scheduler.make_plan`, without an object per worker.

@@ -3,8 +3,7 @@
 import pytest
 
 from elaswave.config import load
-from elaswave.errors import ConfigError
-from elaswave.integrations.deepspeed.settings import (
+from elaswave.engines.deepspeed.settings import (
     Batch,
     batch_of,
     check_engine,
@@ -13,6 +12,7 @@ from elaswave.integrations.deepspeed.settings import (
     read,
     solve,
 )
+from elaswave.errors import ConfigError
 
 TOTAL, MICRO, STEPS = "train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps"
 ADAM = {"optimizer": {"type": "AdamW", "params": {"lr": 0.01}}}
@@ -107,7 +107,7 @@ def test_an_engine_is_elastic_with_zero_1_and_2():
 
 def test_deepspeed_judges_every_size_of_the_job():
     pytest.importorskip("deepspeed", reason="needs pip install 'elaswave[deepspeed]'")
-    from elaswave.integrations.deepspeed.settings import validate
+    from elaswave.engines.deepspeed.settings import validate
 
     batch = Batch(train_batch_size=14, micro_batch_size=2)
     validate({**ADAM, "elasticity": {"enabled": True}}, batch, range(1, 5))

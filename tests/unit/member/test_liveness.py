@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.config import Elasticity
-from elaswave.core.member import NAMED_MAX, Liveness, patience_s
+from elaswave.core.liveness import NAMED_MAX, Liveness, patience_s
 from elaswave.errors import LaunchError
 from elaswave.run.events import Phase, StepPart
 

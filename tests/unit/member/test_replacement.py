@@ -9,8 +9,8 @@ from support.planning import view_of
 
 from elaswave.base.topology import Member, View
 from elaswave.core import views
+from elaswave.core.choice import Choice
 from elaswave.core.views import Replacements, Seen, choose, merge, wait
-from elaswave.engines.layers.planner.plan import Choice
 from elaswave.errors import DeadlineExceeded
 
 SEEN = Seen(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)

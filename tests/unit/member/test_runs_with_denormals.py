@@ -15,7 +15,7 @@ import elaswave as ew
 from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.admission import mismatch
 from elaswave.core import identity
-from elaswave.core.engine import settle_denormals
+from elaswave.core.denormals import choose_denormals
 from elaswave.state.checkpoint.folders import FILE
 from elaswave.state.numerics import threads as denormals
 
@@ -178,7 +178,7 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
         recorder=SimpleNamespace(emit=lambda kind, message: told.append(message)),
         flushes=False,
     )
-    settle_denormals(member, Denormals.FLUSH)
+    choose_denormals(member, Denormals.FLUSH)
     assert member.config.training.denormals is Denormals.KEEP
     assert "can't flush denormals to zero" in told[0]
     a, b = (SimpleNamespace(versions=one, config_digest="same") for one in (able, unable))

@@ -10,9 +10,10 @@ from support.planning import jobs, plan_of
 from elaswave.base.ranges import within
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
+from elaswave.core.profile import Profile
 from elaswave.engines.layers.pipeline.executor import LEGS_MAX, TAG_BASE, Operation, operations
 from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import Leg, Plan, Profile, Task
+from elaswave.engines.layers.planner.plan import Leg, Plan, Task
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import timetable
 from elaswave.links.group import TAG_MAX

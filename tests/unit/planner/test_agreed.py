@@ -10,16 +10,7 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.control.protocol.codec import from_json, to_json
-from elaswave.engines.layers.planner.cost_model import (
-    Agreed,
-    Report,
-    Rules,
-    fold,
-    freeze,
-    has_news,
-    message_of,
-    slowdowns,
-)
+from elaswave.core.cost_model import Agreed, Report, Rules, fold, freeze, has_news, message_of, slowdowns
 from elaswave.engines.layers.planner.scheduler import make_plan, step_time
 
 RULES = Rules(slow=1.5, cleared=1.2, steps=3)

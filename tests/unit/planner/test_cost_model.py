@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import model_of
 
-from elaswave.engines.layers.planner.cost_model import Agreed, Report, Rules, fold, message_s, pass_times, slowdowns
+from elaswave.core.cost_model import Agreed, Report, Rules, fold, message_s, pass_times, slowdowns
 
 STAGES = ((0, 2), (1, 3))
 WORKERS = ("w0", "w1", "w2", "w3")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.engines.layers.planner.plan import Profile
+from elaswave.core.profile import Profile
 
 GOOD = {"costs": (1.0, 2.0), "unit_elements": (3, 0, 5), "users": ((0,), (1,), (0, 1))}
 

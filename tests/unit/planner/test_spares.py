@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.engines.layers.planner.plan import Choice, Outlook, decide
+from elaswave.core.choice import Choice, Outlook, decide
 
 LOST = Outlook(
     steps_left=1000, arrival_s=60.0, step_full_s=1.0, step_now_s=math.inf, step_shrunk_s=1.25, shrink_s=0.2, admit_s=0.5

@@ -8,7 +8,8 @@ from contextlib import contextmanager
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.shape import SMALL_SHARE, Profile
+from elaswave.core.profile import Profile
+from elaswave.engines.layers.models.shape import SMALL_SHARE
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.engines.layers.pipeline.copies import ListedModules, SkipInit, apart, check_layer, copy_of, refuse
 from elaswave.engines.layers.pipeline.counting import LossSum

@@ -3,16 +3,14 @@
 import math
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import astuple, dataclass
-from enum import StrEnum
+from dataclasses import dataclass
 from functools import lru_cache
 
 import numpy as np
 
-from elaswave.engines.layers.models.shape import Profile
+from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
 
-WHOLE = Profile(costs=(1.0,), unit_elements=(0,), users=((0,),))  # a model about which nothing is known: a single layer
 BYTES = 16  # bytes per parameter on each worker that holds its layer: two versions of the weight, and the gradient sum
 
 
@@ -262,63 +260,3 @@ def _check(costs: Sequence[float], capacities: Sequence[float]) -> None:
 
 
 # What to do about a lost or slow member while a spare is on its way: that with which the run ends first.
-
-
-class Choice(StrEnum):
-    """What the job does now; less disruptive choices first."""
-
-    STAY = "stay"  # keep the current plan
-    SWAP = "swap"  # the spare is here, and takes the place at once
-    SHRINK = "shrink"  # continue without the member; admit the spare later if that pays
-    WAIT = "wait"  # pause until the spare is here
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Outlook:
-    """What a decision depends on; times in seconds, infinite for what is impossible."""
-
-    steps_left: int
-    arrival_s: float  # until the spare is here; 0 when it is, infinite when none is coming
-    step_full_s: float
-    step_now_s: float  # with the current plan and the slow member; infinite when a member is lost
-    step_shrunk_s: float  # with a plan without the member; infinite when too few would be left
-    shrink_s: float
-    admit_s: float  # to admit the spare, from either plan
-
-
-def decide(outlook: Outlook) -> tuple[Choice, str]:
-    """The choice with which the run ends first, the less disruptive one on ties, and a one-line reason."""
-    if not all(value >= 0 for value in astuple(outlook)):
-        raise ValueError(f"{outlook}: give times that are not negative")
-    full_s = _steps(outlook.steps_left, outlook.step_full_s)
-    done = {
-        Choice.STAY: _steps(outlook.steps_left, outlook.step_now_s),
-        Choice.SWAP: math.inf if outlook.arrival_s > 0 else outlook.admit_s + full_s,
-        Choice.SHRINK: _shrunk(outlook),
-        Choice.WAIT: outlook.arrival_s + outlook.admit_s + full_s,
-    }
-    best = min(done, key=lambda choice: done[choice])
-    if math.isinf(done[best]):
-        raise ValueError(f"{outlook}: no way ends: no spare is coming, and too few members are left")
-    others = ", ".join(f"{choice} {_seconds(done[choice])}" for choice in done if choice is not best)
-    return best, f"{best}: {outlook.steps_left} steps are done in {_seconds(done[best])} ({others})"
-
-
-def _shrunk(outlook: Outlook) -> float:
-    """Without the spare to the end, or until the first step boundary after its arrival."""
-    alone = outlook.shrink_s + _steps(outlook.steps_left, outlook.step_shrunk_s)
-    if math.isinf(alone) or math.isinf(outlook.arrival_s) or outlook.step_shrunk_s == 0:
-        return alone
-    before = min(math.ceil(max(outlook.arrival_s - outlook.shrink_s, 0.0) / outlook.step_shrunk_s), outlook.steps_left)
-    rest = outlook.steps_left - before
-    grown = outlook.shrink_s + before * outlook.step_shrunk_s + outlook.admit_s + _steps(rest, outlook.step_full_s)
-    return min(alone, grown)
-
-
-def _steps(count: int, step_s: float) -> float:
-    """Duration of the steps; zero steps take no time, even if a step would take forever."""
-    return count * step_s if count else 0.0
-
-
-def _seconds(value: float) -> str:
-    return "never" if math.isinf(value) else f"{value:.3g} s" if value < 1000 else f"{value:.0f} s"

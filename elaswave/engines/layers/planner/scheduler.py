@@ -12,14 +12,13 @@ from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
 from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
+from elaswave.core.profile import WHOLE, Profile
 from elaswave.engines.layers.planner import dataflow
 from elaswave.engines.layers.planner.dataflow import Groups, assign, passes, route
 from elaswave.engines.layers.planner.plan import (
     BOUNDLESS,
     PASSES,
-    WHOLE,
     Plan,
-    Profile,
     Room,
     Task,
     buckets,

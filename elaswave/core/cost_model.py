@@ -9,8 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median, median_low
 
-from elaswave.engines.layers.planner.plan import Profile
-from elaswave.engines.layers.planner.timetable import KINDS
+from elaswave.core.profile import Profile
+
+KINDS = "F", "I", "W"  # passes through a layer: forward, backward for its inputs, backward for its weights
 
 WINDOW = 64  # measurements kept per layer, and per member for messages
 FADING = 0.9  # share of a slow member's excess time that is left after each step in which it computed nothing

@@ -1,0 +1,37 @@
+"""A model as the planner and the measurements of speed see it: costs and sizes of its layers."""
+
+import math
+from dataclasses import dataclass
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Profile:
+    """A model of L layers, as numbers that are equal on every worker.
+
+    Unit l < L has the parameters that only layer l uses; each further one is a weight that several layers share.
+    """
+
+    costs: tuple[float, ...]  # of the forward of each layer, at any scale, all positive
+    unit_elements: tuple[int, ...]
+    users: tuple[tuple[int, ...], ...]  # layers that use each unit, ascending; (l,) for l < L
+    message: float = 0.0  # until a result is at another worker, in units of the costs
+    limit_gib: float = 0.0  # device memory for a worker's layers, as in `planner.layers_gib`; 0 for no limit
+
+    def __post_init__(self) -> None:
+        if not self.costs or not all(math.isfinite(cost) and cost > 0 for cost in self.costs):
+            raise ValueError(f"costs = {self.costs}: give a positive one for each layer")
+        if len(self.users) != len(self.unit_elements) or any(size < 0 for size in self.unit_elements):
+            raise ValueError(f"{len(self.unit_elements)} unit_elements and {len(self.users)} users: give both per unit")
+        alone = tuple((layer,) for layer in range(self.num_layers))
+        if self.users[: self.num_layers] != alone:
+            raise ValueError(f"users = {self.users}: the first {self.num_layers} units are of one layer each, in order")
+        for layers in self.users[self.num_layers :]:
+            if not layers or list(layers) != sorted(set(layers) & set(range(self.num_layers))):
+                raise ValueError(f"users = {self.users}: {layers} are not ascending layers below {self.num_layers}")
+
+    @property
+    def num_layers(self) -> int:
+        return len(self.costs)
+
+
+WHOLE = Profile(costs=(1.0,), unit_elements=(0,), users=((0,),))  # a model about which nothing is known: a single layer
