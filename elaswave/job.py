@@ -16,6 +16,7 @@ from elaswave.config import Config
 from elaswave.core import joining
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
+from elaswave.core.step import offer_steps
 from elaswave.errors import ConfigError
 from elaswave.run.events import Phase, Recorder
 from elaswave.state.checkpoint import folders
@@ -153,7 +154,7 @@ class _Inner:
         return self.member.phase(phase, times, since)
 
     def computed(self, seconds: float) -> None:
-        self.member.engine.computed(seconds)
+        self.member.engine.note_computing(seconds)
 
     def micro_batches(self) -> tuple[int, ...]:
         return layers_of(self).open_step.micro_batches
@@ -185,7 +186,7 @@ class Job(Handle, _Inner):
         """Whether this worker prints for all; if it is lost, another one does."""
         from elaswave.script.variables import openings
 
-        return self.member.engine.answer(openings.answered(self._is_main()))
+        return self.member.engine.note_answer(openings.answered(self._is_main()))
 
     def _is_main(self) -> bool:
         member = self.member
@@ -387,7 +388,7 @@ class Job(Handle, _Inner):
         from elaswave.engines.layers.handles import Attempt
 
         engine = layers_of(self)
-        return engine.life.offer(lambda: Attempt(engine))
+        return offer_steps(self.member, lambda: Attempt(engine))
 
     # -- the end -----------------------------------------------------------------------------------------------
 

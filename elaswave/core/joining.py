@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from signal import Signals
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
@@ -29,6 +29,9 @@ from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import began, name_of
 from elaswave.state.numerics.threads import pin_threads
+
+if TYPE_CHECKING:
+    from elaswave.core.recovery import Recovery
 
 SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
 
@@ -103,6 +106,7 @@ class Stay:
     mesh: Mesh
     course: Course
     offer: Offer  # with which this process has joined, or will
+    last_recovery: "Recovery | None"
     known: Any
     lasting: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script

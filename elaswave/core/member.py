@@ -18,10 +18,10 @@ from elaswave.config import ENGINE, Collectives, Config, Numerics
 from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
+from elaswave.core.finish_line import FinishLine
 from elaswave.core.identity import digest_of, lacking, settings
 from elaswave.core.liveness import Liveness
 from elaswave.core.views import Course, Replacements
-from elaswave.engines.layers.planner.plan import NOBODY
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
@@ -36,6 +36,7 @@ from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
     from elaswave.core.joining import Client, Stay
+    from elaswave.core.recovery import Recovery
 
 
 WORLD = "world"  # name of the group of all members
@@ -64,7 +65,8 @@ class Member:
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
         began: some member has committed a step in this job.
         departed: this worker has left on purpose, or is not needed.
-        leavers: indices of members that leave after the last committed step.
+        leavers: ids of the members that leave after the last committed step.
+        has_stopped: all members have left after the same step.
         agreed_epoch: every member has received all views up to this epoch.
     """
 
@@ -95,12 +97,14 @@ class Member:
         self.course = Course() if stay is None else stay.course
         self.corpus = ""
         self._offer = None if stay is None else stay.offer
-        self.plan = NOBODY
+        self.last_recovery: Recovery | None = None if stay is None else stay.last_recovery
+        self.is_on_one_machine = False
+        self.has_stopped = False
         self.replayed_size = 0
         self.began = self.departed = self.done = self.inside = False
         self.broken: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch = 0
-        self.leavers = list[int]()
+        self.leavers = set[str]()
         self.replacements = Replacements(recorder.clock)
         self.operation: PassFields = {}  # details of the current part of a step, for faults that name them
         self.flushes = False  # the process flushes denormals to zero until it leaves the job
@@ -114,6 +118,8 @@ class Member:
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
         self.liveness = mesh.watcher = Liveness(config.elasticity, client)
+        self.finish_line = FinishLine(self)
+        self.liveness.check = self.finish_line.check_not_crossed
         client.on_view = self._on_view
         if stay is None and (control := client.fileno()) is not None:
             mesh.attach(control, client.on_readable)
@@ -242,7 +248,7 @@ class Member:
         self.replacements.received(view)
         if cut is not None:
             self.mesh.interrupt(cut)
-        self.engine.received(view)
+        self.engine.note_view(view)
 
     @property
     def view(self) -> View | None:
@@ -256,7 +262,9 @@ class Member:
 
     @property
     def index(self) -> int:
-        return self.plan.index_of(self.client.worker_id)
+        """This worker's place among the members of its view."""
+        worker_ids = self.view.worker_ids() if self.view else ()
+        return worker_ids.index(self.client.worker_id)
 
     @property
     def rank(self) -> int:
@@ -299,7 +307,7 @@ class Member:
         finally:
             self.recorder.emit(Span, name=str(part), t0=t0, t1=clock.wall(), step=step, **fields)
         if part in COMPUTES:
-            self.engine.computed(clock.monotonic() - start)
+            self.engine.note_computing(clock.monotonic() - start)
 
     @contextmanager
     def phase(self, phase: Phase, times: dict[str, float], since: float | None = None) -> Iterator[None]:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
+from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member
 from elaswave.faults.fault import Fault, Harm, Worker
 from elaswave.faults.kinds import Flip, Target
@@ -17,6 +18,7 @@ from elaswave.faults.scenario import Orders, Scenario, claim, is_claimed, is_let
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.state import Slot
+from elaswave.state.zero import ring
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
@@ -106,14 +108,20 @@ class Injector:
 
 def roles(job: Member) -> list[Slot]:
     """What every member does; empty while that is being decided."""
-    plan = job.plan
-    view = job.view
-    if view is None or plan.worker_ids != view.worker_ids():
-        return []
-    from elaswave.engines.layers.holding import holders_of  # few jobs have faults that need it
+    from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
+    from elaswave.engines.layers.holding import holders_of
 
-    stage_of = plan.stage_of()
-    holders = holders_of(job.config, plan)
+    view = job.view
+    if view is None:
+        return []
+    if not isinstance(job.engine, LayersEngine):
+        stage_of = dict.fromkeys(range(len(view.members)), 0)
+        holders = ring.holders(failure_domains(view.members), job.config.snapshot.copies, [*stage_of.values()])
+    elif job.engine.plan.worker_ids == view.worker_ids():
+        stage_of = job.engine.plan.stage_of()
+        holders = holders_of(job.config, job.engine.plan)
+    else:
+        return []
     return [
         Slot(
             rank=member.rank,

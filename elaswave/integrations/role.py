@@ -95,7 +95,7 @@ class Role:
         if self._stands_in:
             return is_main
         openings.answered(is_main)
-        return is_main if (loop := self._loop()) is None else loop.answer(is_main)
+        return is_main if (loop := self._loop()) is None else loop.note_answer(is_main)
 
     def meet(self) -> None:
         """All workers come to this place of the script: what the main one had to do before is done."""

@@ -15,7 +15,7 @@ from functools import cache, cached_property
 from types import CodeType, FrameType, GeneratorType
 from typing import Any
 
-from elaswave.core.life import by_choice
+from elaswave.core.ending import is_left_by_choice
 
 
 class ScriptLoop:
@@ -91,7 +91,11 @@ class ScriptLoop:
 
 def _breaks(frame: FrameType | None) -> bool:
     """Whether a loop is being left by the script, and has not come to the end of something like a `zip`."""
-    return frame is not None and by_choice(frame) and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
+    return (
+        frame is not None
+        and is_left_by_choice(frame)
+        and dis.opname[frame.f_code.co_code[frame.f_lasti - 2]] != "END_FOR"
+    )
 
 
 @cache

@@ -5,7 +5,7 @@ from pathlib import Path
 from support import given_times
 from support.training import MiniJob, Starter, digests, fault, wait_until
 
-from elaswave.engines.layers.planner.plan import Choice
+from elaswave.core.choice import Choice
 from elaswave.faults import scenario
 from elaswave.launch.launch_settings import TRAINER
 from elaswave.run.event_files import Follower

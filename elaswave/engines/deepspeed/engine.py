@@ -22,7 +22,7 @@ from elaswave.links.process_group import ElasticProcessGroup
 from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
-    from elaswave.integrations.deepspeed.elastic import Training
+    from elaswave.engines.deepspeed.training import Training
 
 
 class Engine:

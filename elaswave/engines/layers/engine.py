@@ -9,10 +9,11 @@ from elaswave.base.device import release_freed_memory
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
 from elaswave.core.carrier import gather_rows, signed, unsigned
-from elaswave.core.engine import Engine
+from elaswave.core.ending import leave_job
+from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import everything, shapes_identity
-from elaswave.core.life import Life
 from elaswave.core.member import Member
+from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardCheckpoints
 from elaswave.engines.layers.holding import Holding, Migration, ShardedState, make_thread
 from elaswave.engines.layers.pacing import Governor, Pacing, here
@@ -23,8 +24,7 @@ from elaswave.engines.layers.planner.plan import NOBODY, Plan, Task, micro_batch
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.engines.layers.restore import Restored, restore
-from elaswave.engines.layers.step import announce
-from elaswave.engines.layers.vote import Pending
+from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import Error, RecoveryFields
@@ -119,13 +119,12 @@ class LayersEngine(Engine):
         self.optimizer: OptimizerHandle | None = None
         self.state = ShardedState(config.snapshot)
         self.checkpoints = ShardCheckpoints(config, member.run_folder, member.recorder, self.state)
-        self.pending: Pending | None = None
+        self.closing_step = LayersStep(self)
         self.governor = Governor(config, member.recorder)
         self.pacing = Pacing(config, self.governor)
         self.open_step = OpenStep(member.recorder.clock)
         self.thread = make_thread()
         self._at_risk: tuple[int, ...] = ()
-        self.life = Life(member, self)
 
     def identity(self) -> dict[str, str]:
         optimizer = {} if self.optimizer is None else self.optimizer.settings()
@@ -141,6 +140,10 @@ class LayersEngine(Engine):
         self.governor.open(here(self.member.rank, self.member.device))
 
     # -- used by the parts of a step ---------------------------------------------------------------------------
+
+    @property
+    def plan(self) -> Plan:
+        return self.pacing.present_plan
 
     @property
     def trainee(self) -> "ModelHandle":
@@ -162,7 +165,7 @@ class LayersEngine(Engine):
     def buckets(self) -> list[tuple[int, Key, Group]]:
         """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
         member = self.member
-        plan = self.member.plan
+        plan = self.plan
         mine = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
         return [
             (number, bucket.units, member.world() if is_all else member.mesh.group(bucket_group(number)))
@@ -181,23 +184,40 @@ class LayersEngine(Engine):
         if not self.member.began:
             release_freed_memory()  # the first step needs the most memory, as freed blocks don't fit yet
 
-    def computed(self, seconds: float) -> None:
+    def note_computing(self, seconds: float) -> None:
         self.open_step.busy_s += seconds
 
     def set_tasks(self, tasks: tuple[Task, ...]) -> None:
         member = self.member
-        self.open_step.set_tasks(member.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+        self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
     def layers_in(self, plan: Plan) -> tuple[int, ...]:
         me = self.member.client.worker_id
         return plan.layers[plan.index_of(me)] if me in plan.worker_ids else ()
+
+    # -- a step ------------------------------------------------------------------------------------------------
+
+    def reduce(self) -> None:
+        self.closing_step.reduce()
+
+    def update(self) -> None:
+        self.closing_step.update()
+
+    def agree_on_step(self) -> StepResult:
+        return self.closing_step.agree()
+
+    def report_step(self, result: StepResult) -> None:
+        self.closing_step.report(result)
+
+    def secure_step(self) -> None:
+        self.closing_step.secure()
 
     # -- into a view -------------------------------------------------------------------------------------------
 
     def release(self) -> None:
         self.state.release()
 
-    def plan(self, before: View | None, view: View) -> Plan:
+    def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
         """Also remembers what was being computed in the old plan, so that some of it can be kept."""
         self.pacing.begin(self.stage)
         try:
@@ -210,11 +230,15 @@ class LayersEngine(Engine):
             why = f"cannot go on with ranks {ranks} ({error}); 'elaswave' goes on as long as the state is whole"
             raise ConfigError("planner.policy", str(name), why) from error
         self.open_step.interrupt(view.worker_ids())
-        if self.layers_in(plan) != self.layers_in(self.member.plan):
+        if self.layers_in(plan) != self.layers_in(self.plan):
             self.member.liveness.changed()
-        return plan
+        self.pacing.present_plan = plan
+        return self._groups(plan)
 
-    def groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
+    def describe_plan(self) -> str:
+        return self.plan.reason
+
+    def _groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
         me = plan.index_of(self.member.client.worker_id)
         everyone = len(plan.worker_ids)
         return {
@@ -223,11 +247,11 @@ class LayersEngine(Engine):
             if me in bucket.members and len(bucket.members) < everyone
         }
 
-    def known(self) -> list[int]:
+    def costs_version(self) -> list[int]:
         return self.pacing.known()
 
-    def learn(self, rows: Sequence[Sequence[int]]) -> bool:
-        return self.pacing.settle(self.member, rows)
+    def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
+        return self.pacing.settle(self.member, versions)
 
     def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
         member = self.member
@@ -248,7 +272,7 @@ class LayersEngine(Engine):
                 resume(self, restored)
                 if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
                     self.state.check_arrived(restored.version, digests)
-                self.pacing.plan_clocks(member.plan, member.index)
+                self.pacing.plan_clocks(self.plan, member.index)
         except PeerLost:
             restored.migration.abandon()
             raise
@@ -271,7 +295,7 @@ class LayersEngine(Engine):
 
     def _warn_at_risk(self, restored: Restored) -> None:
         view = self.member.view
-        plan = self.member.plan
+        plan = self.plan
         assert view is not None
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
         found = at_risk(plan.domains, restored.held.pool.holders) if wanted else ()
@@ -284,7 +308,7 @@ class LayersEngine(Engine):
 
     def _outcome(self, restored: Restored) -> RecoveryFields:
         view = self.member.view
-        plan = self.member.plan
+        plan = self.plan
         assert view is not None
         return {
             "recomputed": restored.salvage.recomputed,
@@ -296,25 +320,25 @@ class LayersEngine(Engine):
 
     # -- between two steps -------------------------------------------------------------------------------------
 
-    def complete(self) -> None:
+    def wait_for_copies(self) -> None:
         self.holding.pool.finish()
 
-    def slow(self) -> str | None:
+    def worker_to_relieve(self) -> str | None:
         return self.pacing.relieved(self.member)
 
-    def relieve(self, rank: int) -> None:
+    def note_relieved(self, rank: int) -> None:
         self.pacing.relieve(rank)
 
-    def adjust(self) -> str | None:
+    def rebalance(self) -> str | None:
         """Redistribute work if a member became slow or fast; without a recovery if only micro-batches move."""
         member = self.member
-        before = self.member.plan
+        before = self.plan
         plan = self.pacing.better(member)
         if plan is None:
             return None
         if (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
             return "who is slow"
-        member.plan = plan
+        self.pacing.present_plan = plan
         self.set_tasks(plan.tasks)
         self.pacing.plan_clocks(plan, member.index)
         self.pacing.choose_clocks()
@@ -336,7 +360,7 @@ class LayersEngine(Engine):
         if self.migration.pending:
             self.state.check_arrived(self.member.step, self._await_layout(self.holding, self.migration))
         self.migration.finish()
-        self.complete()
+        self.wait_for_copies()
         self.save()
         self.trainee.hand_back()
 
@@ -344,7 +368,7 @@ class LayersEngine(Engine):
         self.trainee.dismiss()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
-        self.life.end(error)
+        leave_job(member, error)
         ended = not member.course.settled or member.done or member.departed
         if error is not None and not (ended or isinstance(error, ElasWaveError)):
             self.checkpoints.write_alone(member)
@@ -361,7 +385,7 @@ def bucket_group(number: int) -> str:
 def resume(engine: LayersEngine, restored: Restored) -> None:
     """All members have what they need: start to compute in the new layout."""
     if engine.state.entered and restored.version == engine.member.step + 1:
-        announce(engine, restored.version, restored.digest)
+        record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
     engine.state.enter(restored.held, restored.migration, restored.digest, restored.truth, restored.source)
     engine.member.step = restored.version
     engine.stage.bind()

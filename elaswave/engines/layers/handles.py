@@ -11,6 +11,7 @@ from torch.utils.data import Dataset as Source
 
 from elaswave.config import Decay
 from elaswave.core.identity import option_texts, text_of
+from elaswave.core.step import begin_attempt, end_attempt, finish_step
 from elaswave.engines.layers.build import Schedule, Scheduled, build_stage, check_squares, is_made, moved, shape_of
 from elaswave.engines.layers.data.dataset import Dataset
 from elaswave.engines.layers.data.torch_dataset import adapted
@@ -18,7 +19,6 @@ from elaswave.engines.layers.engine import LayersEngine
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.executor import Executor
 from elaswave.engines.layers.pipeline.weights import ELSEWHERE, TOO_LATE, Replica
-from elaswave.engines.layers.step import commit_step
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero import schema
@@ -123,7 +123,7 @@ class ModelHandle:
         """
         engine = self._engine
         member = self._engine.member
-        plan = self._engine.member.plan
+        plan = self._engine.plan
         assert plan.worker_ids, "attempts() begins the job"
         everywhere = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
         if everywhere and self.stage.weights.dtype is torch.float32:
@@ -282,7 +282,7 @@ class OptimizerHandle:
 
     def step(self) -> None:
         """Reduce, vote, update and commit; raises PeerLost or Damaged only before the commit."""
-        commit_step(self._engine)
+        finish_step(self._engine.member)
 
 
 def groups_given(own: torch.optim.Optimizer, model: ModelHandle) -> Groups:
@@ -332,7 +332,7 @@ class Attempt:
         self.micro_batches = engine.open_step.micro_batches
 
     def __enter__(self) -> Self:
-        self._engine.life.begun()
+        begin_attempt(self._engine.member)
         self._engine.open_step.begin(self._engine.stage)
         return self
 
@@ -340,7 +340,7 @@ class Attempt:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Recover if a member or state was lost; let every other exception through."""
-        return self._engine.life.ended(error)
+        return end_attempt(self._engine.member, error)
 
     @property
     def loss(self) -> float:

@@ -24,7 +24,7 @@ from elaswave.engines.layers.dvfs.build import Backend, open_backend
 from elaswave.engines.layers.pipeline.meter import LAYER_WORDS
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of, common, recost
-from elaswave.engines.layers.planner.plan import Plan, limit_of
+from elaswave.engines.layers.planner.plan import NOBODY, Plan, limit_of
 from elaswave.engines.layers.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.errors import ConfigError
 from elaswave.launch.node_client import given_local_rank
@@ -210,6 +210,7 @@ class Pacing(Speeds):
     def __init__(self, config: Config, governor: Governor) -> None:
         super().__init__(config)
         self._governor = governor
+        self.present_plan = NOBODY
         self._stage: Stage | None = None
         self._unclocked: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
@@ -237,8 +238,8 @@ class Pacing(Speeds):
         self.stage.meter.keep()
         if not self.due(step):
             return []
-        held = job.plan.layers[job.index]
-        layers = self.stage.meter.tell(held, self.costs, max(map(len, job.plan.layers)), self._governor.slower)
+        held = self.present_plan.layers[job.index]
+        layers = self.stage.meter.tell(held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slower)
         return [*slow_members.row(job, step), *self.stage.meter.tell_messages(), *layers]
 
     def learn(self, job: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
@@ -247,7 +248,7 @@ class Pacing(Speeds):
             return
         reports = [
             _report(worker_id, layers, row[slow_members.WORDS :])
-            for worker_id, layers, row in zip(job.plan.worker_ids, job.plan.layers, rows, strict=True)
+            for worker_id, layers, row in zip(self.present_plan.worker_ids, self.present_plan.layers, rows, strict=True)
         ]
         self.fold(job, step, [row[: slow_members.WORDS] for row in rows], reports)
         if job.index == 0:
@@ -297,13 +298,20 @@ class Pacing(Speeds):
         costs = self.costs
         parallel = self._config.parallelism
         found = make_plan(self._config, job.view, job.view, profile, now)
-        there = step_time(job.plan, parallel, costs, now)
+        there = step_time(self.present_plan, parallel, costs, now)
         worth = step_time(found, parallel, costs, now) < there * WORTH_IT
         self._agreed = replace(self.agreed, considered=now, slowdowns=now if worth else self.agreed.slowdowns)
         if job.index == 0:
             changed = known.keys() | now.keys() if worth else known.keys() ^ now.keys()
             for worker_id in sorted(changed):
-                _announce(job, worker_id, known.get(worker_id), now.get(worker_id), found if worth else None)
+                _announce(
+                    job,
+                    self.present_plan,
+                    worker_id,
+                    known.get(worker_id),
+                    now.get(worker_id),
+                    found if worth else None,
+                )
         return found if worth else None
 
     def relieved(self, job: Member) -> str | None:
@@ -311,7 +319,7 @@ class Pacing(Speeds):
         config = self._config
         costs = self.costs
         view = job.view
-        plan = job.plan
+        plan = self.present_plan
         if self.standby is None or config.planner.policy is not PolicyName.ELASWAVE or view is None:
             return None
 
@@ -343,14 +351,16 @@ class Pacing(Speeds):
             self._governor.begin(plan, member, self.costs, slowdowns)
 
 
-def _announce(job: Member, worker_id: str, before: float | None, now: float | None, found: Plan | None) -> None:
+def _announce(
+    job: Member, present: Plan, worker_id: str, before: float | None, now: float | None, found: Plan | None
+) -> None:
     assert job.view is not None
     rank = job.view.rank_of(worker_id)
     if rank is None:
         return
     counts = []
     layers = []
-    for plan in (job.plan, found or job.plan):
+    for plan in (present, found or present):
         member = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[member]))
         layers.append(len(plan.layers[member]))

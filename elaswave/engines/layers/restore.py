@@ -212,8 +212,8 @@ def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) ->
     return Origin(
         version=version,
         layout=held.layout,
-        holders=[(worker_id,) for worker_id in engine.member.plan.worker_ids],
-        servers=engine.member.plan.worker_ids,
+        holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
+        servers=engine.plan.worker_ids,
         parts={held.index: held.part(held.index, version)},
         scalars=held.optimizer.state(version).scalars,
         announced=total,
@@ -308,7 +308,7 @@ def _make_holding(engine: "LayersEngine") -> Holding:
     stage = engine.stage
     rule = engine.optimizer.rule
     config = engine.member.config
-    plan = member.plan
+    plan = engine.plan
     index = member.index
     number = engine.state.next_number(member.entered_epoch)
     buckets = [(bucket.units, bucket.members) for bucket in plan.buckets]
@@ -339,25 +339,25 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
     stage = engine.stage
     held = _make_holding(engine)
     for known in engine.state.holdings():
-        known.catch_up(member.plan.worker_ids)
+        known.catch_up(engine.plan.worker_ids)
     survey, origin, truth = agree(engine, held, calm)
     index = member.index
     spoiled = not origin.calm and give_up_damaged_weights(engine, origin.version, truth)
     scales = Scales.from_scalars(origin.scalars)
     left = salvage(
-        member.plan,
+        engine.plan,
         index,
         survey.done,
         origin.version,
         costs=engine.pacing.costs,
-        speeds=engine.pacing.speeds(member.plan),
+        speeds=engine.pacing.speeds(engine.plan),
         spoiled=spoiled,
         scales=scales,
     )
     if left.forget:
         stage.gradients.begin()
-    units = [bucket.units for bucket in member.plan.buckets if index in bucket.members]
-    stage.hold(member.plan.layers[index], units, origin.version)
+    units = [bucket.units for bucket in engine.plan.buckets if index in bucket.members]
+    stage.hold(engine.plan.layers[index], units, origin.version)
     weight_bytes, aside = _fetch_weights(engine, origin)
     assert origin.announced is not None
     return Restored(
@@ -386,7 +386,7 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
     bounds = stage.layers.table.unit_bounds
     lacking = weights.lacking(origin.version)
     reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.aside)])
-    rows = dict(zip(engine.member.plan.worker_ids, reports, strict=True))
+    rows = dict(zip(engine.plan.worker_ids, reports, strict=True))
     aside = {worker_id: row[1] for worker_id, row in rows.items()}
     wanted = {worker_id: join(sorted(bounds[unit] for unit in row[0])) for worker_id, row in rows.items()}
     if not any(wanted.values()):
@@ -414,7 +414,7 @@ def _migrate(
     shards = None
     background = engine.member.config.elasticity.background_migration
     if not origin.moved:
-        plan = route(origin.layout, held.layout, origin.holders, engine.member.plan.worker_ids)
+        plan = route(origin.layout, held.layout, origin.holders, engine.plan.worker_ids)
         target = Part(ranges=held.layout.ranges(held.index), tensors=held.optimizer.staging().tensors)
         shards = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
     sums, extra = bring_together(engine.stage, engine.member.world(), held, aside, SUMS_TAG)

@@ -18,8 +18,10 @@ from elaswave.base.ranges import count as num_elements
 from elaswave.base.ranges import intersect
 from elaswave.config import Numerics
 from elaswave.core.carrier import Carrying, Via, gather_rows
+from elaswave.core.engine import StepResult
+from elaswave.core.step import exchange_reports
 from elaswave.engines.layers import vote as max_norm
-from elaswave.engines.layers.holding import collect
+from elaswave.engines.layers.holding import Proof, collect
 from elaswave.engines.layers.pipeline.table import Key
 from elaswave.engines.layers.vote import Finished, Pending, Vote, ballot, count
 from elaswave.links.device_group import block_of
@@ -39,6 +41,129 @@ if TYPE_CHECKING:
 
 
 NAMED = 3  # parameters that an event names
+
+
+class LayersStep:
+    """The parts that `core.step` calls one after another, with what each leaves for the next."""
+
+    def __init__(self, engine: "LayersEngine") -> None:
+        self._engine = engine
+        self._accepted: Pending | None = None
+        self._gradient: torch.Tensor | None = None  # this member's shard of the sum
+        self._gradient_scale = 1.0
+        self._proof: Proof | None = None
+        self._is_spoiled = False
+        self._reports: list[Finished] = []
+        self._speed_reports: list[Sequence[int]] = []
+
+    def reduce(self) -> None:
+        engine = self._engine
+        member = engine.member
+        step = member.step + 1
+        gradient, vote = _reduce_and_vote(engine)
+        while _misfit(engine, vote):
+            _compute_again(engine)
+            gradient, vote = _reduce_and_vote(engine)
+        clip_norm = member.config.training.clip_norm
+        is_measured = engine.stage.measures(step)
+        norm, self._gradient_scale = _norm_and_scale(vote, clip_norm, _common_scale(engine), measured=is_measured)
+        assert engine.optimizer is not None
+        self._accepted = Pending(vote=vote, norm=norm, rates=engine.optimizer.rates(step), epoch=member.entered_epoch)
+        self._gradient = gradient
+
+    def update(self) -> None:
+        engine = self._engine
+        member = engine.member
+        holding = engine.holding
+        snapshot = member.config.snapshot
+        gradient = self._gradient
+        self._gradient = None
+        assert gradient is not None
+        assert self._accepted is not None
+        with member.part(StepPart.STEP):
+            renormalised = max_norm.shortened(engine.stage, holding, self._accepted.vote)
+            scalars = engine.open_step.scales.to_scalars()
+            state, digest_before, self._proof = holding.step(
+                gradient, self._gradient_scale, engine.stage, snapshot, renormalised, scalars
+            )
+            self._is_spoiled = snapshot.verify and digest_before != holding.digests[member.step][holding.index]
+            if self._is_spoiled:
+                holding.optimizer.discard(member.step + 1)
+        with member.part(StepPart.GATHER):
+            gather_weights(engine, state, member.step + 1)
+
+    def agree(self) -> StepResult:
+        engine = self._engine
+        member = engine.member
+        step = member.step + 1
+        assert self._proof is not None
+        with member.part(StepPart.COMMIT):
+            engine.holding.pool.finish()
+            own_report = Finished(
+                digest=self._proof.state,
+                writing=engine.checkpoints.busy,
+                spoiled=self._is_spoiled,
+                mhz=engine.governor.applied_mhz(),
+                units=tuple(self._proof.units) if member.config.snapshot.verify_weights else (),
+            ).to_row()
+            rows = exchange_reports(member, member.world(), [*own_report, *engine.pacing.report(member, step)])
+            self._reports = [Finished.from_row(row[: len(own_report)]) for row in rows]
+            self._speed_reports = [row[len(own_report) :] for row in rows]
+            engine.state.check_commit(member.step, self._reports)
+        return self.result(step, engine.state.commit(step, self._reports))
+
+    def result(self, step: int, digest: int) -> StepResult:
+        """Of the step that the last vote has accepted."""
+        open_step = self._engine.open_step
+        assert self._accepted is not None
+        return StepResult(
+            number=step,
+            loss=self._accepted.vote.loss,
+            seconds=open_step.age_s(),
+            is_typical=not open_step.resumed,
+            digest=digest,
+        )
+
+    def report(self, result: StepResult) -> None:
+        engine = self._engine
+        member = engine.member
+        pool = engine.holding.pool
+        accepted = self._accepted
+        assert accepted is not None
+        member.recorder.emit(
+            Commit,
+            step=result.number,
+            epoch=member.entered_epoch,
+            voted=accepted.epoch,
+            loss=result.loss,
+            norm=accepted.norm,
+            lr=accepted.rates[0],
+            tokens=accepted.vote.targets,
+            digest=f"{result.digest:016x}",
+            micro_batches=sorted(engine.trainee.losses),
+            counted=len(accepted.vote.losses),
+            step_s=result.seconds,
+            copied_bytes=pool.bytes_sent,
+            **engine.governor.energy(engine.open_step.busy_s, result.seconds),
+            **member.device_usage(),
+            **member.carrier.event_fields(),
+        )
+        pool.bytes_sent = 0
+        engine.stage.gradients.forget_records()
+        engine.open_step.close()
+
+    def secure(self) -> None:
+        engine = self._engine
+        member = engine.member
+        retain_freed_memory()
+        engine.set_tasks(engine.plan.tasks)
+        member.reach(StepPart.SNAPSHOT)
+        engine.holding.renew_copies(member.config.snapshot.mode)
+        engine.checkpoints.after(member, member.step, busy=any(report.writing for report in self._reports))
+        engine.governor.compare([report.mhz for report in self._reports], member.step)
+        if engine.stage.layers.listed.modules:
+            engine.stage.weights.land()  # the script may read them from here on
+        engine.pacing.learn(member, member.step, self._speed_reports)
 
 
 def _squared(engine: "LayersEngine") -> bool:
@@ -96,7 +221,7 @@ def _compute_again(engine: "LayersEngine") -> None:
         )
     open_step.close()
     open_step.scales = after
-    engine.set_tasks(engine.member.plan.tasks)
+    engine.set_tasks(engine.plan.tasks)
     open_step.begin(stage)
     engine.trainee.forward_backward(engine.open_step.micro_batches)
 
@@ -207,60 +332,7 @@ BLOCK = 1 << 18
 """Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
-def commit_step(engine: "LayersEngine") -> None:
-    """Finish the step whose micro-batches have been computed; raises PeerLost or Damaged before the commit."""
-    config = engine.member.config
-    step = engine.member.step + 1
-    held = engine.holding
-    gradient, vote = _agree(engine)
-    while _misfit(engine, vote):
-        _compute_again(engine)
-        gradient, vote = _agree(engine)
-    norm, scale = _weigh(vote, config.training.clip_norm, _common_scale(engine), measured=engine.stage.measures(step))
-    assert engine.optimizer is not None
-    engine.pending = Pending(
-        vote=vote, norm=norm, rates=engine.optimizer.rates(step), epoch=engine.member.entered_epoch
-    )
-    with engine.member.part(StepPart.STEP):
-        start = max_norm.shortened(engine.stage, held, vote)
-        scalars = engine.open_step.scales.to_scalars()
-        state, before, proof = held.step(gradient, scale, engine.stage, config.snapshot, start, scalars)
-        spoiled = config.snapshot.verify and before != held.digests[engine.member.step][held.index]
-        if spoiled:
-            held.optimizer.discard(step)
-    with engine.member.part(StepPart.GATHER):
-        gather_weights(engine, state, step)
-    with engine.member.part(StepPart.COMMIT):
-        held.pool.finish()
-        own = Finished(
-            digest=proof.state,
-            newest_epoch=engine.member.newest_epoch(),
-            leaving=engine.member.client.leaving,
-            writing=engine.checkpoints.busy,
-            spoiled=spoiled,
-            mhz=engine.governor.applied_mhz(),
-            units=tuple(proof.units) if config.snapshot.verify_weights else (),
-        ).to_row()
-        rows = gather_rows(engine.member.world(), [*own, *engine.pacing.report(engine.member, step)])
-        reports = [Finished.from_row(row[: len(own)]) for row in rows]
-        engine.state.check_commit(engine.member.step, reports)
-    state_digest = engine.state.commit(step, reports)
-    engine.member.agreed_epoch = min(one.newest_epoch for one in reports)
-    engine.member.leavers = [member for member, one in enumerate(reports) if one.leaving]
-    engine.member.mark_begun()
-    retain_freed_memory()
-    announce(engine, step, state_digest)
-    engine.set_tasks(engine.member.plan.tasks)
-    engine.member.reach(StepPart.SNAPSHOT)
-    held.renew_copies(config.snapshot.mode)
-    engine.checkpoints.after(engine.member, step, busy=any(one.writing for one in reports))
-    engine.governor.compare([one.mhz for one in reports], step)
-    if engine.stage.layers.listed.modules:
-        engine.stage.weights.land()  # the script may read them from here on
-    engine.pacing.learn(engine.member, step, [row[len(own) :] for row in rows])
-
-
-def _agree(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
+def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     held = engine.holding
     with engine.member.part(StepPart.REDUCE):
         work = partial(_add_up, engine, engine.migration.take_sums())
@@ -275,7 +347,7 @@ def _agree(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     return gradient, vote
 
 
-def _weigh(vote: Vote, clip_norm: float, exponent: int, *, measured: bool) -> tuple[float, float]:
+def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, measured: bool) -> tuple[float, float]:
     norm = norm_from_limbs(vote.limbs, exponent)
     if measured:  # squares of gradients are normalised already, and must not be clipped
         return norm, 1.0
@@ -349,37 +421,3 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
     total = ballot(*counted, limbs, digests, *sizes, held.layout.num_shards, damages, fit, rows)
     engine.member.world().all_reduce(total)
     return count(total, *sizes, stage.loss.targets_per_step, len(fit), len(rows))
-
-
-def announce(engine: "LayersEngine", step: int, state_digest: int) -> None:
-    pending = engine.pending
-    pool = engine.holding.pool
-    assert pending is not None
-    vote = pending.vote
-    engine.member.step = step
-    engine.member.loss = vote.loss
-    step_s = engine.open_step.age_s()
-    if not engine.open_step.resumed:
-        engine.member.replacements.stepped(step_s)
-        engine.member.liveness.stepped(step_s)
-    engine.member.recorder.emit(
-        Commit,
-        step=step,
-        epoch=engine.member.entered_epoch,
-        voted=pending.epoch,
-        loss=vote.loss,
-        norm=pending.norm,
-        lr=pending.rates[0],
-        tokens=vote.targets,
-        digest=f"{state_digest:016x}",
-        micro_batches=sorted(engine.trainee.losses),
-        counted=len(vote.losses),
-        step_s=step_s,
-        copied_bytes=pool.bytes_sent,
-        **engine.governor.energy(engine.open_step.busy_s, step_s),
-        **engine.member.device_usage(),
-        **engine.member.carrier.event_fields(),
-    )
-    pool.bytes_sent = 0
-    engine.stage.gradients.forget_records()
-    engine.open_step.close()

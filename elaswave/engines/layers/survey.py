@@ -176,7 +176,7 @@ def compare(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> No
 
 
 def _same(engine: "LayersEngine", layout: int) -> dict[str, object]:
-    plan = engine.member.plan
+    plan = engine.plan
     stage = engine.stage
     step = engine.member.step + 1
     samples = [stage.samples(step, micro_batch) for micro_batch in (0, engine.member.config.micro_batches - 1)]

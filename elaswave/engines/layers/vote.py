@@ -91,24 +91,20 @@ class Finished:
     """
 
     digest: int
-    newest_epoch: int
-    leaving: bool
     writing: bool
     spoiled: bool
     mhz: int
     units: tuple[int, ...] = ()
 
     def to_row(self) -> list[int]:
-        head = [signed(self.digest), self.newest_epoch, self.leaving, self.writing, self.spoiled, self.mhz]
+        head = [signed(self.digest), self.writing, self.spoiled, self.mhz]
         return [*head, *map(signed, self.units)]
 
     @classmethod
     def from_row(cls, row: Sequence[int]) -> Self:
-        digest, newest_epoch, leaving, writing, spoiled, mhz, *units = row
+        digest, writing, spoiled, mhz, *units = row
         return cls(
             digest=unsigned(digest),
-            newest_epoch=newest_epoch,
-            leaving=bool(leaving),
             writing=bool(writing),
             spoiled=bool(spoiled),
             mhz=mhz,

@@ -9,16 +9,18 @@ journal that it lacks, and the state when it has lived through all.
 
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import torch
 
 from elaswave.base.topology import View, failure_domains
 from elaswave.core.carrier import Carrier, gather_json
+from elaswave.core.ending import exit_status, note_finished
 from elaswave.core.joining import Stay, begin_stay, take_rank
-from elaswave.core.life import Life, status_of
 from elaswave.core.member import WORLD, Member
+from elaswave.core.recovery import recover, report_recovery
+from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import (
     DeadlineExceeded,
     Differs,
@@ -33,8 +35,8 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.inbox import Handle
-from elaswave.run.event_fields import Left, RecoveryFields
-from elaswave.run.events import BY_SCRIPT, Phase
+from elaswave.run.event_fields import RecoveryFields
+from elaswave.run.events import Phase
 from elaswave.script.hints import remedy_for
 from elaswave.script.replay import journal
 from elaswave.state import states
@@ -66,7 +68,7 @@ class Crew:
     def __init__(self, member: Member, loop: "WholeState") -> None:
         self._member = member
         self._loop = loop
-        self._life = Life(member, loop)
+        member.engine = loop
         self.agreed = 0
         self.has_state = False
         self.all_begin = False
@@ -81,7 +83,7 @@ class Crew:
         self._begins = self._has_begun = False
         if member.stay is not None:
             known = member.stay.known
-            self.agreed, self.place, self.has_state, self.worker_ids, self._heard, self._since, self._life.entry = known
+            self.agreed, self.place, self.has_state, self.worker_ids, self._heard, self._since = known
 
     @property
     def me(self) -> str:
@@ -197,11 +199,9 @@ class Crew:
         """Enter the next view; `within_step`: every member can go on with the batches of its step."""
         if cause == "lost" and not within_step and self._loop.give_up():
             raise PeerLost(self._member.newest_epoch())  # up to where the script calls
-        self._life.enter(cause, target)
+        recover(self._member, cause, target)
 
     def _outcome(self) -> RecoveryFields:
-        reason = f"{len(self.worker_ids)} workers share the batches of a step"
-        self._member.plan = replace(self._member.plan, reason=reason)
         return {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": 0}
 
     def restore(self, times: dict[str, float]) -> RecoveryFields | None:
@@ -310,31 +310,24 @@ class Crew:
                 self._loop.recut(is_new=False)
                 now = f" after step {member.step}" + (f" in training loop {self.loop + 1}" if self.loop else "")
                 changed = of_main.report()
-                own = [
-                    member.newest_epoch(),
-                    member.client.leaving,
-                    self._all_wait(),
-                    self._loop.main == self.me and changed,
-                ]
-                rows = self.gather(f"{'has ended its training' if over else 'goes on'}{now}", own)
-                of_main.learn(rows[self.worker_ids.index(self._loop.main)][3])
+                place = f"{'has ended its training' if over else 'goes on'}{now}"
+                report = [self._all_wait(), self._loop.main == self.me and changed]
+                rows = exchange_reports(member, self.group, report, partial(self.gather, place))
+                of_main.learn(rows[self.worker_ids.index(self._loop.main)][1])
                 if over:
                     self._loop.save_last()
                     if self.agree():
                         return
                     continue
-                member.agreed_epoch = min(row[0] for row in rows)
-                leaving = {one for one, row in zip(self.worker_ids, rows, strict=True) if row[1]}
                 members = member.world().members
-                member.leavers = [index for index, one in enumerate(members) if one in leaving]
-                staying = tuple(one for one in self.worker_ids if one not in leaving)
+                staying = tuple(one for one in self.worker_ids if one not in member.leavers)
                 if staying and (adopt := self._loop.replace_holders(staying)) is not None:
                     if self.agree():
                         adopt()
-                elif self._life.boundary():
+                elif change_members(member):
                     if member.departed:
                         self._end_script()
-                elif all(row[2] for row in rows) and len(self.worker_ids) < len(self._loop.seated(members)):
+                elif all(row[0] for row in rows) and len(self.worker_ids) < len(self._loop.seated(members)):
                     with member.phase(Phase.MIGRATE, {}):
                         self._call_new_members()
                         self._welcome(can_join=False)
@@ -346,10 +339,10 @@ class Crew:
     def _end_script(self) -> NoReturn:
         """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
         member = self._member
-        if self._life.has_stopped and member.client.is_interrupted and self._loop.computes_alone:
+        if member.has_stopped and member.client.is_interrupted and self._loop.computes_alone:
             member.done = True
-            raise Interrupted(status_of(member.client))
-        sys.exit(status_of(member.client))
+            raise Interrupted(exit_status(member))
+        sys.exit(exit_status(member))
 
     def _all_wait(self) -> bool:
         """Whether all new members have lived through what they know of the journal."""
@@ -470,7 +463,7 @@ class Crew:
             with self._member.phase(Phase.MIGRATE, {}):
                 self._welcome(can_join=can_join)
             if self.has_state:
-                self._life.tell_recovery(self._outcome())
+                report_recovery(self._member, self._outcome())
         except PeerLost:
             self.enter()
 
@@ -499,20 +492,20 @@ class Crew:
             self.stay()
         else:
             member.client.finish()
-        member.done = this_worker.has_finished = True
-        member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if early else "finished")
+        note_finished(member, is_early=early)
 
     def stay(self) -> None:
         """The training is over, and this process stays in the job for a further one."""
         member = self._member
         assert isinstance(member.client, NodeClient)
-        known = self.agreed, self.place, self.has_state, self.worker_ids, self._heard, self._since, self._life.entry
+        known = self.agreed, self.place, self.has_state, self.worker_ids, self._heard, self._since
         stay = Stay(
             training=member.training + 1,
             client=member.client,
             mesh=member.mesh,
             course=member.course,
             offer=member.prepare_offer(),
+            last_recovery=member.last_recovery,
             known=known,
             lasting=self._loop.lasting,
             has_state=self.has_state,

@@ -16,7 +16,7 @@ from torch.utils.hooks import RemovableHandle
 from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals, unmark_denormals
-from elaswave.core.life import by_choice, reported, status_of
+from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice
 from elaswave.core.member import Member
 from elaswave.engines.loop.buffers import Alike, Buffers
 from elaswave.engines.loop.reports import Files, Reports
@@ -149,7 +149,7 @@ class Loop(WholeState):
         except Dismissed as dismissed:
             member.departed = True
             member.recorder.emit(Left, step=member.step, reason=str(dismissed))
-            sys.exit(status_of(member.client))  # it has no trained weights
+            sys.exit(exit_status(member))  # it has no trained weights
         finally:
             self.batches.close()
 
@@ -166,8 +166,8 @@ class Loop(WholeState):
             yield step
         except GeneratorExit:
             self._left = True
-            if not self.member.inside and by_choice(_frame_of_script()):
-                with reported(self.member):
+            if not self.member.inside and is_left_by_choice(_frame_of_script()):
+                with errors_end_worker(self.member):
                     self.end(early=True)
             raise
         self.replay.pause()

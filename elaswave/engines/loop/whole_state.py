@@ -9,10 +9,9 @@ import torch
 from elaswave.base.topology import View
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.core.engine import Engine, replicated
+from elaswave.core.engine import Engine
 from elaswave.core.identity import everything
 from elaswave.core.member import Member
-from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.loop.checkpoints import Checkpoints
 from elaswave.engines.loop.crew import Crew
 from elaswave.engines.loop.holders import Holders, steps_alone
@@ -107,7 +106,7 @@ class WholeState(Engine):
             return self.member.starts_as_main and not self.replay.has_run
         return self.crew.has_state and self.main == self.crew.me and not self.replay.has_run
 
-    def answer(self, is_main: bool) -> bool:
+    def note_answer(self, is_main: bool) -> bool:
         is_between_steps = self.main and not (self.behind or self.member.done)
         return self.script.answered(is_main) if is_between_steps else is_main
 
@@ -175,11 +174,11 @@ class WholeState(Engine):
     def identity(self) -> dict[str, str]:
         return everything(self.member.config, self.member.corpus, self.kept.training_identity())
 
-    def received(self, view: View) -> None:
+    def note_view(self, view: View) -> None:
         if view.finished and not self.crew.has_state:
             self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
 
-    def peers(self, world: Group) -> Group:
+    def group_with_state(self, world: Group) -> Group:
         return self.crew.group
 
     def release(self) -> None:
@@ -187,8 +186,8 @@ class WholeState(Engine):
         if self.member.client.newest.finished:
             raise Dismissed("the job was done before this worker could take part")
 
-    def plan(self, before: View | None, view: View) -> Plan:
-        return replicated(view)
+    def describe_plan(self) -> str:
+        return f"{len(self.crew.worker_ids)} workers share the batches of a step"
 
     def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields | None:
         return self.crew.restore(times)

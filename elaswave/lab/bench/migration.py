@@ -20,6 +20,7 @@ import numpy as np
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
+from elaswave.core.recovery import rearrange
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.errors import BenchError, ConfigError
 from elaswave.job import join, layers_of
@@ -267,7 +268,7 @@ class _Training:
         half = stage.layers.num_layers // STAGES
         # all layers cost the same, or as much as gives the second of two stages one more
         stage.layers.weigh([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
-        engine.life.rearrange("other costs of layers")
+        rearrange(engine.member, "other costs of layers")
         if stage.held == held:
             raise BenchError("no layer has moved")
         resumed = time.monotonic()

@@ -15,9 +15,9 @@ from support.simulation.requests import Sleep, Wait
 from support.simulation.state import Held, pieces, placed
 
 from elaswave.config import Config, from_mapping
-from elaswave.core.engine import Engine, replicated
-from elaswave.core.life import Life
+from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
+from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, finish_step, offer_steps
 from elaswave.engines.layers.holding import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.run.events import Recorder
@@ -26,9 +26,6 @@ from elaswave.state.zero.ring import Decision, choose
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
     from support.simulation.world import World
-
-    from elaswave.base.topology import View
-    from elaswave.engines.layers.planner.plan import Plan
 
 
 class Clock:
@@ -74,16 +71,17 @@ def member_of(worker: SimWorker) -> Member:
 def live(worker: SimWorker) -> None:
     """From the first word to the node to the last."""
     worker.wait(Sleep(0.01 + 0.1 * worker.engine.random.random()))
-    payload = Arithmetic(worker)
-    life = Life(worker.member, payload)
-    for _ in life.offer(lambda: None):
-        life.begun()
+    member = worker.member
+    member.engine = payload = Arithmetic(worker)
+    for _ in offer_steps(member, lambda: None):
+        begin_attempt(member)
         lost = None
         try:
-            payload.step()
+            payload.compute()
+            finish_step(member)
         except PeerLost as error:
             lost = error
-        life.ended(lost)
+        end_attempt(member, lost)
 
 
 @dataclass(slots=True)
@@ -121,30 +119,38 @@ class Arithmetic(Engine):
 
     # -- a step ------------------------------------------------------------------------------------------------
 
-    def step(self) -> None:
-        """Compute, vote and commit, as `layers.step` and `layers.step` do."""
-        worker, member, state = self._worker, self._member, self._state
+    def compute(self) -> None:
+        worker = self._worker
         for _ in range(2):
             worker.wait(Sleep(worker.world.step_s * (0.5 + worker.engine.random.random()) / 2))
             worker.look_up()
-        step = member.step + 1
+
+    def reduce(self) -> None:
+        """This and the next parts exchange what those of `layers.step` do."""
+        step = self._member.step + 1
         self._tell(f"reduce {step}")
         self._finish_migration()
-        self.complete()
+        self.wait_for_copies()
         self._tell(f"vote {step}")
-        held = self._held
-        held.whole, state.pending = True, False
+
+    def update(self) -> None:
+        step, held = self._member.step + 1, self._held
+        held.whole, self._state.pending = True, False
         held.own = [held.own[-1], step] if held.own[-1] != step else held.own
         self._tell(f"gather {step}")
-        rows = self._tell(f"commit {step}", (member.newest_epoch(), worker.agent.leaving))
-        state.before = None
-        member.agreed_epoch = min(epoch for epoch, _ in rows.values())
-        member.leavers = [index for index, (_, leaving) in enumerate(rows.values()) if leaving]
-        member.step = step
-        member.began = worker.world.began = True
-        member.replacements.stepped(worker.world.step_s)
-        worker.world.checker.committed(worker, step)
-        self._ship_copies(step)
+
+    def agree_on_step(self) -> StepResult:
+        member, step = self._member, self._member.step + 1
+        exchange_reports(member, member.world(), [], lambda row: [*self._tell(f"commit {step}", row).values()])
+        self._state.before = None
+        member.began = self._worker.world.began = True
+        return StepResult(number=step, loss=0.0, seconds=self._worker.world.step_s)
+
+    def report_step(self, result: StepResult) -> None:
+        self._worker.world.checker.committed(self._worker, result.number)
+
+    def secure_step(self) -> None:
+        self._ship_copies(self._member.step)
 
     # -- copies ------------------------------------------------------------------------------------------------
 
@@ -157,7 +163,7 @@ class Arithmetic(Engine):
     def _copied(self, shard: int) -> bool:
         return self._mesh.members[shard] in self._mesh.received(f"copy {self._held.coming}")
 
-    def complete(self) -> None:
+    def wait_for_copies(self) -> None:
         """All copies are here."""
         held = self._held
         if held.coming is None:
@@ -182,10 +188,6 @@ class Arithmetic(Engine):
         held.coming = None
 
     # -- into a view -------------------------------------------------------------------------------------------
-
-    def plan(self, before: View | None, view: View) -> Plan:
-        """Everybody computes."""
-        return replicated(view)
 
     def restore(self, times: dict[str, float], *, calm: bool) -> Mapping[str, Any]:
         """Agree on a version and begin to bring it into the new layout, as `layers.restore` does."""
@@ -255,4 +257,4 @@ class Arithmetic(Engine):
         if self._state.pending:
             self._tell("settle")
             self._held.whole, self._state.pending = True, False
-        self.complete()
+        self.wait_for_copies()

@@ -46,6 +46,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
     job.open_step.begin(job.stage)
     job.set_tasks = job.tasks_set.append
     job.member = job
+    job.closing_step = SimpleNamespace(result=lambda version, digest: (version, digest))
     return job
 
 
@@ -53,7 +54,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
 def announce(monkeypatch: pytest.MonkeyPatch) -> None:
     """A job writes down what it would have announced."""
     monkeypatch.setattr(
-        "elaswave.engines.layers.engine.announce", lambda job, version, digest: job.announced.append((version, digest))
+        "elaswave.engines.layers.engine.record_commit", lambda job, result: job.announced.append(result)
     )
 
 

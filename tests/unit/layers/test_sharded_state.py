@@ -65,7 +65,7 @@ def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) 
 
 
 def finished(digest: int = 0, units: tuple[int, ...] = (), *, spoiled: bool = False) -> Finished:
-    told = Finished(digest=digest, newest_epoch=1, leaving=False, writing=False, spoiled=spoiled, mhz=1000, units=units)
+    told = Finished(digest=digest, writing=False, spoiled=spoiled, mhz=1000, units=units)
     assert Finished.from_row(told.to_row()) == told
     return told
 

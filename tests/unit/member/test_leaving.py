@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from elaswave.core.life import by_choice
+from elaswave.core.ending import is_left_by_choice
 
 
 class Block:
@@ -19,7 +19,7 @@ def numbers(found):
     try:
         yield from range(3)
     except GeneratorExit:
-        found.append(by_choice(sys._getframe().f_back))
+        found.append(is_left_by_choice(sys._getframe().f_back))
         raise
 
 

@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping
 
 from elaswave.base.plugins import Registry
 from elaswave.config import Model
+from elaswave.core.profile import Profile
 
 SMALL_SHARE = 0.02  # cost of a layer apart from its matrix products, as a share of the largest cost
-from elaswave.core.profile import Profile
 
 
 def shape_of(config: Model) -> Profile | None:

@@ -1,0 +1,155 @@
+"""How members leave a job, and how all end it together, with any engine."""
+
+import dis
+import sys
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+from elaswave.base.clock import Deadline
+from elaswave.core.joining import SoloClient
+from elaswave.core.member import Member
+from elaswave.core.recovery import recover
+from elaswave.errors import Damaged, Dismissed, Fenced, PeerLost, is_failure
+from elaswave.launch import exit_report
+from elaswave.launch.bootstrap import EXIT_FENCED
+from elaswave.launch.exit_report import this_worker
+from elaswave.links.group import Group
+from elaswave.run.event_fields import Left
+from elaswave.run.events import BY_SCRIPT
+
+_DROPS_ITERATOR = frozenset({"POP_TOP", "POP_ITER"})
+
+
+# -- some members leave ----------------------------------------------------------------------------------------
+
+
+def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = False) -> None:
+    """Members that leave hand over their state as copies; the others continue when they are gone.
+
+    If they are `replaced`, spares take their ranks, and the others continue when the spares are members.
+    """
+    engine = member.engine
+    client = member.client
+    view = member.view
+    timeout_s = member.config.elasticity.leave_timeout_s
+    assert view is not None
+    engine.wait_for_copies()
+    group = engine.group_with_state(member.world())
+    if not replaced and set(group.members) <= set(leaving):
+        _stop_job(member, group)
+    engine.wait_saved(timeout_s / 2)
+    group.barrier()
+    if replaced:
+        for worker_id in leaving:
+            engine.note_relieved(view.rank_of(worker_id) or 0)
+    if client.worker_id in leaving:
+        client.depart(replace=replaced)
+        note_departure(member, "made room for a spare" if replaced else "asked to leave")
+        if replaced:
+            raise Fenced("this worker was slow; a spare takes its place")
+        return
+    deadline = Deadline(timeout_s, member.recorder.clock)
+    while set(leaving) & set(client.newest.worker_ids()):
+        client.wait_view(member.newest_epoch(), deadline)
+    recover(member, client.newest.reason, member.course.at_boundary(member.newest_epoch()))
+
+
+def _stop_job(member: Member, group: Group) -> None:
+    """All members with the state leave after the same step."""
+    member.engine.save(member.config.elasticity.leave_timeout_s / 3)
+    group.barrier()
+    member.has_stopped = True
+    if group.rank == 0:
+        text = f"stopped after step {member.step} of {member.config.training.steps}. {member.engine.stop_message()}"
+        sys.stderr.write(f"elaswave: {text}\n")
+        sys.stderr.flush()
+
+
+def note_departure(member: Member, reason: str) -> None:
+    member.departed = True
+    member.recorder.emit(Left, step=member.step, reason=reason)
+
+
+def note_dismissal(member: Member, dismissed: Dismissed) -> None:
+    """The job has ended before this worker could take part."""
+    member.engine.dismiss()
+    note_departure(member, str(dismissed))
+
+
+def exit_status(member: Member) -> int:
+    """Of a worker that the job goes on without, or has ended without."""
+    if isinstance(member.client, SoloClient):
+        return member.client.status
+    return EXIT_FENCED if member.client.was_signalled else 0
+
+
+# -- all members end -------------------------------------------------------------------------------------------
+
+
+def finish_together(member: Member) -> bool:
+    """Wait until all members have committed and saved the last step; false if a loss may have rolled it back."""
+    try:
+        member.finish_line.wait_for_all()
+        member.engine.finish()
+        member.world().barrier()
+    except PeerLost:
+        if not member.client.newest.finished:
+            recover(member)
+            return False
+    except Damaged as damaged:
+        recover(member, str(damaged), member.view)
+        return False
+    member.client.finish()
+    note_finished(member, is_early=member.step < member.config.training.steps)
+    return True
+
+
+def note_finished(member: Member, *, is_early: bool) -> None:
+    """`is_early`: the script has left its loop before the last step."""
+    member.done = this_worker.has_finished = True
+    member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
+
+
+def leave_loop(member: Member) -> None:
+    """The script has left its loop: end the job after the last committed step, together with all other members."""
+    with errors_end_worker(member):
+        member.last_step = member.step
+        member.replacements.over = True
+        while not finish_together(member):
+            member.last_step = member.step  # a loss may have rolled back the last step; it is not repeated
+
+
+def leave_job(member: Member, error: BaseException | None) -> None:
+    """A script with attempts has left the `with` block of its job, perhaps with an error."""
+    if is_failure(error):
+        member.fail(error)
+    elif member.course.settled and not (member.done or member.departed or member.broken):
+        leave_loop(member)
+    member.close()
+    if error is None and member.broken is not None:
+        raise member.broken
+
+
+def is_left_by_choice(frame: FrameType | None) -> bool:
+    """Whether a loop, in this frame, whose iterator is being closed was left by `break` or `return`, not by an error.
+
+    Python closes the iterator before it looks for an exception handler, so only the current instruction tells. The end
+    of the process would be too late: the code behind the loop reads the trained weights.
+    """
+    if frame is None or frame.f_lasti < 0:
+        return False
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in _DROPS_ITERATOR
+
+
+@contextmanager
+def errors_end_worker(member: Member) -> Iterator[None]:
+    """Within this, errors end the worker right here, as Python drops those that are raised while it closes a loop.
+
+    A process without a launcher finds the error in `broken`.
+    """
+    try:
+        yield
+    except Exception as error:
+        member.broken = error
+        exit_report.exit_with(error)

@@ -1,0 +1,61 @@
+"""Where members that have finished their steps wait for each other."""
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.errors import LaunchError
+from elaswave.links.inbox import Handle
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+FINISHED_TAG = 0x5A05
+
+
+class FinishLine:
+    """Attributes:
+    attempted_step: the step that the script is in; 0 outside of an attempt.
+    """
+
+    def __init__(self, member: "Member") -> None:
+        self._member = member
+        self.attempted_step = 0
+        self._epoch = -1
+        self._last_steps: dict[int, tuple[torch.Tensor, Handle]] = {}  # by peer: the number, and its receipt
+
+    def wait_for_all(self) -> None:
+        """Tell the others that this member has finished its steps, and wait until all have."""
+        world = self._member.world()
+        last_step = torch.tensor([self._member.step])
+        sends = [world.isend(last_step, peer, FINISHED_TAG) for peer in world.peer_ranks]
+        receipts = [self._listen_to(peer)[1] for peer in world.peer_ranks]
+        world.wait([*sends, *receipts])
+
+    def check_not_crossed(self, peers: Iterable[str]) -> None:
+        """Called while this member waits for others in a step: raise LaunchError if one of them has left the loop."""
+        member = self._member
+        if self.attempted_step != member.step + 1 or member.view is None:
+            return
+        world = member.world()
+        for peer, worker_id in enumerate(world.members):
+            if worker_id not in peers or peer == world.rank:
+                continue
+            last_step, receipt = self._listen_to(peer)
+            if receipt.done and int(last_step) == member.step:
+                rank = member.view.rank_of(worker_id)
+                raise LaunchError(
+                    f"rank {rank} has left the training loop after step {member.step}, and rank {member.rank} "
+                    "goes on: decide whether to stop by a value that is the same on every worker, such as attempt.loss"
+                )
+
+    def _listen_to(self, peer: int) -> tuple[torch.Tensor, Handle]:
+        world = self._member.world()
+        if world.epoch != self._epoch:
+            self._epoch = world.epoch
+            self._last_steps = {}
+        if peer not in self._last_steps:
+            last_step = torch.zeros(1, dtype=torch.int64)
+            self._last_steps[peer] = last_step, world.irecv(last_step, peer, FINISHED_TAG)
+        return self._last_steps[peer]

@@ -1,0 +1,159 @@
+"""A recovery, with any engine: detect, agree, plan, relink, restore.
+
+Every view is entered in this way: the first one, one in which members have joined or left, and one after a loss.
+"""
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from elaswave.base.topology import View, all_on_one_machine, lost_between
+from elaswave.core import views
+from elaswave.core.carrier import gather_rows
+from elaswave.core.choice import Choice
+from elaswave.core.joining import next_view
+from elaswave.core.member import WORLD, Member
+from elaswave.errors import PeerLost
+from elaswave.launch import bootstrap
+from elaswave.links.group import GroupSpec
+from elaswave.run.event_fields import Error, Recovered, RecoveryFields
+from elaswave.run.events import Phase
+
+LOST = "lost"  # the cause of a recovery that has interrupted a step
+
+
+@dataclass(slots=True, kw_only=True)
+class Recovery:
+    """One try to enter a view, for its event."""
+
+    before: View | None
+    cause: str
+    choice: Choice | None = None  # about a replacement that is on its way
+    reason_of_choice: str = ""
+    phases_s: dict[str, float] = field(default_factory=dict)
+
+
+def recover(member: Member, cause: str = LOST, target: View | None = None, *, calm: bool = False) -> None:
+    """Enter the next view. Starts again whenever another member is lost on the way.
+
+    Args:
+        target: the view to enter, if it does not interrupt a step; the current view to restore its state.
+        calm: no member was lost and nothing is damaged; all members pass the same value.
+
+    Raises:
+        Dismissed, Fenced, Unrecoverable; or LaunchError, after too many losses in one step.
+    """
+    before = member.view
+    interrupted_at = member.recorder.clock.monotonic()
+    member.course.settled = False
+    while True:
+        if target is None and cause == LOST:
+            member.liveness.lost_again(member.step)
+        try:
+            target = _enter_view(member, Recovery(before=before, cause=cause), target, interrupted_at, calm=calm)
+            if target is None:
+                return
+        except PeerLost:
+            target = None
+            calm = False
+
+
+def _enter_view(
+    member: Member, recovery: Recovery, target: View | None, interrupted_at: float, *, calm: bool
+) -> View | None:
+    """Go through the phases once; returns a newer view to enter instead, if a replacement has come meanwhile."""
+    engine = member.engine
+    phases_s = recovery.phases_s
+    with member.phase(Phase.DETECT, phases_s, since=interrupted_at):
+        member.carrier.end()  # first, as sums that can't end hold memory, and allocations may wait for them
+        engine.release()
+    with member.phase(Phase.AGREE, phases_s):
+        is_same_view = target is not None and target.epoch == member.entered_epoch
+        view = target or next_view(member)
+        member.course.enter(view)
+    with member.phase(Phase.PLAN, phases_s):
+        groups = engine.make_plan(recovery.before, view)
+    with member.phase(Phase.RELINK, phases_s):
+        _relink(member, view, groups, is_same_view=is_same_view)
+        if engine.takes_newcomers and not calm and (newer_view := _compare_measurements(member, recovery, view)):
+            return newer_view
+    fields = engine.restore(phases_s, calm=calm)  # RESTORE, MIGRATE, RESUME
+
+    member.course.settle()
+    if recovery.before is None and member.replacements.over:
+        member.last_step = member.step  # the others have left the loop, and wait for this new member at the end
+    member.replacements.recovered(sum(phases_s.values()), recovery.before, view)
+    member.last_recovery = recovery
+    if fields is not None:
+        report_recovery(member, fields)
+    _warn_of_one_machine(member, view)
+    return None
+
+
+def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_same_view: bool) -> None:
+    all_groups = {WORLD: GroupSpec(view.worker_ids()), **groups}
+    if is_same_view:
+        member.mesh.regroup(all_groups)
+    else:
+        member.mesh.edit(view.epoch, {peer.worker_id: peer.address for peer in view.members}, all_groups)
+
+
+def _compare_measurements(member: Member, recovery: Recovery, view: View) -> View | None:
+    """Share what members have measured; wait for a replacement if that pays, and plan again if costs have changed.
+
+    Returns the view with the replacement, if it has arrived.
+    """
+    engine = member.engine
+    own_version = engine.costs_version()
+    rows = gather_rows(member.world(), [*own_version, *member.replacements.row(member.step)])
+    timings = views.merge([row[len(own_version) :] for row in rows], member.config.training.steps)
+    is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
+    if recovery.before is None and timings.over:
+        member.replacements.over = True
+    recovery.choice, recovery.reason_of_choice = views.choose(timings, recovery.before, view)
+    if recovery.choice is Choice.WAIT:
+        newer_view = views.wait(member, view, views.PATIENCE * (timings.arrival_s or 0.0))
+        if newer_view is not None:
+            return newer_view
+    if is_plan_stale:
+        _relink(member, view, engine.make_plan(recovery.before, view), is_same_view=True)
+    return None
+
+
+def report_recovery(member: Member, fields: RecoveryFields) -> None:
+    """Write the event of the last recovery; a new worker does so when it has the state."""
+    recovery = member.last_recovery
+    view = member.view
+    assert recovery is not None
+    assert view is not None
+    member.recorder.emit(
+        Recovered,
+        lost=[lost.rank for lost in lost_between(recovery.before, view)] if recovery.before else [],
+        cause=view.reason if recovery.cause == LOST else recovery.cause,
+        phases_s=recovery.phases_s,
+        choice=recovery.choice,
+        epoch=view.epoch,
+        lowest_rank=view.members[0].rank,
+        plan="; ".join(filter(None, (member.engine.describe_plan(), recovery.reason_of_choice))),
+        memory=member.client.memory,
+        step=member.step,
+        **fields,
+    )
+
+
+def _warn_of_one_machine(member: Member, view: View) -> None:
+    was_on_one_machine = member.is_on_one_machine
+    member.is_on_one_machine = all_on_one_machine(view.members) and bootstrap.EMULATED not in os.environ
+    if member.is_on_one_machine and not was_on_one_machine and member.world().rank == 0:
+        text = "all workers are on one machine now, and the state is lost with it: start some of them on another"
+        advice = "" if member.config.checkpoint.every_steps else ", or set checkpoint.every_steps"
+        member.recorder.emit(Error, message=text + advice)
+
+
+def rearrange(member: Member, cause: str) -> None:
+    """Redistribute the work between two steps; every member calls this after the same one, with the same cause."""
+    try:
+        member.engine.wait_for_copies()
+        recover(member, cause, member.view, calm=True)
+    except PeerLost:
+        recover(member)

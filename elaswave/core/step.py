@@ -1,0 +1,131 @@
+"""A step, with any engine: compute, reduce, update, commit; then members may leave and join.
+
+The script computes, so the parts of a step are called from where its code comes back to us. A script with attempts
+gets its steps from `offer_steps`, and its optimizer calls `finish_step`. A loop of the script's own reduces at the end
+of `for batch in step`, steps its own optimizer, and comes to `commit_step` when it asks for the next step.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, TypeVar
+
+from elaswave.core import ending
+from elaswave.core.carrier import gather_rows
+from elaswave.core.engine import StepResult
+from elaswave.core.joining import take_rank
+from elaswave.core.member import Member
+from elaswave.core.recovery import rearrange, recover
+from elaswave.errors import Damaged, Dismissed, PeerLost
+from elaswave.launch import seal
+from elaswave.links.group import Group
+
+Attempt = TypeVar("Attempt")
+Gather = Callable[[list[Any]], Sequence[Sequence[Any]]]  # this member's row -> the rows of all
+
+
+def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator[Attempt]:
+    """Offer every step until it is committed; each attempt lies between `begin_attempt` and `end_attempt`.
+
+    A warm spare waits in here until it is needed. In a worker that leaves early, or was never needed, the process
+    exits in here: code after the loop runs only on workers that have trained to the end.
+    """
+    try:
+        member.engine.prepare()
+        take_rank(member)
+        seal.end()
+        member.engine.begin()
+        recover(member, "start")
+        while not member.departed:
+            if member.step >= member.last_step:
+                if ending.finish_together(member):
+                    return
+                continue
+            try:
+                yield make_attempt()
+            except GeneratorExit:
+                if ending.is_left_by_choice(sys._getframe().f_back):
+                    ending.leave_loop(member)
+                raise
+    except Dismissed as dismissed:
+        ending.note_dismissal(member, dismissed)
+    sys.exit(ending.exit_status(member))  # the job continues or has ended without this worker
+
+
+def begin_attempt(member: Member) -> None:
+    member.finish_line.attempted_step = member.step + 1
+
+
+def finish_step(member: Member) -> None:
+    """This worker has computed its batches; raises PeerLost or Damaged only before the commit."""
+    member.engine.reduce()
+    member.engine.update()
+    commit_step(member)
+
+
+def commit_step(member: Member) -> None:
+    """The optimizer has stepped: make the step count, and make it outlive the loss of any worker."""
+    result = member.engine.agree_on_step()
+    if result is not None:
+        record_commit(member, result)
+        member.engine.secure_step()
+
+
+def record_commit(member: Member, result: StepResult) -> None:
+    """A step counts. A recovery calls this, too, if a loss has come between the agreement and here."""
+    member.step = result.number
+    member.loss = result.loss
+    member.mark_begun()
+    if result.is_typical:
+        member.replacements.stepped(result.seconds)
+        member.liveness.stepped(result.seconds)
+    member.engine.report_step(result)
+
+
+def exchange_reports(
+    member: Member, group: Group, report: Sequence[Any], gather: Gather | None = None
+) -> list[Sequence[Any]]:
+    """Every member's report, once in a step; by default these are equally many integers.
+
+    What `change_members` decides by travels along: the newest view that all know, and who wants to leave.
+    """
+    gather = gather or partial(gather_rows, group)
+    rows = gather([member.newest_epoch(), member.client.leaving, *report])
+    member.agreed_epoch = min(row[0] for row in rows)
+    member.leavers = {worker_id for worker_id, row in zip(group.members, rows, strict=True) if row[1]}
+    return [row[2:] for row in rows]
+
+
+def end_attempt(member: Member, error: BaseException | None) -> bool:
+    """The script has ended an attempt, perhaps with an error: recover, or continue with the next step.
+
+    Returns whether the step is offered again. False with an error means that the error is the script's own.
+    """
+    member.finish_line.attempted_step = 0
+    if isinstance(error, PeerLost):
+        recover(member)
+    elif isinstance(error, Damaged):
+        recover(member, str(error), member.view)
+    elif error is None:
+        change_members(member)
+    return isinstance(error, PeerLost | Damaged)
+
+
+def change_members(member: Member) -> bool:
+    """Between two steps: let members leave or join, or give a slow one less to do; false if nothing has changed."""
+    engine = member.engine
+    try:
+        if member.leavers:
+            ending.let_leave(member, member.leavers)
+        elif (next_view := member.course.at_boundary(member.agreed_epoch)) is not None:
+            engine.wait_for_copies()
+            recover(member, next_view.reason, next_view)
+        elif (slow_worker := engine.worker_to_relieve()) is not None:
+            ending.let_leave(member, {slow_worker}, replaced=True)
+        elif (cause := engine.rebalance()) is not None:
+            rearrange(member, cause)
+        else:
+            return False
+    except PeerLost:
+        recover(member)
+    return True

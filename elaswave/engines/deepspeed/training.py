@@ -1,0 +1,319 @@
+"""The engine that trains a stock DeepSpeed engine.
+
+Every step copies the sharded state to neighbours (`state.py`). After a loss the survivors link up in place, build a new
+DeepSpeed engine for their number, restore the state, and repeat the interrupted step.
+"""
+
+import json
+import struct
+import sys
+import traceback
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import asdict, replace
+from typing import Any
+
+from elaswave.base.topology import View
+from elaswave.config import Config, Denormals
+from elaswave.core import speeds
+from elaswave.core.carrier import gather_json
+from elaswave.core.checkpoints import record
+from elaswave.core.cost_model import Report, slowdowns
+from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
+from elaswave.core.engine import Engine, StepResult
+from elaswave.core.member import Member
+from elaswave.core.profile import WHOLE
+from elaswave.core.speeds import Speeds
+from elaswave.core.step import exchange_reports, finish_step, record_commit
+from elaswave.engines.deepspeed import checkpoints, engine
+from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
+from elaswave.engines.deepspeed.settings import SIZES, Batch, batch_of
+from elaswave.engines.deepspeed.state import State, layout_of
+from elaswave.errors import Unrecoverable
+from elaswave.links.group import GroupSpec
+from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
+from elaswave.run.events import Phase, StepPart
+
+
+class EngineSpeeds(Speeds):
+    """What members know of each other's speed; an engine counts as a model of one layer."""
+
+    def __init__(self, config: Config) -> None:
+        super().__init__(config)
+        self.know(WHOLE)
+        self._took_s = 0.0
+        self._computed = 0
+
+    def computed(self, seconds: float) -> None:
+        self._took_s = self._took_s + seconds
+        self._computed = self._computed + 1
+
+    def report(self, job: Member, step: int) -> list[int]:
+        """This worker's report for the commit of a step; empty in most steps."""
+        if not self.due(step):
+            return []
+        took = [round(1e9 * self._took_s), self._computed]
+        self._took_s = 0.0
+        self._computed = 0
+        return [*speeds.row(job, step), *took]
+
+    def learn(self, job: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+        self.standby = None
+        if not rows[0]:
+            return
+        reports = [
+            Report(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
+            for worker_id, row in zip(job.world().members, rows, strict=True)
+        ]
+        self.fold(job, step, [row[: speeds.WORDS] for row in rows], reports)
+
+    def relieved(self, job: Member, batch: Batch) -> str | None:
+        """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
+        members = job.world().members
+        if self.standby is None:
+            return None
+
+        def step_time(slow: Mapping[str, float]) -> float:
+            shares = [len(batch.share(rank, len(members))) for rank in range(len(members))]
+            return max(share * slow.get(worker_id, 1.0) for worker_id, share in zip(members, shares, strict=True))
+
+        found = self.swap(job, step_time, step_time)
+        self._agreed = replace(self.agreed, considered=slowdowns(self.agreed))  # those still slow next time may go
+        return found
+
+
+Build = Callable[[dict[str, Any]], Any]
+"""DeepSpeed's config for the current number of ranks -> the engine, the first result of `deepspeed.initialize`."""
+
+
+class Training(Engine):
+    """Trains an engine of DeepSpeed, which is built again for every number of ranks, with its state restored."""
+
+    def __init__(self, member: Member, settings: Mapping[str, Any], build: Build, saver: UniversalCheckpoints) -> None:
+        config = member.config
+        self.member = member
+        self.checkpoints = saver
+        self.settings = settings
+        self.build = build
+        self.engine = engine.Engine(config.training.seed, self)
+        self.state = State(self.engine, config.snapshot.copies)
+        self.speeds = EngineSpeeds(config)
+        self.batch: Batch | None = None
+        self.saved = 0
+        self._voted: tuple[int, list[int]] = (0, [])
+        self._step_began_s = self._micro_batch_began_s = 0.0
+        self._loss = 0.0
+        self._speed_reports: list[Sequence[int]] = []
+
+    def identity(self) -> dict[str, str]:
+        """The number of workers that the job starts with may differ."""
+        found = {
+            f"deepspeed.{name}": json.dumps(value, sort_keys=True, default=str) for name, value in self.settings.items()
+        }
+        return found | {
+            f"training.{name}": str(getattr(self.member.config.training, name)) for name in ("steps", "seed")
+        }
+
+    def close(self) -> None:
+        self.engine.drop()
+        engine.disconnect()
+
+    # -- called by the engine during a step --------------------------------------------------------------------
+
+    def offer(self) -> Iterator[int]:
+        """Yield this worker's micro-batches of the next step; lost members are detected in between."""
+        assert self.batch is not None
+        group = self.member.world()
+        clock = self.member.recorder.clock
+        self._step_began_s = clock.monotonic()
+        share = self.batch.share(group.rank, group.size)
+        for number in self.engine.offer(self.member.step + 1, share, self.batch.num_micro_batches, group.size):
+            self.member.mesh.poll()
+            self.member.operation = {"micro_batch": number}
+            self.member.reach(StepPart.FORWARD)
+            self._micro_batch_began_s = clock.monotonic()
+            yield number
+
+    def on_backward(self) -> None:
+        self.member.reach(StepPart.BACKWARD)
+
+    def on_micro_batch(self) -> None:
+        clock = self.member.recorder.clock
+        if self.member.drag is not None:
+            self.member.drag(clock.monotonic() - self._micro_batch_began_s)
+        self.speeds.computed(clock.monotonic() - self._micro_batch_began_s)
+
+    def on_step(self) -> None:
+        finish_step(self.member)
+
+    # -- a step ------------------------------------------------------------------------------------------------
+
+    def reduce(self) -> None:
+        """Vote; DeepSpeed sums the gradients only within its own step."""
+        assert self.batch is not None
+        member = self.member
+        group = member.world()
+        step = member.step + 1
+        member.mesh.poll()
+        self.state.finish()
+        share = list(self.batch.share(group.rank, group.size))
+        self._voted = member.entered_epoch, share
+        gradients = [(number, 0, 1) for number in share]
+        member.recorder.emit(Ballot, step=step, epoch=member.entered_epoch, losses=share, gradients=gradients)
+        member.reach(StepPart.VOTE)
+        (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))
+        reports = exchange_reports(member, group, [loss_bits, *self.speeds.report(member, step)])
+        member.reach(StepPart.REDUCE)
+        del self.state.kept[1:]  # all copies in the newest layout are complete
+        losses = [struct.unpack("<d", struct.pack("<q", report[0]))[0] for report in reports]
+        self._loss = sum(losses) / self.batch.num_micro_batches
+        self._speed_reports = [report[1:] for report in reports]
+
+    def update(self) -> None:
+        self.engine.reduce_and_update()
+
+    def agree_on_step(self) -> StepResult:
+        member = self.member
+        step = member.step + 1
+        assert self.batch is not None
+        assert member.view is not None
+        member.reach(StepPart.COMMIT)
+        digest = self.state.keep(step, self._loss, step * self.batch.train_batch_size, member.view, member.world())
+        return StepResult(number=step, loss=self._loss, seconds=self._step_age_s(), digest=digest)
+
+    def _step_age_s(self) -> float:
+        return self.member.recorder.clock.monotonic() - self._step_began_s
+
+    def report_step(self, result: StepResult) -> None:
+        voted_epoch, share = self._voted
+        self.member.recorder.emit(
+            Commit,
+            step=result.number,
+            epoch=self.member.entered_epoch,
+            voted=voted_epoch,
+            loss=result.loss,
+            digest=f"{result.digest:016x}",
+            micro_batches=share,
+            step_s=result.seconds,
+        )
+
+    def secure_step(self) -> None:
+        member = self.member
+        self.state.ship(member.step)
+        self.speeds.learn(member, member.step, self._speed_reports)
+        if self.checkpoints.due(member.step):
+            self.save()
+        member.reach(StepPart.SNAPSHOT)
+
+    def save(self, timeout_s: float | None = None) -> None:
+        """Save the current state, unless that was done. A full disk doesn't end the training. Every member calls it."""
+        settings = self.member.config.checkpoint
+        folder = self.checkpoints.folder
+        if not settings.every_steps or folder is None or self.member.step == self.saved:
+            return
+        written = checkpoints.write(
+            folder, self.engine.real, self.state.kept[0], self.member.step, self.member.world(), keep=settings.keep
+        )
+        self.saved = self.member.step
+        record(self.member.recorder, written)
+
+    # -- into a view -------------------------------------------------------------------------------------------
+
+    def release(self) -> None:
+        self.state.settle()
+
+    def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
+        """Every member has the whole model. DeepSpeed also uses groups of a single rank."""
+        return {engine.ALONE: GroupSpec((self.member.client.worker_id,))}
+
+    def describe_plan(self) -> str:
+        assert self.batch is not None
+        return _shares(self.batch, self.member.size)
+
+    def costs_version(self) -> list[int]:
+        return self.speeds.known()
+
+    def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
+        """An engine's plan does not depend on it."""
+        self.speeds.settle(self.member, versions)
+        return False
+
+    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
+        group = self.member.world()
+        with self.member.phase(Phase.RESTORE, times):
+            if (interrupted := sys.exception()) is not None:
+                traceback.clear_frames(interrupted.__traceback__)  # they hold on to the engine
+            self.engine.drop()
+            self.member.liveness.changed()  # the next steps may compile something
+            engine.connect(self.member.mesh, group.rank, group.size)
+            self._build()
+            self._restore()
+        with self.member.phase(Phase.RESUME, times):
+            group.barrier()
+        return {}
+
+    def _build(self) -> None:
+        """Build an engine for the current number of ranks. Its config keeps only the micro-batch size."""
+        group = self.member.world()
+        known = next(filter(None, gather_json(group, self.batch and asdict(self.batch))), None)
+        self.batch = Batch(**known) if known else batch_of(self.settings, group.size)
+        micro = self.batch.micro_batch_size
+        settings = {name: value for name, value in self.settings.items() if name != "elasticity"}
+        self.engine.use(self.build(settings | dict(zip(SIZES, (micro * group.size, micro, 1), strict=True))))
+
+    def _restore(self) -> None:
+        """Restore the newest state, of the members or a checkpoint; if there is none, the engine starts as built."""
+        member = self.member
+        group = self.member.world()
+        newcomer = not self.state.kept
+        assert member.view is not None
+        try:
+            found = self.state.restore(member.view, group, began=member.began)
+        except Unrecoverable as error:
+            raise Unrecoverable(f"{error}. {self.checkpoints.advice()}") from error
+        if found is not None:
+            member.began = True
+            if not newcomer and found.step == member.step + 1:  # a loss came between the step and its commit
+                result = StepResult(
+                    number=found.step,
+                    loss=found.loss,
+                    seconds=self._step_age_s(),
+                    is_typical=False,
+                    digest=found.digest,
+                )
+                record_commit(member, result)
+            member.step = found.step
+            member.loss = found.loss
+        elif (path := checkpoints.source(member, self.engine.real)) is not None:
+            member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
+            self.saved = member.step
+        else:
+            choose_denormals(member, Denormals.FLUSH)
+        optimizers = [self.engine.zero.optimizer]
+        choose_denormals(member, denormals_of(optimizers))
+        mark_denormals(optimizers, member)
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def wait_for_copies(self) -> None:
+        self.state.finish()
+
+    def worker_to_relieve(self) -> str | None:
+        assert self.batch is not None
+        return self.speeds.relieved(self.member, self.batch)
+
+    def note_relieved(self, rank: int) -> None:
+        self.speeds.relieve(rank)
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def stop_message(self) -> str:
+        return self.checkpoints.stop_message(self.member.step)
+
+    def finish(self) -> None:
+        self.wait_for_copies()
+        self.save()
+
+
+def _shares(batch: Batch, size: int) -> str:
+    shares = [len(batch.share(member, size)) for member in range(size)]
+    return f"{sum(shares)} micro-batches over {size} workers: {', '.join(map(str, shares))}"
