@@ -102,7 +102,7 @@ def backward(sums: Sums, batch: int) -> None:
 @pytest.mark.parametrize("kind", [Collectives.LINKS, Collectives.GLOO])
 def test_sums_are_reduced_while_the_last_batch_is_computed(kind: Collectives, monkeypatch: pytest.MonkeyPatch):
     """Each step has other weights or batches; in the last but one, a gradient changes when its reduction has begun."""
-    monkeypatch.setattr("elaswave.state.numerics.sums.has_idle_core", lambda workers: True)
+    monkeypatch.setattr("elaswave.state.numerics.in_place_means.has_idle_core", lambda workers: True)
     even, uneven = [(0, 1.0), (1, 1.0), (2, 1.0)], [(0, 2.0), (1, 1.0), (3, 7.0)]
     plans = [even, even, uneven, uneven, [(0, 1.0), (BATCHES, 1.0)], [(1, 1.0)]]
 

@@ -26,10 +26,10 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, Dataset, IterableDataset, TensorDataset
 
 import elaswave as ew
-from elaswave.state.numerics import sums
+from elaswave.state.numerics import in_place_means
 
 if "IDLE_CORE" in os.environ:  # reduce gradients while others are computed
-    sums.has_idle_core = lambda workers: True
+    in_place_means.has_idle_core = lambda workers: True
 
 if "GLOO_FOR_NCCL" in os.environ:
     import_module("support.gloo_for_nccl")

@@ -10,7 +10,7 @@ from torch.nn import functional
 from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, connect
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.rng import Streams
 
 MICRO_BATCHES = 6

@@ -27,8 +27,8 @@ from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.checkpoint import folders
+from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
-from elaswave.state.numerics.sums import Accumulator
 from elaswave.state.rng import Streams
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.schema import Make, Options, options_of

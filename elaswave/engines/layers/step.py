@@ -31,8 +31,8 @@ from elaswave.run.event_fields import Ballot, Commit
 from elaswave.run.events import StepPart
 from elaswave.state.numerics import scales
 from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.flat_sums import to_float
 from elaswave.state.numerics.norm import clip_scale, limbs_of, norm_from_limbs, square_sums
-from elaswave.state.numerics.sums import to_float
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.schema import MASTER
 

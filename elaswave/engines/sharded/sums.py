@@ -1,7 +1,7 @@
 """Gradient sums of sharded parameters: FSDP2 reduces them unit by unit in backward, and each worker gets its rows.
 
-They are exact as in any loop, see `numerics.sums`: each worker adds up fixed-point numbers, so no bit depends on who
-computes which batch, or on the number of workers.
+They are exact as in any loop, see `numerics.flat_sums`: each worker adds up fixed-point numbers, so no bit depends on
+who computes which batch, or on the number of workers.
 """
 
 import math
@@ -23,8 +23,8 @@ from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.collectives import Collectives
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.numerics.scales import bound_of
-from elaswave.state.numerics.sums import Scaled, Sums
+from elaswave.state.numerics.scales import Scaled, bound_of
+from elaswave.state.numerics.sums import Sums
 
 
 class CutSums(Scaled):

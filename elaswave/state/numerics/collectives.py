@@ -6,8 +6,10 @@ from typing import Protocol
 
 import torch
 
+from elaswave.base.ranges import Range
 from elaswave.links.collectives import ExposedTensors
-from elaswave.links.spans import Spans
+from elaswave.links.spans import Spans, equal_spans
+from elaswave.links.torch_group import TorchGroup
 
 
 class Collectives(Protocol):
@@ -23,3 +25,13 @@ class Collectives(Protocol):
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> AbstractContextManager[ExposedTensors | None]:
         """Let all workers read each other's tensors in place; gives None where they can't."""
         ...
+
+
+def equal_shares(num_elements: int, workers: Collectives) -> list[Range]:
+    """For each worker, the elements that it reduces."""
+    return [share for (share,) in equal_spans(num_elements, workers.size)]
+
+
+def can_overlap(workers: Collectives, device: torch.device) -> bool:
+    """Whether operations on tensors of this device may run on another stream or thread than the script's."""
+    return isinstance(workers, TorchGroup) and workers.device == device

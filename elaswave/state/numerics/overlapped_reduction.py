@@ -16,192 +16,206 @@ import torch
 from torch import nn
 from torch.utils.hooks import RemovableHandle
 
+from elaswave.base.device import PendingRead
 from elaswave.base.ranges import Range
 from elaswave.errors import PeerLost
 
-BUCKETS, LEAST = 16, 1 << 18  # number of buckets, and elements of the smallest ones
-LOOK_S = 1e-3  # interval of checks whether the thread has ended
+NUM_BUCKETS = 16
+BUCKET_ELEMENTS_MIN = 1 << 18
+POLL_S = 1e-3  # interval of checks whether the thread has ended
 
 
-class Taken(NamedTuple):
+class GradientSnapshot(NamedTuple):
     """A gradient when its reduction began, and what was reduced; None if there was none."""
 
     gradient: torch.Tensor | None
     version: int
-    flat: torch.Tensor | None
+    weighted: torch.Tensor | None
 
 
-def buckets(bounds: Sequence[Range]) -> list[range]:
+def buckets_of(bounds: Sequence[Range]) -> list[range]:
     """Groups of neighbouring parameters, the last ones first; `bounds` are those of each in all elements."""
-    found = list[range]()
+    buckets = list[range]()
     stop = len(bounds)
-    size = max(LEAST, bounds[-1][1] // BUCKETS) if bounds else 0
+    size = max(BUCKET_ELEMENTS_MIN, bounds[-1][1] // NUM_BUCKETS) if bounds else 0
     for index in reversed(range(len(bounds))):
         if index == 0 or bounds[stop - 1][1] - bounds[index][0] >= size:
-            found.append(range(index, stop))
+            buckets.append(range(index, stop))
             stop = index
-    return found
+    return buckets
 
 
 @contextmanager
-def on(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[None]:
+def on_stream(stream: torch.Stream | None, *tensors: torch.Tensor) -> Iterator[None]:
     """Let a device do what follows on another stream, which may use the tensors; None: on the present one."""
     if stream is None:
         yield
         return
     stream.wait_stream(torch.accelerator.current_stream())
-    for one in tensors:
-        one.record_stream(stream)
+    for tensor in tensors:
+        tensor.record_stream(stream)
     with stream:
         yield
 
 
-def _norms(gradients: list[torch.Tensor]) -> torch.Tensor:
+def _norm_bits(gradients: list[torch.Tensor]) -> torch.Tensor:
     """A number for each gradient that hardly any change leaves as it is, as bits, since nan differs from itself."""
-    return torch.stack([one.double() for one in torch._foreach_norm(gradients)]).view(torch.int64)
+    return torch.stack([norm.double() for norm in torch._foreach_norm(gradients)]).view(torch.int64)
 
 
 class OverlappedReduction:
     """The reduction of one step.
 
     Args:
-        via: transports the gradients; its mesh tells whether members are still the same.
+        workers: a group; its mesh tells whether members are still the same.
         divisor: of all means.
-        flat: returns a gradient, times a weight, as it is reduced.
-        reduce: computes the means of a bucket, given the flat gradients of this worker's last batch.
+        weigh: returns a gradient, times a weight, as it is reduced.
+        reduce_bucket: computes the means of a bucket, given the weighted gradients of this worker's last batch.
         stream: of the device, for the reduction; None for a thread.
 
     Attributes:
-        is_right: no gradient has changed since its reduction began, as far as torch has counted changes.
-        changed: whether one has changed nevertheless, as by `grad.data.mul_()`; perhaps still on a device.
+        is_valid: no gradient has changed since its reduction began, as far as torch has counted changes.
+        has_unseen_change: one has changed nevertheless, as by `grad.data.mul_()`; perhaps still on a device.
     """
 
     def __init__(
         self,
-        via: Any,
+        workers: Any,
         bounds: Sequence[Range],
         divisor: float,
-        flat: Callable[[torch.Tensor, float], torch.Tensor],
-        reduce: Callable[[range, Mapping[int, torch.Tensor]], list[torch.Tensor]],
+        weigh: Callable[[torch.Tensor, float], torch.Tensor],
+        reduce_bucket: Callable[[range, Mapping[int, torch.Tensor]], list[torch.Tensor]],
         stream: torch.Stream | None,
     ) -> None:
-        self.via = via
+        self.workers = workers
         self.divisor = divisor
-        self.is_right = True
-        self.changed = torch.tensor(False)
-        self._norms = list[tuple[list[torch.Tensor], torch.Tensor]]()
-        self._buckets = buckets(bounds)
-        self._flat = flat
-        self._reduce = reduce
-        self._edits = via.mesh.edits
+        self.is_valid = True
+        self.has_unseen_change = torch.tensor(False)
+        self._buckets = buckets_of(bounds)
+        self._weigh = weigh
+        self._reduce_bucket = reduce_bucket
+        self._mesh_edits = workers.mesh.edits
         self._parameters: Sequence[nn.Parameter] = ()
         self._hooks = list[RemovableHandle]()
-        self._missing = list[set[int]]()
-        self._taken = dict[int, Taken]()
+        self._missing_gradients = list[set[int]]()  # by bucket
+        self._snapshots = dict[int, GradientSnapshot]()
+        self._norms_at_start = list[tuple[list[torch.Tensor], torch.Tensor]]()  # gradients, and their `_norm_bits`
         self._means = dict[int, torch.Tensor]()
-        self._begun = 0
+        self._num_started = 0
         self._weight = 1.0
         self._error: Exception | None = None
         self._jobs = queue.SimpleQueue[tuple[range, Mapping[int, torch.Tensor]] | None]()
         self._thread: threading.Thread | None = None
         self._stream = stream
         if stream is None:  # a new one in each step, as it inherits how denormals are treated
-            self._thread = threading.Thread(target=self._work, name="elaswave-sums", daemon=True)
+            self._thread = threading.Thread(target=self._run_jobs, name="elaswave-sums", daemon=True)
             self._thread.start()
 
     @property
-    def is_over(self) -> bool:
+    def has_other_members(self) -> bool:
         """Whether members are others now, so that there will be no results."""
-        return self.via.mesh.edits != self._edits
+        return self.workers.mesh.edits != self._mesh_edits
 
     # -- while the script computes -------------------------------------------------------------------------------
 
-    def listen(
+    def hook_into_backward(
         self, parameters: Sequence[nn.Parameter], expected: Collection[int], weight: Callable[[], float]
     ) -> None:
-        """Begin each bucket as soon as backward has left all `expected` gradients of it; `weight`: of the batch."""
+        """Start each bucket as soon as backward has left all `expected` gradients of it; `weight`: of the batch."""
         self._parameters = parameters
-        self._missing = [{index for index in some if index in expected} for some in self._buckets]
+        self._missing_gradients = [{index for index in bucket if index in expected} for bucket in self._buckets]
 
-        def ready(number: int, index: int, _: torch.Tensor) -> None:
-            self._missing[number].discard(index)
-            while self._begun < len(self._buckets) and not self._missing[self._begun]:
+        def on_gradient(bucket_number: int, index: int, _: torch.Tensor) -> None:
+            self._missing_gradients[bucket_number].discard(index)
+            while self._num_started < len(self._buckets) and not self._missing_gradients[self._num_started]:
                 self._weight = weight()
-                self._begin(self._take(self._buckets[self._begun]))
+                self._start_next_bucket(self._snapshot_gradients(self._buckets[self._num_started]))
 
-        for number, some in enumerate(self._buckets):
-            for index in some:
-                if (one := parameters[index]).requires_grad:  # a script may freeze some for a while
-                    self._hooks.append(one.register_post_accumulate_grad_hook(partial(ready, number, index)))
+        for bucket_number, bucket in enumerate(self._buckets):
+            for index in bucket:
+                if parameters[index].requires_grad:  # a script may freeze some for a while
+                    hook = partial(on_gradient, bucket_number, index)
+                    self._hooks.append(parameters[index].register_post_accumulate_grad_hook(hook))
 
-    def _take(self, some: range) -> dict[int, torch.Tensor]:
-        found = dict[int, torch.Tensor]()
-        for index in some:
+    def _snapshot_gradients(self, bucket: range) -> dict[int, torch.Tensor]:
+        """Note what the gradients of a bucket are now; returns them weighted."""
+        weighted = dict[int, torch.Tensor]()
+        gradients = list[torch.Tensor]()
+        for index in bucket:
             gradient = self._parameters[index].grad
             if gradient is None or gradient.is_sparse:
-                self._taken[index] = Taken(None, 0, None)
-            else:
-                found[index] = self._flat(gradient, self._weight)
-                self._taken[index] = Taken(gradient, gradient._version, found[index])
-        if made := [one for index in some if (one := self._taken[index].gradient) is not None]:
-            self._norms.append((made, _norms(made)))
-        return found
+                self._snapshots[index] = GradientSnapshot(None, 0, None)
+                continue
+            gradients.append(gradient)
+            weighted[index] = self._weigh(gradient, self._weight)
+            self._snapshots[index] = GradientSnapshot(gradient, gradient._version, weighted[index])
+        if gradients:
+            self._norms_at_start.append((gradients, _norm_bits(gradients)))
+        return weighted
 
-    def taken(self, weight: float) -> dict[int, torch.Tensor]:
-        """The batch is computed, and has this weight: returns what was taken, unless something has changed since."""
-        self.ignore()
-        for index, one in self._taken.items():
+    def end_batch(self, weight: float) -> dict[int, torch.Tensor]:
+        """The batch is computed, and has this weight: returns what is being reduced, unless it has changed since."""
+        self._remove_hooks()
+        for index, snapshot in self._snapshots.items():
             gradient = self._parameters[index].grad
-            self.is_right &= gradient is one.gradient and (gradient is None or gradient._version == one.version)
-        self.is_right &= not self._taken or weight == self._weight
-        if self.is_right and self._norms:
-            self.changed = torch.cat([norms != _norms(gradients) for gradients, norms in self._norms]).any()
-        return {index: one.flat for index, one in self._taken.items() if self.is_right and one.flat is not None}
+            self.is_valid &= gradient is snapshot.gradient and (
+                gradient is None or gradient._version == snapshot.version
+            )
+        self.is_valid &= not self._snapshots or weight == self._weight
+        if not self.is_valid:
+            return {}
+        if self._norms_at_start:
+            differences = [norms != _norm_bits(gradients) for gradients, norms in self._norms_at_start]
+            self.has_unseen_change = torch.cat(differences).any()
+        return {index: weighted for index, (_, _, weighted) in self._snapshots.items() if weighted is not None}
 
-    def ignore(self) -> None:
-        """Stop listening."""
+    def pending_reads(self) -> list[PendingRead]:
+        if self.has_unseen_change.is_cpu:
+            return []
+        return [(self.has_unseen_change, partial(setattr, self, "has_unseen_change"))]
+
+    def _remove_hooks(self) -> None:
         while self._hooks:
             self._hooks.pop().remove()
 
     # -- the reduction -------------------------------------------------------------------------------------------
 
-    def finish(self, held: Mapping[int, torch.Tensor]) -> None:
-        """Begin all that is left; `held`: the gradients of the last batch."""
-        self.ignore()
-        while self._begun < len(self._buckets):
-            self._begin({index: held[index] for index in self._buckets[self._begun] if index in held})
+    def start_remaining(self, last_gradients: Mapping[int, torch.Tensor]) -> None:
+        self._remove_hooks()
+        for bucket in self._buckets[self._num_started :]:
+            self._start_next_bucket({index: last_gradients[index] for index in bucket if index in last_gradients})
         self._jobs.put(None)
 
-    def _begin(self, held: Mapping[int, torch.Tensor]) -> None:
-        some = self._buckets[self._begun]
-        self._begun = self._begun + 1
+    def _start_next_bucket(self, gradients: Mapping[int, torch.Tensor]) -> None:
+        bucket = self._buckets[self._num_started]
+        self._num_started += 1
         if self._thread is None:
-            self._do(some, held)
+            self._reduce(bucket, gradients)
         else:
-            self._jobs.put((some, held))
+            self._jobs.put((bucket, gradients))
 
-    def _work(self) -> None:
+    def _run_jobs(self) -> None:
         while (job := self._jobs.get()) is not None:
-            self._do(*job)
+            self._reduce(*job)
 
     @torch.no_grad()
-    def _do(self, some: range, held: Mapping[int, torch.Tensor]) -> None:
-        """Reduce a bucket. Errors are raised where the results are needed: the script must not see them."""
+    def _reduce(self, bucket: range, gradients: Mapping[int, torch.Tensor]) -> None:
+        """Errors are raised where the results are needed: the script must not see them."""
         if self._error is None:
             try:
-                self._means |= zip(some, self._reduce(some, held), strict=True)
+                self._means |= zip(bucket, self._reduce_bucket(bucket, gradients), strict=True)
             except Exception as error:
                 self._error = error
 
     def results(self) -> dict[int, torch.Tensor]:
         """Wait for the means of all parameters, by index; on a device only its later work waits."""
-        mesh = self.via.mesh
+        mesh = self.workers.mesh
         thread = self._thread
         if self._stream is not None:
             torch.accelerator.current_stream().wait_stream(self._stream)
         if thread is not None:
-            thread.join(LOOK_S)
-            mesh.wait(lambda: not thread.is_alive(), what=lambda: "sums of gradients", look_s=LOOK_S)
+            thread.join(POLL_S)
+            mesh.wait(lambda: not thread.is_alive(), what=lambda: "sums of gradients", look_s=POLL_S)
         if isinstance(self._error, PeerLost):  # its memory can't be read any more: a new view follows
             mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:
@@ -210,8 +224,8 @@ class OverlappedReduction:
 
     def close(self) -> None:
         """Give up the results; the members may still be the same, and must be done with it together."""
-        self.ignore()
+        self._remove_hooks()
         self._jobs.put(None)
-        if not self.is_over and self._begun == len(self._buckets):
+        if not self.has_other_members and self._num_started == len(self._buckets):
             with suppress(RuntimeError):
                 self.results()

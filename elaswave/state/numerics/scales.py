@@ -40,11 +40,43 @@ def compact_limits(num_micro_batches: int) -> tuple[float, float]:
 
 
 def top_of(magnitude: float) -> int:
+    """The exponent of the lowest power of two above a magnitude."""
     return math.frexp(magnitude)[1] if magnitude else ABSENT
 
 
 def exponent_for(top: int, bound: float) -> int:
+    """The scale that puts a gradient with this `top_of` `ROOM_BITS` below the bound."""
     return math.frexp(bound)[1] - 1 - ROOM_BITS - top
+
+
+# -- for a loop of one's own ---------------------------------------------------------------------------------------
+
+
+class Scaled:
+    """The scales of a loop's sums, and how well the gradients of a step fit them; fast sums need none.
+
+    Attributes:
+        exponents: per parameter, its gradients are multiplied by 2**exponent.
+        largest: per parameter, the largest gradient of this worker's batches; complete when no reads are pending.
+    """
+
+    exponents: list[int]
+    largest: list[float]
+    _bound: float
+    _smallest = SMALLEST
+
+    def _note(self, index: int, magnitude: float) -> None:
+        self.largest[index] = math.inf if math.isnan(magnitude) else max(self.largest[index], magnitude)
+
+    def needs_rescaling(self, largest: Sequence[float]) -> bool:
+        """Whether some scale was wrong, given the largest gradients of all workers; no scale helps infinite ones."""
+        scaled = [math.ldexp(magnitude, exponent) for magnitude, exponent in zip(largest, self.exponents, strict=True)]
+        return any(0 < magnitude < self._smallest or self._bound <= magnitude < math.inf for magnitude in scaled)
+
+    def rescale(self, largest: Sequence[float]) -> None:
+        for index, magnitude in enumerate(largest):
+            if 0 < magnitude < math.inf:
+                self.exponents[index] = exponent_for(top_of(magnitude), self._bound)
 
 
 # -- for layers ----------------------------------------------------------------------------------------------------
@@ -89,10 +121,10 @@ class Scales:
     def from_scalars(cls, scalars: Scalars) -> Self:
         """States of older releases have none."""
         stored = ((name.removeprefix(SCALES), value) for name, value in scalars.items() if name.startswith(SCALES))
-        found = {name: int(value or 0) for name, value in stored}
-        changes = found.pop(COUNT, 0)
-        squares = {int(name.removeprefix(SQUARE)): found[name] for name in found if name.startswith(SQUARE)}
-        gradients = {int(name): value for name, value in found.items() if not name.startswith(SQUARE)}
+        numbers = {name: int(value or 0) for name, value in stored}
+        changes = numbers.pop(COUNT, 0)
+        squares = {int(name.removeprefix(SQUARE)): numbers[name] for name in numbers if name.startswith(SQUARE)}
+        gradients = {int(name): numbers[name] for name in numbers if not name.startswith(SQUARE)}
         return cls(gradients=gradients, squares=squares, changes=changes)
 
     def common(self, num_parameters: int, *, squared: bool) -> int:
@@ -106,10 +138,12 @@ class Scales:
         highest = math.frexp(bound)[1] - 1
         limit = _limit(quiet=max(tops, default=0) <= QUIET_BITS, squared=squared)
         for index, top in enumerate(tops):
-            at = top + exponents.get(index, 0)
-            if top != ABSENT and at > highest:
+            if top == ABSENT:
+                continue
+            scaled_top = top + exponents.get(index, 0)
+            if scaled_top > highest:
                 exponents[index] = exponent_for(top, bound)
-            elif top != ABSENT and at <= NEAR_BITS and exponents.get(index, 0) < limit:
+            elif scaled_top <= NEAR_BITS and exponents.get(index, 0) < limit:
                 exponents[index] = min(SMALL_BITS - top, limit)
         exponents = {index: exponent for index, exponent in exponents.items() if exponent}
         changes = self.changes + 1
@@ -135,10 +169,11 @@ def encode(largest: Mapping[int, float], exponents: Exponents, bound: float, num
 
     The first one counts gradients that are too large, the second those that are not small before scaling.
     """
-    found = np.fromiter(largest.values(), np.float64, len(largest))
-    scaled = np.ldexp(found, [exponents.get(index, 0) for index in largest]) if exponents else found
+    magnitudes = np.fromiter(largest.values(), np.float64, len(largest))
+    scaled = np.ldexp(magnitudes, [exponents.get(index, 0) for index in largest]) if exponents else magnitudes
     numbers = np.zeros(COUNTS + num_parameters, np.int64)
-    numbers[:COUNTS] = np.count_nonzero(scaled >= bound), np.count_nonzero(found >= 2.0**QUIET_BITS)
+    numbers[0] = np.count_nonzero(scaled >= bound)
+    numbers[1] = np.count_nonzero(magnitudes >= 2.0**QUIET_BITS)
     numbers[COUNTS + np.fromiter(largest, np.int64, len(largest))] = (scaled > 0) + ENOUGH * (scaled >= SMALLEST)
     return numbers
 

@@ -21,8 +21,8 @@ from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.vote import Done, Salvage, salvage
 from elaswave.errors import CorruptState
+from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
-from elaswave.state.numerics.sums import Accumulator
 from elaswave.state.zero.layout import cut
 
 VERSION = 2

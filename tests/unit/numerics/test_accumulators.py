@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from elaswave.base.kernels import in_torch
 from elaswave.config import Numerics
+from elaswave.state.numerics.flat_sums import Accumulator, to_float
 from elaswave.state.numerics.scales import BOUND
-from elaswave.state.numerics.sums import Accumulator, to_float
 
 MICRO_BATCHES = 12
 SIZE = 500
@@ -105,7 +105,7 @@ def test_zero_forgets():
 def test_what_is_not_finite_is_told(bad):
     gradient = gradients()[0]
     gradient[77] = bad
-    assert not math.isfinite(Accumulator(SIZE).add(gradient))
+    assert not math.isfinite(Accumulator(SIZE).add(gradient)[0])
 
 
 @pytest.mark.parametrize("scale", [1e-30, 1e-10, 1e-3, 1e6, 1e30])
@@ -113,7 +113,7 @@ def test_with_its_scale_a_sum_of_any_size_is_closer_than_a_float32_sum(scale):
     values = gradients(scale)
     exponent = 2 - math.frexp(max(value.abs().max().item() for value in values))[1]
     exact, fast = Accumulator(SIZE), Accumulator(SIZE, numerics=Numerics.FAST)
-    largest = [exact.add(value, 0, exponent) for value in values]
+    largest = [exact.add(value, 0, exponent)[0] for value in values]
     assert largest == [value.abs().max().item() for value in values]
     for value in values:
         fast.add(value)

@@ -12,7 +12,7 @@ from elaswave.base.ranges import ranges_of
 from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Slot, tabulate
 from elaswave.engines.layers.pipeline.weights import Gradients, Weights
 from elaswave.state.numerics.digests import Digests, digest
-from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.numerics.flat_sums import Accumulator
 
 TABLE = tabulate(
     [

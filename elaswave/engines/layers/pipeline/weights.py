@@ -19,7 +19,7 @@ from elaswave.engines.layers.pipeline.modules import cast, keep_rows, release_ca
 from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Table
 from elaswave.errors import ConfigError, Dismissed, NumericsError
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.numerics.sums import Accumulator
+from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
 
 # Each step overwrites the weights of the last one. If it is rolled back, they are restored from the shards' master
 # weights, which exist in two versions.
@@ -237,9 +237,9 @@ class Gradients:
         self.layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
         self.aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
         self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
-        self.largest: dict[int, float] = {}  # magnitude in the sums, by parameter; complete when nothing is `owed`
+        self.largest: dict[int, float] = {}  # magnitude in the sums, by parameter; complete without pending reads
         self.shortened: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
-        self._open: list[tuple[Target, int, torch.Tensor]] = []
+        self.magnitudes = MagnitudeReader(self._note_magnitude)
         self.buckets = buckets
         self.dtype = make(0).buffer.dtype
         self.sums: dict[Key, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
@@ -287,29 +287,20 @@ class Gradients:
         self.aside = {}
         self.largest = {}
         self.shortened = {}
-        self._open = []
+        self.magnitudes.clear()
         self.arriving = {}
 
-    def note(self, target: Target, micro_batch: int, magnitude: float | torch.Tensor) -> None:
-        """Record the magnitude of an added gradient; one on a device is read later. NumericsError if not finite."""
-        if isinstance(magnitude, torch.Tensor):
-            self._open.append((target, micro_batch, magnitude))
-            return
+    def _note_magnitude(self, origin: tuple[Target, int], magnitude: float) -> None:
+        """Record the magnitude of a parameter's gradient in a micro-batch; NumericsError if it isn't finite."""
+        target, micro_batch = origin
         if not math.isfinite(magnitude):
             raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
         self.largest[target.index] = max(magnitude, self.largest.get(target.index, 0.0))
 
     def pending_reads(self) -> list[PendingRead]:
-        """Magnitudes and renormalised rows that are still on a device; taking them in raises as `note` does."""
-        found = [(rows, partial(self.shortened.__setitem__, index)) for index, rows in self.shortened.items()]
-        magnitudes = [one.double() for *_, one in self._open]
-        return [(torch.stack(magnitudes), self._take), *found] if magnitudes else [*found]
-
-    def _take(self, magnitudes: torch.Tensor) -> None:
-        found = self._open
-        self._open = []
-        for (target, micro_batch, _), magnitude in zip(found, magnitudes.tolist(), strict=True):
-            self.note(target, micro_batch, magnitude)
+        """Magnitudes and renormalised rows that are still on a device; reading may raise NumericsError."""
+        row_reads = [(rows, partial(self.shortened.__setitem__, index)) for index, rows in self.shortened.items()]
+        return [*self.magnitudes.pending_reads(), *row_reads]
 
     def shorten(self, index: int, rows: torch.Tensor) -> None:
         before = self.shortened.get(index)  # on the host, if a vote has read it before a member was lost
@@ -336,8 +327,8 @@ class Sums:
             return
         place = target.place
         exponent = self._gradients.exponents.get(target.index, 0)
-        found = self._gradients.sums[place.bucket].add(dense(gradient).reshape(-1), place.start, exponent)
-        self._gradients.note(target, self._micro_batch, found)
+        magnitudes = self._gradients.sums[place.bucket].add(dense(gradient).reshape(-1), place.start, exponent)
+        self._gradients.magnitudes.add([(target, self._micro_batch)], magnitudes)
 
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
         if parameter in self._targets:

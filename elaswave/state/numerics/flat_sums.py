@@ -1,0 +1,181 @@
+"""Flat sums of gradients, for all engines and on any device: add to them, and convert them to float32.
+
+Exact sums are int64 fixed point. Integer addition is associative, so the bits are the same however the batches are
+distributed over workers. The resolution of 2**-44 is finer than the rounding of a float32 sum; gradients that are too
+large or too small for it are first multiplied by a power of two, see `numerics.scales`. This is the simplest form of
+ReproBLAS's fixed-point reductions (https://doi.org/10.1145/3389360). Fast sums are float32.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Sequence
+from typing import Generic, TypeVar
+from weakref import WeakMethod
+
+import torch
+
+from elaswave.base.device import CPU, PendingRead, allocate, bring, pinned
+from elaswave.base.kernels import in_torch, loops
+from elaswave.base.ranges import Range
+from elaswave.config import Numerics
+
+SPARE = 4  # 1/SPARE of a sum's memory is kept free for more layers; pages that are never written take no space
+
+Tensors = Sequence[torch.Tensor]
+EarlierSums = Sequence[torch.Tensor | None]  # None where a gradient is the first one
+Magnitudes = list[float] | torch.Tensor  # the largest in each of some gradients; a tensor if they are on a device
+Key = TypeVar("Key")
+
+
+def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int]) -> Magnitudes:
+    """Write to `out` the earlier fixed-point sums, plus the gradients times 2**exponent; a device needs one launch.
+
+    An earlier sum may be its own output. If a magnitude is too large for its scale, or no number, that sum is unusable.
+    """
+    if out and not out[0].is_cpu:
+        return in_torch.add_all(gradients, earlier, out, exponents)
+    magnitudes = list[float]()
+    for gradient, earlier_sum, target, exponent in zip(gradients, earlier, out, exponents, strict=True):
+        if earlier_sum is not None:
+            _copy_unless_same(earlier_sum, target)
+        values = gradient.float().contiguous()
+        magnitudes.append(loops.add_fixed(values, target, exponent, is_first=earlier_sum is None))
+    return magnitudes
+
+
+def add_fast(gradients: Tensors, earlier: EarlierSums, out: Tensors) -> None:
+    """As `add_exactly`, for sums in float32."""
+    targets = list[torch.Tensor]()
+    addends = list[torch.Tensor]()
+    for gradient, earlier_sum, target in zip(gradients, earlier, out, strict=True):
+        if earlier_sum is None:
+            target.copy_(gradient)
+        else:
+            _copy_unless_same(earlier_sum, target)
+            targets.append(target)
+            addends.append(gradient)
+    if targets:
+        torch._foreach_add_(targets, addends)
+
+
+def _copy_unless_same(source: torch.Tensor, target: torch.Tensor) -> None:
+    if target is not source and target.data_ptr() != source.data_ptr():
+        target.copy_(source)
+
+
+def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
+    """Convert fixed-point sums to float32, each by its own scale; a device needs one launch."""
+    if sums and not sums[0].is_cpu:
+        in_torch.convert_all(sums, out, exponents)
+        return
+    for fixed, target, exponent in zip(sums, out, exponents, strict=True):
+        loops.to_float(fixed.long(), target, exponent)
+
+
+def to_float(
+    sums: torch.Tensor, ranges: Sequence[Range], out: torch.Tensor, scales: Sequence[tuple[int, int, int]]
+) -> None:
+    """Convert one flat tensor of fixed-point sums, which has the elements of `ranges` in `out`, one after another.
+
+    `scales`, (start, stop, exponent), cover all elements of `out`.
+    """
+    scale_starts = [start for start, *_ in scales]
+    sources = list[torch.Tensor]()
+    targets = list[torch.Tensor]()
+    exponents = list[int]()
+    offset = 0
+    for start, stop in ranges:
+        overlapping = scales[bisect_right(scale_starts, start) - 1 : bisect_left(scale_starts, stop)]
+        for scale_start, scale_stop, exponent in overlapping:
+            low = max(scale_start, start)
+            high = min(scale_stop, stop)
+            sources.append(sums[offset : offset + high - low])
+            targets.append(out[low:high])
+            exponents.append(exponent)
+            offset += high - low
+    convert_all(sources, targets, exponents)
+
+
+def divisor_on(device: torch.device, weight: float) -> torch.Tensor:
+    """What turns sums into means: a tensor, as some devices divide by a number by multiplying with its reciprocal."""
+    return bring(torch.tensor(weight, dtype=torch.float32), device)
+
+
+class MagnitudeReader(Generic[Key]):
+    """Passes the largest magnitudes of gradients to a method: at once on the host, from a device with other reads."""
+
+    def __init__(self, note: Callable[[Key, float], None]) -> None:
+        self._note = WeakMethod(note)  # a cycle would keep the owner's sums in memory until a garbage collection
+        self._keys = list[Key]()
+        self._on_device = list[torch.Tensor]()
+
+    def add(self, keys: Sequence[Key], magnitudes: Magnitudes) -> None:
+        if isinstance(magnitudes, torch.Tensor):
+            self._keys += keys
+            self._on_device.append(magnitudes)
+            return
+        note = self._note()
+        assert note is not None
+        for key, magnitude in zip(keys, magnitudes, strict=True):
+            note(key, magnitude)
+
+    def clear(self) -> None:
+        self._keys = []
+        self._on_device = []
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [(torch.cat(self._on_device), self._receive)] if self._on_device else []
+
+    def _receive(self, magnitudes: torch.Tensor) -> None:
+        keys = self._keys
+        self.clear()
+        self.add(keys, magnitudes.tolist())
+
+
+class Accumulator:
+    """One flat sum that owns its memory, with room for more elements."""
+
+    def __init__(self, num_elements: int, device: torch.device = CPU, numerics: Numerics = Numerics.EXACT) -> None:
+        self.dtype = torch.float32 if numerics is Numerics.FAST else torch.int64
+        self._size = num_elements
+        if device == CPU:
+            self._memory = allocate(num_elements, self.dtype, spare=num_elements // SPARE)
+        else:
+            self._memory = torch.zeros(num_elements, dtype=self.dtype, device=device)
+        self._num_written = 0  # elements from the start that may not be zero
+        self._host_copy = torch.empty(0, dtype=self.dtype)
+
+    @property
+    def source(self) -> torch.Tensor:
+        """The whole sum, where it is."""
+        return self._memory[: self._size]
+
+    @property
+    def buffer(self) -> torch.Tensor:
+        """The whole sum on the host; from a device a copy, complete on return, whose memory the next copy reuses."""
+        if self._memory.is_cpu:
+            return self.source
+        if len(self._host_copy) < self._size:
+            self._host_copy = pinned(self._size, self.dtype, device=self._memory.device)
+        return self._host_copy[: self._size].copy_(self.source)
+
+    def zero(self) -> None:
+        self._memory[: self._num_written].zero_()
+        self._num_written = 0
+
+    def resize(self, num_elements: int) -> bool:
+        """Change the number of elements, in the same memory, and set them to zero; False if there is no room."""
+        if num_elements > len(self._memory):
+            return False
+        self.zero()
+        self._size = num_elements
+        return True
+
+    def add(self, gradient: torch.Tensor, at: int = 0, exponent: int = 0) -> Magnitudes:
+        """Add a flat gradient to the elements from `at` on; returns one magnitude, which is 0 for fast sums."""
+        stop = at + gradient.numel()
+        part = self._memory[at:stop]
+        self._num_written = max(self._num_written, stop)
+        if self.dtype is torch.int64:
+            return add_exactly([gradient], [part], [part], [exponent])
+        part.add_(gradient)
+        return [0.0]
