@@ -14,7 +14,7 @@ from types import FrameType
 
 from elaswave.base.clock import SYSTEM
 from elaswave.config import Config
-from elaswave.control.protocol import handshake
+from elaswave.control.protocol.secret import variables_on_one_machine
 from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
@@ -98,7 +98,7 @@ class Agents:
         self._kill_at_s = inf
         self._processes: dict[int, subprocess.Popen[bytes]] = {}
         environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_PROCESS}
-        environment |= handshake.variables_on_one_machine()
+        environment |= variables_on_one_machine()
         environment |= {**job.environment, bootstrap.PARENT_PID: str(os.getpid())}
         environment |= bootstrap.variables(environment)  # workers may be forked from an agent that has them
         if job.hosts is not None:

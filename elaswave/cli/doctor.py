@@ -25,9 +25,9 @@ from elaswave.base.formatting import size
 from elaswave.base.kernels.library import LOOPS, SCHEDULING, load
 from elaswave.cli import preflight
 from elaswave.cli.arguments import Parser
-from elaswave.control.protocol import handshake
 from elaswave.control.protocol.messages import Address
-from elaswave.control.service import reactor
+from elaswave.control.protocol.secret import NO_FILE, secret_problem
+from elaswave.control.service import tcp
 from elaswave.launch.launch_settings import seeds_of
 from elaswave.links.link import PROBE_BYTES
 
@@ -37,7 +37,7 @@ CONNECT_TIMEOUT_S = 2.0
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 CLOCK_SOURCE = Path("/sys/devices/system/clocksource/clocksource0/current_clocksource")
 SHARED = Path("/dev/shm")
-OUTSIDE = {"IPv4": reactor.OUTSIDE, "IPv6": reactor.OUTSIDE_6}
+OUTSIDE = {"IPv4": tcp.OUTSIDE, "IPv6": tcp.OUTSIDE_6}
 HANDLERS = "torchrun.handlers"
 _TIMEX_BYTES = 512  # more than the kernel's structure takes on any platform
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
@@ -86,9 +86,9 @@ class Machine:
     loopback: str = _fact(lambda: _problem(_connect))  # why connecting to 127.0.0.1 failed
     address: str = _fact(lambda: _problem(lambda: socket.getaddrinfo(socket.gethostname(), None)))
     """Why this host's own name can't be resolved."""
-    families: tuple[str, ...] = _fact(lambda: tuple(name for name, at in OUTSIDE.items() if reactor.own_address([at])))
+    families: tuple[str, ...] = _fact(lambda: tuple(name for name, at in OUTSIDE.items() if tcp.own_address([at])))
     endpoint: tuple[tuple[str, str], ...]  # each node in `--rdzv-endpoint`, and why it can't be reached
-    secret: str = _fact(handshake.problem)  # why this user has no usable secret
+    secret: str = _fact(secret_problem)  # why this user has no usable secret
     port: int | None  # the port to check
     port_problem: str  # why a job can't listen on it
     huge_pages: str | None = _fact(lambda: (_text(HUGE_PAGES) or "").partition("[")[2].partition("]")[0] or None)
@@ -238,7 +238,7 @@ def _problem_of_seed(seed: Address) -> str:
     """Why a node can't be reached. A host that refuses the connection is reached: its node may not have started yet."""
     if problem := _problem(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
-    if not reactor.own_address([seed]):
+    if not tcp.own_address([seed]):
         return "this host has no route to its address"
     try:
         socket.create_connection(seed, CONNECT_TIMEOUT_S).close()
@@ -403,7 +403,7 @@ def _network(machine: Machine) -> Iterator[Finding]:
         remedy = "use a name that all hosts know (pods get theirs when they start), and open the port in the firewall"
         yield check(f"node {node}", problem, remedy, "its host answers at that port")
     remedy = "set ELASWAVE_SECRET or ELASWAVE_SECRET_FILE, the same for all processes of a job"
-    check = _warns if machine.secret.startswith(handshake.NO_FILE) and not machine.endpoint else _fails
+    check = _warns if machine.secret.startswith(NO_FILE) and not machine.endpoint else _fails
     yield check("secret", machine.secret, remedy, "exists, or is created on first use")
     if machine.port is not None:
         yield _fails(f"port {machine.port}", machine.port_problem, "use another one in --rdzv-endpoint", "free")

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 
 from elaswave.base.device import choose
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
-from elaswave.control.primary.admission import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
+from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
 from elaswave.launch.launch_settings import TRAINER
 from elaswave.launch.launcher.started_script import SCRIPT_TEXT
 from elaswave.links.torch_group import resolve

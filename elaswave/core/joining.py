@@ -15,7 +15,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.processes import started_ticks
 from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
-from elaswave.control.protocol.handshake import job_secret
+from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import versions
 from elaswave.core.member import Member, Offer, Probe
 from elaswave.core.views import Course

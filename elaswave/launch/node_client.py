@@ -16,7 +16,8 @@ from elaswave.base.clock import Deadline
 from elaswave.base.life_mutex import LifeMutex
 from elaswave.base.topology import View
 from elaswave.control.protocol import messages as msg
-from elaswave.control.protocol.handshake import WORKER_CONTEXT, job_secret
+from elaswave.control.protocol.handshake import WORKER_CONTEXT
+from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
 from elaswave.launch.arrival import is_on_host, is_spare, take_over

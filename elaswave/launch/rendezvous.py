@@ -53,7 +53,7 @@ def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
 
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
-    from elaswave.control.protocol import handshake
+    from elaswave.control.protocol.secret import variables_on_one_machine
     from elaswave.launch.launch_settings import FOLLOWED, RANKS_PENDING, are_loopback, seeds_of, settings_of
     from elaswave.launch.launcher import torch_contract
 
@@ -67,7 +67,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     settings = settings_of(params.config, os.environ, command[1:] if command[:1] == ["-m"] else [])
     handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
     if params.max_nodes == 1 or are_loopback(handler.seeds):
-        os.environ.update(handshake.variables_on_one_machine())
+        os.environ.update(variables_on_one_machine())
     if params.min_nodes > 1 and are_loopback(handler.seeds):
         remedy = "unless all run on this one, name a host that all can reach"
         log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
@@ -212,7 +212,8 @@ class ElasticRendezvous(RendezvousHandler):
 
     def _make_service(self, former_peers: list[tuple[str, int]]) -> "NodeService":
         from elaswave.control.detector import Timeouts
-        from elaswave.control.protocol.handshake import Tls, job_secret
+        from elaswave.control.protocol.secret import job_secret
+        from elaswave.control.protocol.tls import Tls
         from elaswave.control.service.node import NodeService
         from elaswave.launch.launch_settings import GRACE
         from elaswave.run.events import Recorder
@@ -242,7 +243,7 @@ class ElasticRendezvous(RendezvousHandler):
 
     def _bind_address(self) -> str:
         """The configured address; otherwise that of the interface towards the first seed on another host."""
-        from elaswave.control.service.reactor import own_address
+        from elaswave.control.service.tcp import own_address
 
         if "bind" in self.settings.model_fields_set:
             return self.settings.bind

@@ -10,7 +10,7 @@ from support.control import PATIENCE_S, SECRET, Cluster, secret_key, wait_formed
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.messages import NodeEntry, NodeHello
 from elaswave.control.protocol.wire import Channel
-from elaswave.control.service import reactor
+from elaswave.control.service.tcp import CONTEXT
 from elaswave.errors import AuthenticationError, LaunchError
 
 OTHER = "another secret, of the right length"
@@ -138,7 +138,7 @@ def test_bad_frames_from_somebody_who_knows_the_secret_close_only_that_connectio
         service = cluster.node(workers=1)
         with socket.create_connection(service.address, PATIENCE_S) as sock:
             sock.settimeout(PATIENCE_S)
-            channel = Channel(secret_key(), initiator=True, context=reactor.CONTEXT)
+            channel = Channel(secret_key(), initiator=True, context=CONTEXT)
             shake_hands(sock, channel)
             sock.sendall(frame)
             assert closed_by_peer(sock)
@@ -152,7 +152,7 @@ def test_a_node_of_another_version_is_refused():
         hello = NodeHello(version=99, node=NodeEntry(node_id="0" * 12, host_id="h", address=("127.0.0.1", 1)))
         with socket.create_connection(service.address, PATIENCE_S) as sock:
             sock.settimeout(PATIENCE_S)
-            channel = Channel(secret_key(), initiator=True, context=reactor.CONTEXT)
+            channel = Channel(secret_key(), initiator=True, context=CONTEXT)
             shake_hands(sock, channel)
             sock.sendall(channel.frame(hello))
             answer = channel.receive(sock.recv(4096))

@@ -4,7 +4,7 @@ import pytest
 from support.certificates import needs_openssl, own_certificate
 from support.control import Cluster, wait_formed
 
-from elaswave.control.protocol.handshake import Tls
+from elaswave.control.protocol.tls import Tls
 from elaswave.errors import TlsError
 from elaswave.launch.launch_settings import free_port
 

@@ -4,26 +4,26 @@ from support.virtual import World
 
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary.membership import Policy
-from elaswave.control.primary.roll import Roll
+from elaswave.control.primary.roster import NodeRegistry
 from elaswave.control.protocol.messages import Activate, NodeEntry, NodeHello
 from elaswave.links.inbox import OFFERS, Inbox
 from elaswave.links.link import Frame, Kind, parse
 
 
-def roll_of(*names: str) -> Roll:
+def registry_of(*names: str) -> NodeRegistry:
     """Nodes that have just connected; the first is the primary's own."""
-    roll = Roll(names[0], Timeouts())
+    registry = NodeRegistry(names[0], Timeouts())
     for name in names:
-        roll.register(0.0, NodeHello(version=1, node=NodeEntry(node_id=name, host_id=name, pid=1)), "h")
-    return roll
+        registry.register(0.0, NodeHello(version=1, node=NodeEntry(node_id=name, host_id=name, pid=1)), "h")
+    return registry
 
 
 def test_of_the_nodes_that_are_forgotten_only_connected_ones_are_disconnected():
-    roll = roll_of("own", "silent", "lost", "held")
-    roll.disconnected(0.0, "lost")
-    roll.look(1e3)
-    assert roll.forget({"held"}) == ["silent"]
-    assert roll.nodes.keys() == {"own", "held"}
+    registry = registry_of("own", "silent", "lost", "held")
+    registry.disconnected(0.0, "lost")
+    registry.update_standings(1e3)
+    assert registry.forget_dead({"held"}) == ["silent"]
+    assert registry.nodes.keys() == {"own", "held"}
 
 
 def test_each_spare_takes_the_rank_of_the_worker_whose_place_it_takes():

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
-from elaswave.control.protocol.handshake import job_secret
+from elaswave.control.protocol.secret import job_secret
 from elaswave.control.service.node import NodeService
 from elaswave.errors import ElasWaveError
 from elaswave.launch.bootstrap import die_with_parent

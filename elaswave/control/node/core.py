@@ -67,16 +67,17 @@ class NodeCore:
     index: int | None = None
     error: ElasWaveError | None = None
     is_told_to_stop: bool = False  # by a node that stops the whole job
-    _linked: msg.Address | None = None
-    _heard_at: float = 0.0
-    _beat_at: float = 0.0
+    _primary_address: msg.Address | None = None
+    _primary_heard_at: float = 0.0
+    _next_heartbeat_at: float = 0.0
     _ticked_at: float = 0.0
-    _watched: set[str] = field(default_factory=set)
+    _watched_nodes: set[str] = field(default_factory=set)
     _peers: dict[int, str] = field(default_factory=dict)  # the nodes that connected to this one as the primary
-    _redirected: set[int] = field(default_factory=set)
+    _redirected_peers: set[int] = field(default_factory=set)
 
     def __post_init__(self) -> None:
-        self._ticked_at = self._beat_at = self.now
+        self._ticked_at = self.now
+        self._next_heartbeat_at = self.now
 
     @property
     def waits_for(self) -> str:
@@ -96,38 +97,43 @@ class NodeCore:
         """Check all timeouts; call this several times per heartbeat, and after every batch of inputs."""
         self._check_suspended(now)
         self.workers.tick(now)
-        if self._linked is not None and self.coordinator is None and now - self._heard_at > self.timeouts.suspicion_s:
+        if (
+            self._primary_address is not None
+            and self.coordinator is None
+            and now - self._primary_heard_at > self.timeouts.suspicion_s
+        ):
             self._lose_link(now)
         if self.coordinator is not None:
-            self._coordinate(now, Coordinator.tick)
-        if now >= self._beat_at:
-            self._beat_at = now + self.timeouts.heartbeat_s
+            self._tell_coordinator(now, Coordinator.tick)
+        if now >= self._next_heartbeat_at:
+            self._next_heartbeat_at = now + self.timeouts.heartbeat_s
             if self.coordinator is not None:
                 self._tell_peers(msg.Pulse())
-            elif self._linked is not None:
+            elif self._primary_address is not None:
                 self.actions.append(ToPrimary(msg.Pulse(epoch=self.view.epoch if self.view is not None else -1)))
-        self.settle(now)
+        self.advance(now)
 
     def _check_suspended(self, now: float) -> None:
         suspended_s = now - self._ticked_at
         self._ticked_at = now
         if suspended_s <= self.timeouts.suspicion_s / 2:
             return
-        self._heard_at = now
+        self._primary_heard_at = now
         self.failover.resumed(now, suspended_s)
         self.workers.resumed(now)
         if self.coordinator is not None:
-            self._coordinate(now, Coordinator.resumed)
+            self._tell_coordinator(now, Coordinator.resumed)
 
-    def settle(self, now: float) -> None:
+    def advance(self, now: float) -> None:
+        """Act on what the last input has changed: report to the primary, or go on searching for it."""
         self._pass_on_worker_actions(now)
-        reachable = self.coordinator is not None or self._linked is not None
-        if self.workers.changed and reachable and self.error is None:
-            self.workers.changed = False
+        reachable = self.coordinator is not None or self._primary_address is not None
+        if self.workers.report_is_due and reachable and self.error is None:
+            self.workers.report_is_due = False
             self._to_primary(now, self.workers.report())
             self._pass_on_worker_actions(now)
         if self.error is None and not self.finished:
-            self._search(now)
+            self._search_for_primary(now)
 
     def _pass_on_worker_actions(self, now: float) -> None:
         while self.workers.actions:
@@ -139,22 +145,22 @@ class NodeCore:
 
     def _to_primary(self, now: float, message: msg.Message) -> None:
         if self.coordinator is not None:
-            self._coordinate(now, Coordinator.said, self.entry.node_id, message)
-        elif self._linked is not None:
+            self._tell_coordinator(now, Coordinator.on_message, self.entry.node_id, message)
+        elif self._primary_address is not None:
             self.actions.append(ToPrimary(message))
 
-    def _search(self, now: float) -> None:
+    def _search_for_primary(self, now: float) -> None:
         match self.failover.tick(now):
             case failover.Dial() as dial:
                 self.actions.append(dial)
             case failover.Promote():
                 self._promote(now)
             case ElasWaveError() as error:
-                self._end(now, error)
+                self._end_with(now, error)
 
     def _promote(self, now: float) -> None:
         self.failover.found_primary()
-        self._linked = self.failover.own
+        self._primary_address = self.failover.own_address
         if self.index is None and self.reserve_run is not None:
             self.policy = replace(self.policy, terms=self.reserve_run())
             self.started = self.policy.terms.started
@@ -170,10 +176,10 @@ class NodeCore:
             roster=self.failover.roster,
         )
         for node_id in list(self.failover.gone):
-            self._coordinate(now, Coordinator.gone, node_id)
-        self.workers.changed = False
-        self._coordinate(now, Coordinator.connected, self.hello(), self.failover.own[0])
-        self.settle(now)
+            self._tell_coordinator(now, Coordinator.gone, node_id)
+        self.workers.report_is_due = False  # the hello carries the report
+        self._tell_coordinator(now, Coordinator.connected, self.hello(), self.failover.own_address[0])
+        self.advance(now)
 
     def stop_job(self, now: float) -> None:
         self._to_primary(now, msg.StopJob())
@@ -189,39 +195,39 @@ class NodeCore:
         )
 
     def dial_connected(self, now: float) -> None:
-        self._heard_at = now
-        self.workers.changed = False
+        self._primary_heard_at = now
+        self.workers.report_is_due = False  # the hello carries the report
         self.actions.append(ToPrimary(self.hello()))
 
     def dial_failed(self, now: float, error: ElasWaveError | OSError) -> None:
-        if (verdict := self.failover.failed(error)) is not None:
-            self._end(now, verdict)
-        self.settle(now)
+        if (fatal_error := self.failover.failed(error)) is not None:
+            self._end_with(now, fatal_error)
+        self.advance(now)
 
     def link_closed(self, now: float) -> None:
         if self.failover.dialling is not None:
             self.dial_failed(now, ConnectionResetError("the peer closed the connection"))
-        elif self._linked is not None and self.coordinator is None:
-            self._linked = None
+        elif self._primary_address is not None and self.coordinator is None:
+            self._primary_address = None
             self.failover.lost_primary(now)
-            self.settle(now)
+            self.advance(now)
 
     def _lose_link(self, now: float) -> None:
         self.actions.append(CloseLink())
-        self._linked = None
+        self._primary_address = None
         self.failover.lost_primary(now)
 
     def node_gone(self, now: float, node_id: str) -> None:
         self.failover.gone.add(node_id)
         roster = self.failover.roster
         if self.coordinator is not None:
-            self._coordinate(now, Coordinator.gone, node_id)
-        elif roster is not None and node_id == roster.primary and self._linked is not None:
+            self._tell_coordinator(now, Coordinator.gone, node_id)
+        elif roster is not None and node_id == roster.primary and self._primary_address is not None:
             self._lose_link(now)
-        self.settle(now)
+        self.advance(now)
 
     def on_primary_message(self, now: float, message: msg.Message) -> None:
-        self._heard_at = now
+        self._primary_heard_at = now
         if isinstance(message, msg.Redirect) and self.failover.dialling is not None:
             self.actions.append(CloseLink())
             self.failover.redirected(message.hint)
@@ -231,28 +237,28 @@ class NodeCore:
             self._lose_link(now)
         else:
             self._handle_from_primary(now, message)
-        self.settle(now)
+        self.advance(now)
 
     def _handle_from_primary(self, now: float, message: msg.Message) -> None:
-        known = -1 if self.view is None else self.view.epoch
+        known_epoch = -1 if self.view is None else self.view.epoch
         match message:
             case msg.NodeWelcome(index=index):
                 self.index = index
                 self.started = message.started
                 if self.coordinator is None and self.failover.dialling is not None:
-                    self._linked = self.failover.dialling
+                    self._primary_address = self.failover.dialling
                     self.failover.found_primary()
             case msg.Roster():
                 self.failover.roster = message
                 for entry in message.nodes:
                     same_host = entry.host_id == self.entry.host_id and entry.node_id != self.entry.node_id
-                    if same_host and entry.pid and entry.node_id not in self._watched:
-                        self._watched.add(entry.node_id)
+                    if same_host and entry.pid and entry.node_id not in self._watched_nodes:
+                        self._watched_nodes.add(entry.node_id)
                         self.actions.append(WatchNode(entry))
-            case msg.NewView(base_epoch=base) if base in (None, known):
+            case msg.NewView(base_epoch=base) if base in (None, known_epoch):
                 self._take_view(now, msg.apply_delta(self.view, message), message)
             case msg.NewView():
-                if known < message.view.epoch:
+                if known_epoch < message.view.epoch:
                     self._to_primary(now, msg.Resend())
             case msg.StopJob():
                 self.is_told_to_stop = True
@@ -261,7 +267,7 @@ class NodeCore:
             case msg.Await(worker_id=worker_id):
                 self.workers.awaited(now, worker_id)
             case msg.Turned(turn=turn, worker_id="", reason=reason):
-                self._end(now, msg.ERRORS[turn](reason))
+                self._end_with(now, msg.ERRORS[turn](reason))
             case msg.Turned(turn=msg.Turn.FENCED) if self.view and self.view.member(message.worker_id):
                 self.workers.evict(now, message.worker_id, message.reason)
             case msg.Turned():
@@ -275,7 +281,7 @@ class NodeCore:
         self.view = view
         self.workers.view_arrived(now, view, delta)
 
-    def _end(self, now: float, error: ElasWaveError) -> None:
+    def _end_with(self, now: float, error: ElasWaveError) -> None:
         if self.error is not None:
             return
         self.error = error
@@ -286,16 +292,19 @@ class NodeCore:
         self._pass_on_worker_actions(now)
         self.actions.append(primary.Record(Error, message=str(error), ended=True))
 
-    def _coordinate(self, now: float, event: Callable[..., list[primary.Action]], *about: object) -> None:
+    def _tell_coordinator(self, now: float, event: Callable[..., list[primary.Action]], *arguments: object) -> None:
         """Tell the coordinator, if this node has it, of an event, which is one of its methods."""
         self._check_suspended(now)
         coordinator = self.coordinator
-        for action in () if coordinator is None or coordinator.ended else event(coordinator, now, *about):
+        decisions = [] if coordinator is None or coordinator.ended else event(coordinator, now, *arguments)
+        for action in decisions:
             match action:
                 case primary.Send(node_id, message) if node_id == self.entry.node_id:
                     self._handle_from_primary(now, message)
                 case primary.Send(node_id, message):
-                    self.actions += [ToPeer(peer, message) for peer, owner in self._peers.items() if owner == node_id]
+                    self.actions += [
+                        ToPeer(peer, message) for peer, peer_node_id in self._peers.items() if peer_node_id == node_id
+                    ]
                 case primary.Drop(node_id):
                     self._close_peers(node_id)
                 case primary.Published() | primary.Record():
@@ -314,29 +323,29 @@ class NodeCore:
         elif isinstance(message, msg.Bye):
             node_id = self._peers[peer]
             self._close_peers(node_id)
-            self._coordinate(now, Coordinator.gone, node_id)
+            self._tell_coordinator(now, Coordinator.gone, node_id)
         else:
-            self._coordinate(now, Coordinator.said, self._peers[peer], message)
-        self.settle(now)
+            self._tell_coordinator(now, Coordinator.on_message, self._peers[peer], message)
+        self.advance(now)
 
     def _on_hello(self, now: float, peer: int, host: str, hello: msg.NodeHello) -> None:
         node_id = hello.node.node_id
         if problem := msg.other_version(hello.version, f"node {node_id}"):
             self.actions += [ToPeer(peer, msg.Turned(turn=msg.Turn.REFUSED, reason=problem)), ClosePeer(peer)]
             return
-        if peer in self._redirected:  # it will disconnect, even if this node has become the primary since
+        if peer in self._redirected_peers:  # it will disconnect, even if this node has become the primary since
             return
         if self.coordinator is None:
-            self._redirected.add(peer)
-            self.actions.append(ToPeer(peer, msg.Redirect(hint=self._linked)))
+            self._redirected_peers.add(peer)
+            self.actions.append(ToPeer(peer, msg.Redirect(hint=self._primary_address)))
             return
         self._close_peers(node_id)
         self._peers[peer] = node_id
         self.failover.gone.discard(node_id)
-        self._coordinate(now, Coordinator.connected, hello, host)
+        self._tell_coordinator(now, Coordinator.connected, hello, host)
 
     def _close_peers(self, node_id: str | None = None) -> None:
-        for peer in [peer for peer, owner in self._peers.items() if node_id in (None, owner)]:
+        for peer in [peer for peer, peer_node_id in self._peers.items() if node_id in (None, peer_node_id)]:
             del self._peers[peer]
             self.actions.append(ClosePeer(peer))
 
@@ -344,41 +353,41 @@ class NodeCore:
         self.actions += [ToPeer(peer, message) for peer in self._peers]
 
     def peer_closed(self, now: float, peer: int) -> None:
-        self._redirected.discard(peer)
+        self._redirected_peers.discard(peer)
         if (node_id := self._peers.pop(peer, None)) is not None:
-            self._coordinate(now, Coordinator.disconnected, node_id)
-            self.settle(now)
+            self._tell_coordinator(now, Coordinator.disconnected, node_id)
+            self.advance(now)
 
     def _on_claim(self, now: float, claim: msg.Claim) -> None:
         if self.coordinator is None:
-            if self._linked is None and claim.node_id != self.entry.node_id:
+            if self._primary_address is None and claim.node_id != self.entry.node_id:
                 self.failover.claimed(now, claim.address)
             return
-        ours = self.coordinator.claim(self.failover.own)
-        if claim.lineage and ours.lineage and claim.lineage != ours.lineage:
-            if (claim.epoch, claim.lineage) > (ours.epoch, ours.lineage):
+        own_claim = self.coordinator.claim(self.failover.own_address)
+        if claim.lineage and own_claim.lineage and claim.lineage != own_claim.lineage:
+            if (claim.epoch, claim.lineage) > (own_claim.epoch, own_claim.lineage):
                 where = f"{claim.address[0]}:{claim.address[1]}"
                 reason = f"another job of this name already runs, with its primary at {where}"
-                self._end(now, LaunchError(f"{reason}; stop it, or use another --rdzv-id"))
-        elif (claim.epoch, claim.node_id) > (ours.epoch, ours.node_id):  # it has a later view of this job
-            self._linked = self.coordinator = None
+                self._end_with(now, LaunchError(f"{reason}; stop it, or use another --rdzv-id"))
+        elif (claim.epoch, claim.node_id) > (own_claim.epoch, own_claim.node_id):  # it has a later view of this job
+            self.coordinator = None
+            self._primary_address = None
             self._close_peers()  # so that all nodes search for the other primary
             self.failover.lost_primary(now)
             self.failover.claimed(now, claim.address)
 
-    def claims(self) -> list[tuple[msg.Address, msg.Claim]]:
-        """With what to tell the seeds that are no nodes of the job who leads it."""
+    def seed_claims(self) -> list[tuple[msg.Address, msg.Claim]]:
+        """The primary's claims for the seeds that are not nodes of the job; empty on other nodes."""
         coordinator = self.coordinator
-        own = self.failover.own
-        return [] if coordinator is None else coordinator.claims(self.failover.seeds, own)
+        return [] if coordinator is None else coordinator.seed_claims(self.failover.seeds, self.failover.own_address)
 
-    def goodbye(self, now: float) -> None:
+    def sign_off(self, now: float) -> None:
         """Stop this node in an orderly way: fence its workers, and sign off from the other nodes."""
         self.workers.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason="its node stops"))
         self._pass_on_worker_actions(now)
         if self.coordinator is not None:
             self._tell_peers(msg.Bye())
-        elif self._linked is not None:
+        elif self._primary_address is not None:
             self.actions.append(ToPrimary(msg.Bye()))
         self.coordinator = None
         self.failover.searching = False

@@ -15,7 +15,7 @@ PROBLEMS_SHOWN = 4
 SILENT_MAX = 5  # an address that this often accepts a connection and sends nothing is no elaswave node, or hangs
 
 
-class Silent(TimeoutError):
+class SilentPeer(TimeoutError):
     """The peer has accepted a connection, and sends nothing. Any other timeout says nothing about the peer."""
 
 
@@ -47,68 +47,70 @@ class Failover:
 
     now: float
     node_id: str
-    own: msg.Address  # address of this node's listener
+    own_address: msg.Address  # address of this node's listener
     seeds: tuple[msg.Address, ...]
-    seed_index: int | None  # position of `own` among the seeds; None when it isn't one of them
+    seed_index: int | None  # position of `own_address` among the seeds; None when it isn't one of them
     timeouts: Timeouts
     former_peers: tuple[msg.Address, ...] = ()  # the seeds and nodes of a job that this node was cut off from
     roster: msg.Roster | None = None  # the newest one
     gone: set[str] = field(default_factory=set)  # nodes whose processes are known to have ended
     dialling: msg.Address | None = None
     searching: bool = True
-    was_settled: bool = False
-    _since: float = 0.0
-    _job_possible_at: float = 0.0  # end of the last round in which a peer was unreachable, or knew of a primary
-    _job_possible: bool = False  # whether that is so in this round
+    has_found_primary: bool = False
+    _searching_since: float = 0.0
+    _job_may_run_at: float = 0.0  # end of the last round in which a peer was unreachable, or knew of a primary
+    _job_may_run: bool = False  # whether that is so in this round
     _queue: list[msg.Address] = field(default_factory=list)
     _tried: set[msg.Address] = field(default_factory=set)
-    _answered: bool = False
+    _must_defer: bool = False  # a node that takes precedence over this one has answered in this round
     _in_round: bool = False
     _retry_at: float = 0.0
     _retry_s: float = RETRY_MIN_S
-    _hint: msg.Address | None = None
+    _claimed_address: msg.Address | None = None
     _problems: dict[msg.Address, str] = field(default_factory=dict)
-    _silent: Counter[msg.Address] = field(default_factory=Counter)
+    _silence_counts: Counter[msg.Address] = field(default_factory=Counter)
 
     def __post_init__(self) -> None:
-        self._since = self._job_possible_at = self.now
+        self._searching_since = self.now
+        self._job_may_run_at = self.now
 
     def found_primary(self) -> None:
         self.searching = False
-        self.was_settled = True
+        self.has_found_primary = True
         self._queue = []
         self.dialling = None
         self._in_round = False
-        self._hint = None
+        self._claimed_address = None
         self._problems = {}
 
     def lost_primary(self, now: float) -> None:
         if not self.searching:
             self.searching = True
-            self._since = now
+            self._searching_since = now
             self._retry_at = now
             self._retry_s = RETRY_MIN_S
             self._in_round = False
 
     def resumed(self, now: float, duration_s: float) -> None:
         """This process was suspended for `duration_s`: that time doesn't count as searching."""
-        self._since = min(now, self._since + duration_s)
-        self._job_possible_at = now
+        self._searching_since = min(now, self._searching_since + duration_s)
+        self._job_may_run_at = now
 
     def claimed(self, now: float, address: msg.Address) -> None:
         """A node claims to be the primary at `address`: dial it next."""
-        self._hint = address
+        self._claimed_address = address
         self._retry_at = now
 
     def redirected(self, hint: msg.Address | None) -> None:
         """The dialled node is alive but not the primary; or it is, and can't admit this node yet."""
-        follows = hint is not None and not self._entries()  # a new node never takes over from an existing primary
-        self._answered = self._answered or follows or self.dialling in self._before()
-        self._job_possible = self._job_possible or hint is not None
+        # a new node never takes over from an existing primary
+        follows_hint = hint is not None and not self._roster_entries()
+        self._must_defer = self._must_defer or follows_hint or self.dialling in self._preceding_addresses()
+        self._job_may_run = self._job_may_run or hint is not None
         if self.dialling is not None:
             self._problems.pop(self.dialling, None)
         self.dialling = None
-        if hint is not None and hint != self.own and hint not in self._tried:
+        if hint is not None and hint != self.own_address and hint not in self._tried:
             self._queue.insert(0, hint)
 
     def failed(self, error: ElasWaveError | OSError) -> ElasWaveError | None:
@@ -118,12 +120,12 @@ class Failover:
         if address is None:
             return None
         self._problems[address] = str(error)
-        self._job_possible = self._job_possible or not isinstance(error, ConnectionError | ElasWaveError)
-        if isinstance(error, Silent):
-            self._silent[address] += 1
-        is_stranger = isinstance(error, ProtocolError) or self._silent[address] >= SILENT_MAX
-        if isinstance(error, RefusedError) or (is_stranger and not self.was_settled and not self.former_peers):
-            return explain(address, error)
+        self._job_may_run = self._job_may_run or not isinstance(error, ConnectionError | ElasWaveError)
+        if isinstance(error, SilentPeer):
+            self._silence_counts[address] += 1
+        is_stranger = isinstance(error, ProtocolError) or self._silence_counts[address] >= SILENT_MAX
+        if isinstance(error, RefusedError) or (is_stranger and not self.has_found_primary and not self.former_peers):
+            return explain_stranger(address, error)
         return None
 
     def tick(self, now: float) -> Action | None:
@@ -133,48 +135,56 @@ class Failover:
             if now < self._retry_at:
                 return None
             self._in_round = True
-            self._answered = False
+            self._must_defer = False
             self._tried = set()
-            self._job_possible = False
-            self._queue = [self._hint, *self._targets()] if self._hint is not None else self._targets()
-            self._hint = None
+            self._job_may_run = False
+            self._queue = self._targets()
+            if self._claimed_address is not None:
+                self._queue.insert(0, self._claimed_address)
+            self._claimed_address = None
         while self._queue:
             address = self._queue.pop(0)
-            if address not in self._tried and address != self.own:
+            if address not in self._tried and address != self.own_address:
                 self._tried.add(address)
                 self.dialling = address
                 return Dial(address)
         return self._end_round(now)
 
-    def _entries(self) -> tuple[msg.NodeEntry, ...]:
+    def _roster_entries(self) -> tuple[msg.NodeEntry, ...]:
         nodes = self.roster.nodes if self.roster is not None else ()
         return nodes if any(entry.node_id == self.node_id for entry in nodes) else ()
 
     def _targets(self) -> list[msg.Address]:
-        entries = self._entries()
+        entries = self._roster_entries()
         if not entries:
             return list(self.former_peers or self.seeds)
-        last = [e.address for e in entries if self._was_primary(e) and e.node_id not in self.gone]
-        return last + self._before()
+        lost_primary = [
+            entry.address for entry in entries if self._was_primary(entry) and entry.node_id not in self.gone
+        ]
+        return lost_primary + self._preceding_addresses()
 
     def _was_primary(self, entry: msg.NodeEntry) -> bool:
         return self.roster is not None and entry.node_id == self.roster.primary != self.node_id
 
-    def _before(self) -> list[msg.Address]:
+    def _preceding_addresses(self) -> list[msg.Address]:
         """Nodes that take precedence over this one, if alive; not the lost primary, whose address may be reused."""
-        entries = self._entries()
+        entries = self._roster_entries()
         if not entries:
             return list(self.seeds[: self.seed_index])
-        own = next(i for i, entry in enumerate(entries) if entry.node_id == self.node_id)
-        return [e.address for e in entries[:own] if e.node_id not in self.gone and not self._was_primary(e)]
+        own_position = next(i for i, entry in enumerate(entries) if entry.node_id == self.node_id)
+        return [
+            entry.address
+            for entry in entries[:own_position]
+            if entry.node_id not in self.gone and not self._was_primary(entry)
+        ]
 
     def _end_round(self, now: float) -> Action | None:
         self._in_round = False
-        waited_s = now - self._since
+        waited_s = now - self._searching_since
         if self._may_promote(waited_s):
             return Promote()
-        if self._job_possible:
-            self._job_possible_at = now
+        if self._job_may_run:
+            self._job_may_run_at = now
         if (error := self._reason_to_give_up(now)) is not None:
             return error
         self._retry_at = now + self._retry_s
@@ -183,17 +193,17 @@ class Failover:
 
     def _reason_to_give_up(self, now: float) -> ElasWaveError | None:
         failover_s = 3 * self.timeouts.takeover_s  # by then the nodes of a running job have a primary
-        if self._entries():
-            is_late = now - self._since >= failover_s
-            return Fenced(f"no primary answered within {failover_s:g} s{self._seen}") if is_late else None
-        if self.former_peers and now - self._job_possible_at >= failover_s:
+        if self._roster_entries():
+            is_late = now - self._searching_since >= failover_s
+            return Fenced(f"no primary answered within {failover_s:g} s{self._problem_list}") if is_late else None
+        if self.former_peers and now - self._job_may_run_at >= failover_s:
             return LaunchError(
                 "the job has ended while this node was cut off: its hosts can be reached again, and none runs it. "
                 "`elaswave report` tells whether it has finished; if not, start it again"
             )
-        if now - self._since < self._patience_s:
+        if now - self._searching_since < self._patience_s:
             return None
-        return LaunchError(f"{self._problem} after {self._patience_s:g} s{self._seen}; {self._remedy}")
+        return LaunchError(f"{self._problem} after {self._patience_s:g} s{self._problem_list}; {self._remedy}")
 
     @property
     def _patience_s(self) -> float:
@@ -206,7 +216,7 @@ class Failover:
         return f"no primary answered at {', '.join(f'{host}:{port}' for host, port in self.seeds)}"
 
     @property
-    def _seen(self) -> str:
+    def _problem_list(self) -> str:
         problems = [f"{host}:{port}: {text}" for (host, port), text in sorted(self._problems.items())]
         return f" ({'; '.join(problems[:PROBLEMS_SHOWN])})" if problems else ""
 
@@ -219,21 +229,21 @@ class Failover:
     @property
     def waits_for(self) -> str:
         """Why the search goes on, and the remedy, for the user."""
-        return f"{self._problem}{self._seen}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
+        return f"{self._problem}{self._problem_list}; trying for {self._patience_s:g} s. If this lasts, {self._remedy}"
 
     def _may_promote(self, waited_s: float) -> bool:
-        if self._answered:
+        if self._must_defer:
             return False
-        if self._entries():
+        if self._roster_entries():
             return True
         if self.seed_index is None or self.former_peers:
             return False
-        alone = len(self.seeds) == 1 and self.seeds[0][1] == 0
+        is_single_node_job = len(self.seeds) == 1 and self.seeds[0][1] == 0
         grace_s = self.timeouts.grace_s * (1 + SEED_PATIENCE * self.seed_index)
-        return alone or waited_s >= grace_s
+        return is_single_node_job or waited_s >= grace_s
 
 
-def explain(address: msg.Address, error: Exception) -> ElasWaveError:
+def explain_stranger(address: msg.Address, error: Exception) -> ElasWaveError:
     where = f"{address[0]}:{address[1]}"
     holder = next(iter(getattr(error, "__notes__", ())), "")  # the process that holds the port, if known
     if isinstance(error, RefusedError):
@@ -246,7 +256,7 @@ def explain(address: msg.Address, error: Exception) -> ElasWaveError:
             "separate job, use another port in --rdzv-endpoint; to join that one, start all nodes with the same "
             "--rdzv-id and the same ELASWAVE_SECRET or ELASWAVE_SECRET_FILE"
         )
-    if isinstance(error, Silent):
+    if isinstance(error, SilentPeer):
         return LaunchError(
             f"{where} is in use by {holder or 'a program'}, which accepts connections and does not answer. If that is "
             "a node of this job, it is stopped or hangs; otherwise use another port in --rdzv-endpoint"

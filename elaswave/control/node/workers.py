@@ -45,7 +45,7 @@ class Worker:
     rank: int = -1  # in the newest view that contains it; -1 before any
     replaces: str = ""  # worker id of the worker that it replaces, or empty
     fate: msg.Fate | None = None  # how it has ended, when that was planned
-    turned: msg.Turn | None = None  # why it was asked to stop, if it was
+    turned_away: msg.Turn | None = None  # why it was asked to stop, if it was
     suspected: bool = False  # another worker has reported that it doesn't respond
     sent_epoch: int = -1  # epoch of the last view sent to it
     kill_at: float | None = None  # when to kill it if it has not stopped by then
@@ -53,20 +53,20 @@ class Worker:
     killed_for: str = ""  # why it was killed although it lived
     # its last heartbeat, and when it last made progress or waited for others
     progress: msg.Pulse = field(default_factory=msg.Pulse)
-    moved_at: float = 0.0
+    progressed_at: float = 0.0
     awaited_at: float = float("-inf")  # when another worker last reported to be blocked by it
 
-    def overdue(self, now: float) -> bool:
+    def is_overdue(self, now: float) -> bool:
         """Whether it has made no progress for too long."""
-        return 0 < self.progress.patience_s <= now - self.moved_at
+        return 0 < self.progress.patience_s <= now - self.progressed_at
 
     @property
-    def over(self) -> bool:
+    def has_ended(self) -> bool:
         """It has been stopped or has finished: its end doesn't count as a loss."""
-        return self.turned is not None or self.fate is not None
+        return self.turned_away is not None or self.fate is not None
 
     def record(self) -> msg.WorkerRecord | None:
-        if self.join is None or self.spare or self.over:
+        if self.join is None or self.spare or self.has_ended:
             return None
         return msg.WorkerRecord(
             worker_id=self.worker_id,
@@ -79,7 +79,7 @@ class Worker:
 
 
 @dataclass(slots=True)
-class _Start:
+class _StartingProcess:
     """A process that has not connected yet."""
 
     pid: int
@@ -100,68 +100,74 @@ def already_connected(worker_id: str) -> str:
 
 @dataclass(slots=True)
 class NodeWorkers:
-    """The workers of one node; `actions` must be carried out in order; `changed`: the primary needs a new report."""
+    """The workers of one node; `actions` must be carried out in order."""
 
     expected_workers: int
     timeouts: Timeouts
     is_stopped: Callable[[int], bool]  # whether the process with this pid is in state T
     leaving: bool = False
     finished: bool = False
-    changed: bool = False
+    report_is_due: bool = False  # the primary needs a new report
     actions: list[WorkerAction] = field(default_factory=list)
     _workers: dict[str, Worker] = field(default_factory=dict)
-    _starts: dict[str, _Start] = field(default_factory=dict)
+    _starting: dict[str, _StartingProcess] = field(default_factory=dict)
+    # by worker id, how and why members have ended, until a view no longer contains them
     _fates: dict[str, msg.Fate] = field(default_factory=dict)
     _evidence: dict[str, str] = field(default_factory=dict)
+    # by local rank: the worker that held it last, and the spare that took it and that the launcher doesn't know yet
     _predecessors: dict[int, str] = field(default_factory=dict)
     _activated: dict[int, str] = field(default_factory=dict)
     _dead: dict[str, Worker] = field(default_factory=dict)
-    _told_coming: int = 0
-    _own_member: msg.WorkerRecord | None = None  # see `announce`
+    _reported_coming: int = 0
+    _node_as_member: msg.WorkerRecord | None = None  # see `announce`
 
     def announce(self, member: msg.WorkerRecord) -> None:
         """Let the node itself be the one member for all its processes, which don't join; again for a new address."""
-        known = self._own_member
-        is_in_a_view = known is not None and known.worker_id == member.worker_id and known.member
-        self._own_member = replace(member, member=is_in_a_view)
+        previous = self._node_as_member
+        is_in_a_view = previous is not None and previous.worker_id == member.worker_id and previous.member
+        self._node_as_member = replace(member, member=is_in_a_view)
         self.expected_workers = 1
-        self.changed = True
+        self.report_is_due = True
 
     def withdraw(self, fate: msg.Fate) -> None:
         """The member of `announce` ends as planned."""
-        if self._own_member is not None and self._own_member.member:
-            self._fates[self._own_member.worker_id] = fate
-        self._own_member = None
-        self.changed = True
+        if self._node_as_member is not None and self._node_as_member.member:
+            self._fates[self._node_as_member.worker_id] = fate
+        self._node_as_member = None
+        self.report_is_due = True
 
     def report(self) -> msg.Report:
-        records = [self._own_member, *(worker.record() for worker in self._workers.values())]
-        self._told_coming = self._coming
+        records = [self._node_as_member, *(worker.record() for worker in self._workers.values())]
+        self._reported_coming = self._coming
         return msg.Report(
             workers=tuple([record for record in records if record is not None]),
             fates=dict(self._fates),
             evidence=dict(self._evidence),
             expected_workers=0 if self.leaving else self.expected_workers,
-            coming=self._told_coming,
+            coming=self._reported_coming,
         )
 
     @property
     def _coming(self) -> int:
         if self.leaving or self.finished:
             return 0
-        unready = [w for w in self._workers.values() if w.join is None and not w.stands_by and not w.over]
-        return len(unready) + sum(not start.killed for start in self._starts.values())
+        unready = [
+            worker
+            for worker in self._workers.values()
+            if worker.join is None and not worker.stands_by and not worker.has_ended
+        ]
+        return len(unready) + sum(not start.killed for start in self._starting.values())
 
     @property
-    def left(self) -> bool:
+    def has_left(self) -> bool:
         """Whether all workers of this node have stopped, and the newest view contains none of them."""
-        return not self._fates and all(worker.over for worker in self._workers.values())
+        return not self._fates and all(worker.has_ended for worker in self._workers.values())
 
     def connected(self, now: float, hello: msg.WorkerHello, pid: int) -> str | None:
         if hello.worker_id in self._workers:
             return already_connected(hello.worker_id)
-        self._starts.pop(hello.worker_id, None)
-        taken = {worker.local_rank for worker in self._workers.values() if not worker.over}
+        self._starting.pop(hello.worker_id, None)
+        taken = {worker.local_rank for worker in self._workers.values() if not worker.has_ended}
         local_rank = lowest_free(taken) if hello.local_rank is None else hello.local_rank
         self._workers[hello.worker_id] = Worker(
             worker_id=hello.worker_id,
@@ -183,23 +189,23 @@ class NodeWorkers:
         match message:
             case msg.Pulse():
                 if message.waiting or message.points != worker.progress.points:
-                    worker.moved_at = now
+                    worker.progressed_at = now
                 worker.progress = message
             case msg.Join():
                 worker.join = message
-                self._get_ready(now, worker)
-                self.changed = True
+                self._on_ready(now, worker)
+                self.report_is_due = True
             case msg.Standby():
                 worker.stands_by = worker.spare
-                self._get_ready(now, worker)
+                self._on_ready(now, worker)
             case msg.Suspect():
                 self.actions.append(ToPrimary(message))
             case msg.Await():
                 self.actions.append(ToPrimary(replace(message, by=worker_id)))
             case msg.Depart():
-                self._planned_end(worker, message.fate)
+                self._record_planned_end(worker, message.fate)
                 if message.replace:
-                    self._use_spare(now, worker.local_rank)
+                    self._activate_spare(now, worker.local_rank)
             case msg.Failed():
                 worker.error = message.error[:EVIDENCE_MAX]
                 failed = replace(message, worker_id=worker_id)
@@ -209,7 +215,7 @@ class NodeWorkers:
             case _:
                 pass
 
-    def _get_ready(self, now: float, worker: Worker) -> None:
+    def _on_ready(self, now: float, worker: Worker) -> None:
         if self.finished or self.leaving:
             self._dismiss(now, worker)
         elif worker.spare:
@@ -217,14 +223,14 @@ class NodeWorkers:
             if worker.join is not None:
                 self._report_spares()
 
-    def _planned_end(self, worker: Worker, fate: msg.Fate) -> None:
+    def _record_planned_end(self, worker: Worker, fate: msg.Fate) -> None:
         """Record a planned end; the process may still run for a while."""
-        if worker.over:
+        if worker.has_ended:
             return
         worker.fate = fate
         self._fates[worker.worker_id] = fate
         self._predecessors[worker.local_rank] = worker.worker_id
-        self.changed = True
+        self.report_is_due = True
 
     def _dismiss(self, now: float, worker: Worker) -> None:
         reason = "the job has done its last step" if self.finished else "this node is leaving the job"
@@ -233,7 +239,7 @@ class NodeWorkers:
     def death_sign(self, now: float, worker_id: str, evidence: Evidence) -> None:
         worker = self._workers.get(worker_id)
         if worker is None:
-            self._starts.pop(worker_id, None)
+            self._starting.pop(worker_id, None)
             return
         self._on_death(now, worker, str(evidence), kill=evidence not in (Evidence.EXIT, Evidence.LAUNCHER))
 
@@ -243,7 +249,7 @@ class NodeWorkers:
             self.actions.append(Kill(worker.pid))
         if worker.spare:
             self._report_spares()
-        if worker.spare or worker.fate is not None or worker.turned not in (None, msg.Turn.FENCED):
+        if worker.spare or worker.fate is not None or worker.turned_away not in (None, msg.Turn.FENCED):
             return
         self._dead[worker.worker_id] = worker
         if len(self._dead) > DEAD_MAX:
@@ -253,14 +259,14 @@ class NodeWorkers:
         self.actions.append(
             Record(Death, worker_id=worker.worker_id, rank=worker.rank, pid=worker.pid, evidence=evidence)
         )
-        if worker.turned is None:
+        if worker.turned_away is None:
             self._fates[worker.worker_id] = msg.Fate.LOST
             self._evidence[worker.worker_id] = evidence
-        self.changed = True
+        self.report_is_due = True
         if worker.join is not None:
-            self._use_spare(now, worker.local_rank)
+            self._activate_spare(now, worker.local_rank)
 
-    def _use_spare(self, now: float, local_rank: int) -> None:
+    def _activate_spare(self, now: float, local_rank: int) -> None:
         spare = next(iter(self._idle_spares()), None)
         if self.leaving or self.finished or spare is None:
             return
@@ -273,28 +279,29 @@ class NodeWorkers:
             spare.connected_at = now
         self._activated[local_rank] = spare.worker_id
         self.actions.append(ToWorker(spare.worker_id, msg.Activate(local_rank=local_rank)))
-        told = {"pid": spare.pid, "worker_id": spare.worker_id, "local_rank": local_rank}
-        self.actions.append(Record(Spare, what="activated", **told))
+        self.actions.append(
+            Record(Spare, what="activated", pid=spare.pid, worker_id=spare.worker_id, local_rank=local_rank)
+        )
         self._report_spares()
-        self.changed = True
+        self.report_is_due = True
 
     def _idle_spares(self) -> list[Worker]:
         """Spares that could take over a rank; those that have joined, and can train at once, come first."""
-        spares = [worker for worker in self._workers.values() if worker.spare and not worker.over]
+        spares = [worker for worker in self._workers.values() if worker.spare and not worker.has_ended]
         return [worker for worker in spares if worker.join] + [worker for worker in spares if worker.stands_by]
 
     @property
-    def _ready(self) -> int:
+    def _num_ready_spares(self) -> int:
         return sum(worker.join is not None for worker in self._idle_spares())
 
     def _report_spares(self) -> None:
-        ready = self._ready
-        members = [worker for worker in self._workers.values() if worker.rank >= 0 and not worker.over]
+        ready = self._num_ready_spares
+        members = [worker for worker in self._workers.values() if worker.rank >= 0 and not worker.has_ended]
         self.actions += [ToWorker(member.worker_id, msg.Spares(ready=ready)) for member in members]
 
     def expect(self, now: float, worker_id: str, pid: int) -> None:
         if worker_id not in self._workers:
-            self._starts[worker_id] = _Start(pid, since=now, running_at=now)
+            self._starting[worker_id] = _StartingProcess(pid, since=now, running_at=now)
 
     def failed(self, failed: msg.Failed) -> None:
         """Report how a process ended; adds the step and view that the launcher doesn't know."""
@@ -317,11 +324,12 @@ class NodeWorkers:
     def spare_for(self, now: float, local_rank: int) -> tuple[int, str] | None:
         """The spare that replaced a worker, as (pid, worker id), once; call it after the worker's process has ended."""
         if local_rank not in self._activated:
-            holder = next((w for w in self._workers.values() if w.local_rank == local_rank and not w.spare), None)
+            active = (worker for worker in self._workers.values() if not worker.spare)
+            holder = next((worker for worker in active if worker.local_rank == local_rank), None)
             if holder is not None:
                 self.death_sign(now, holder.worker_id, Evidence.LAUNCHER)
             if local_rank not in self._activated:
-                self._use_spare(now, local_rank)
+                self._activate_spare(now, local_rank)
         worker = self._workers.get(self._activated.pop(local_rank, ""))
         return None if worker is None else (worker.pid, worker.worker_id)
 
@@ -333,20 +341,20 @@ class NodeWorkers:
         self.withdraw(msg.Fate.DEPARTED)
         for worker in list(self._workers.values()):
             if worker.rank >= 0 and worker.progress.stage == msg.RESTS:
-                self._planned_end(worker, msg.Fate.DEPARTED)
-            elif worker.rank >= 0 and not worker.over:
+                self._record_planned_end(worker, msg.Fate.DEPARTED)
+            elif worker.rank >= 0 and not worker.has_ended:
                 self.actions.append(ToWorker(worker.worker_id, msg.LeaveSoon(is_interrupt=is_interrupt)))
             else:
                 self._dismiss(now, worker)
 
     def kill_rest(self) -> None:
-        self.actions += [Kill(worker.pid) for worker in self._workers.values() if not worker.over]
+        self.actions += [Kill(worker.pid) for worker in self._workers.values() if not worker.has_ended]
 
     def view_arrived(self, now: float, view: View, delta: msg.NewView | None) -> None:
         for worker in list(self._workers.values()):
             rank = view.rank_of(worker.worker_id)
             if rank is not None:
-                if worker.rank < 0 and (ready := self._ready):
+                if worker.rank < 0 and (ready := self._num_ready_spares):
                     self.actions.append(ToWorker(worker.worker_id, msg.Spares(ready=ready)))
                 worker.rank = rank
                 self.actions.append(ToWorker(worker.worker_id, msg.news_for(worker.sent_epoch, view, delta)))
@@ -355,10 +363,10 @@ class NodeWorkers:
                 reason = f"view {view.epoch} does not contain it: {view.reason}"
                 self.turn_away(now, msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=worker.worker_id))
         members = set(view.worker_ids())
-        if self._own_member is not None and self._own_member.worker_id in members and not self._own_member.member:
-            self._own_member = replace(self._own_member, member=True)
-        self._fates = {w: fate for w, fate in self._fates.items() if w in members}
-        self._evidence = {w: text for w, text in self._evidence.items() if w in members}
+        if self._node_as_member is not None and self._node_as_member.worker_id in members:
+            self._node_as_member = replace(self._node_as_member, member=True)
+        self._fates = {worker_id: fate for worker_id, fate in self._fates.items() if worker_id in members}
+        self._evidence = {worker_id: text for worker_id, text in self._evidence.items() if worker_id in members}
         if view.finished and not self.finished:
             self.finished = True
             for worker in list(self._workers.values()):
@@ -368,9 +376,9 @@ class NodeWorkers:
     def turn_away(self, now: float, turned: msg.Turned) -> None:
         """Ask a worker, or every worker, to stop for good; one that is fenced is killed if it doesn't."""
         for worker in list(self._workers.values()):
-            if turned.worker_id in ("", worker.worker_id) and not worker.over:
-                worker.turned = turned.turn
-                self.changed = True
+            if turned.worker_id in ("", worker.worker_id) and not worker.has_ended:
+                worker.turned_away = turned.turn
+                self.report_is_due = True
                 worker.kill_at = now + FENCE_GRACE_S if turned.turn is msg.Turn.FENCED else None
                 self.actions.append(ToWorker(worker.worker_id, turned))
 
@@ -385,44 +393,45 @@ class NodeWorkers:
 
     def evict(self, now: float, worker_id: str, reason: str) -> None:
         worker = self._workers.get(worker_id)
-        if worker is not None and not worker.over:
+        if worker is not None and not worker.has_ended:
             self._declare_dead(now, worker, reason)
 
     def resumed(self, now: float) -> None:
         for worker in self._workers.values():
-            worker.heard_at = worker.moved_at = now
-        for start in self._starts.values():
+            worker.heard_at = now
+            worker.progressed_at = now
+        for start in self._starting.values():
             start.running_at = now
 
     def tick(self, now: float) -> None:
         for worker in list(self._workers.values()):
-            self._check(now, worker)
-        for worker_id, start in self._starts.items():
+            self._check_worker(now, worker)
+        for worker_id, start in self._starting.items():
             self._check_start(now, worker_id, start)
-        self.changed |= self._coming != self._told_coming
+        self.report_is_due |= self._coming != self._reported_coming
 
-    def _check_start(self, now: float, worker_id: str, start: _Start) -> None:
+    def _check_start(self, now: float, worker_id: str, start: _StartingProcess) -> None:
         """A process that starts may import for minutes without heartbeats, but not stay stopped or take too long."""
         if not self.is_stopped(start.pid):
             start.running_at = now
-        late = now - start.since >= self.timeouts.start_timeout_s
-        if not start.killed and (late or now - start.running_at >= self.timeouts.suspicion_s):
+        is_late = now - start.since >= self.timeouts.start_timeout_s
+        if not start.killed and (is_late or now - start.running_at >= self.timeouts.suspicion_s):
             start.killed = True
-            why = str(Evidence.NEVER_JOINED if late else Evidence.STOPPED)
+            why = str(Evidence.NEVER_JOINED if is_late else Evidence.STOPPED)
             self.actions += [Kill(start.pid), Record(Death, worker_id=worker_id, rank=-1, pid=start.pid, evidence=why)]
 
-    def _check(self, now: float, worker: Worker) -> None:
-        if worker.over:
+    def _check_worker(self, now: float, worker: Worker) -> None:
+        if worker.has_ended:
             if worker.kill_at is not None and now >= worker.kill_at:
                 worker.kill_at = None
                 self.actions.append(Kill(worker.pid))
             return
         joined = worker.join is not None or worker.stands_by
-        still_s = now - worker.moved_at
+        still_s = now - worker.progressed_at
         silent = not joined or now - worker.heard_at >= 2 * self.timeouts.heartbeat_s
-        if not silent and not worker.overdue(now):
+        if not silent and not worker.is_overdue(now):
             return
-        found = examine_worker(
+        verdict = examine_worker(
             self.timeouts,
             stopped=silent and self.is_stopped(worker.pid),
             joined=joined,
@@ -432,12 +441,12 @@ class NodeWorkers:
             awaited=now - worker.awaited_at < AWAITED_S,
             still_s=still_s,
             patience_s=worker.progress.patience_s,
-            others_overdue=sum(other.overdue(now) for other in self._workers.values() if other is not worker),
+            others_overdue=sum(other.is_overdue(now) for other in self._workers.values() if other is not worker),
         )
-        if found is None:
+        if verdict is None:
             return
-        evidence = str(found)
-        if found is Evidence.HUNG:
+        evidence = str(verdict)
+        if verdict is Evidence.HUNG:
             point = f"{worker.progress.stage} of step {worker.progress.step + 1}"
             evidence += f" ({still_s:.3g} s since {point} began; elasticity.hang_s is the least limit)"
         self._declare_dead(now, worker, evidence)

@@ -11,84 +11,86 @@ from elaswave.base.topology import View
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary import membership
 from elaswave.control.primary.admission import Admission
-from elaswave.control.primary.failures import Complaints, Failures, Quarantine, Waits
+from elaswave.control.primary.failures import Complaints, Failures, Quarantine, WaitGraph
 from elaswave.control.primary.membership import Action, Policy, Send, State
-from elaswave.control.primary.roll import Roll, Tenure, nodes_of
+from elaswave.control.primary.roster import NodeRegistry, ReplicatedState, nodes_of
 from elaswave.control.protocol import messages as msg
 
 
 @dataclass(slots=True)
-class Dues:
+class Timers:
     """When a primary stops waiting; None where it doesn't wait."""
 
     timeouts: Timeouts
-    short_since: float | None  # since when the job has had too few workers to run
-    listen_until: float | None = None  # for the known nodes to reconnect after a failover
+    lacks_workers_since: float | None  # since when the job has had too few workers to run
+    takeover_until: float | None = None  # for the known nodes to reconnect after a failover
     # for further changes to share a view with a loss, or with any other change
-    loss: float | None = None
-    join: float | None = None
-    busy_s: float = 0.0  # for how long since then all processes that it needs have lived, and were only not ready yet
-    _looked_at: float = 0.0
+    loss_due: float | None = None
+    join_due: float | None = None
+    starting_s: float = 0.0  # the part of that lack during which all needed processes lived, and were only not ready
+    _checked_at: float = 0.0
 
-    def took_over(self, now: float, view: View) -> None:
-        self.listen_until = now + self.timeouts.takeover_s
-        self._short_from(now if view.paused else None)
+    def start_takeover(self, now: float, view: View) -> None:
+        self.takeover_until = now + self.timeouts.takeover_s
+        self._set_lacking_since(now if view.paused else None)
 
-    def _short_from(self, since: float | None) -> None:
-        if since is None or self.short_since is None:
-            self.busy_s = 0.0
-        self.short_since = since
+    def _set_lacking_since(self, since: float | None) -> None:
+        if since is None or self.lacks_workers_since is None:
+            self.starting_s = 0.0
+        self.lacks_workers_since = since
 
     def resumed(self, now: float) -> None:
-        if self.listen_until is not None:
-            self.listen_until = now + self.timeouts.takeover_s
+        if self.takeover_until is not None:
+            self.takeover_until = now + self.timeouts.takeover_s
 
-    def listening(self, now: float, *, awaited: bool) -> bool:
+    def is_taking_over(self, now: float, *, awaited: bool) -> bool:
         """Whether to wait for nodes; ends once all have reconnected or are known to be dead (`awaited` is False)."""
-        if self.listen_until is not None and (not awaited or now >= self.listen_until):
-            self.listen_until = None
-        return self.listen_until is not None
+        if self.takeover_until is not None and (not awaited or now >= self.takeover_until):
+            self.takeover_until = None
+        return self.takeover_until is not None
 
-    def with_due_times(self, now: float, state: State, *, doubtful: bool) -> State:
-        """The state with the earliest times of the next view; `doubtful`: more nodes may turn out to be unreachable."""
-        found = membership.changes(state)
-        if not found.lost:
-            self.loss = None
-        elif found.count(membership.Status.UNKNOWN) and doubtful:
-            self.loss = now + self.timeouts.heartbeat_s / 2
-        elif self.loss is None:
-            self.loss = now + self.timeouts.loss_coalesce_s
-        if not found.any:
-            self.join = None
-        elif self.join is None:
-            self.join = now + self.timeouts.join_coalesce_s
-        return replace(state, loss_due=self.loss or 0.0, join_due=self.join or 0.0)
+    def with_due_times(self, now: float, state: State, *, may_lose_more_nodes: bool) -> State:
+        """The state with the earliest times of the next view; a cut is judged once it is clear who is cut off."""
+        changes = membership.changes_in(state)
+        if not changes.lost:
+            self.loss_due = None
+        elif changes.count(membership.Status.UNKNOWN) and may_lose_more_nodes:
+            self.loss_due = now + self.timeouts.heartbeat_s / 2
+        elif self.loss_due is None:
+            self.loss_due = now + self.timeouts.loss_coalesce_s
+        if not changes.any:
+            self.join_due = None
+        elif self.join_due is None:
+            self.join_due = now + self.timeouts.join_coalesce_s
+        return replace(state, loss_due=self.loss_due or 0.0, join_due=self.join_due or 0.0)
 
     def published(self, now: float, view: View) -> None:
-        self.loss = self.join = None
-        self._short_from((self.short_since or now) if view.paused else None)
+        self.loss_due = None
+        self.join_due = None
+        self._set_lacking_since((self.lacks_workers_since or now) if view.paused else None)
 
-    def exceeded(self, now: float, state: State) -> str | None:
+    def exceeded_limit(self, now: float, state: State) -> str | None:
         """The setting whose limit the wait for workers exceeds; missing processes and slow ones have one each."""
-        if self.short_since is None:
+        if self.lacks_workers_since is None:
             return None
-        since = max(self.short_since, self._looked_at)
-        self._looked_at = now
+        since = max(self.lacks_workers_since, self._checked_at)
+        self._checked_at = now
         if not membership.lacks_processes(state):
-            self.busy_s += now - since
-        if self.busy_s >= self.timeouts.start_timeout_s:
+            self.starting_s += now - since
+        if self.starting_s >= self.timeouts.start_timeout_s:
             return "start_timeout_s"
-        lacked_s = now - self.short_since - self.busy_s
+        lacked_s = now - self.lacks_workers_since - self.starting_s
         return "wait_for_workers_s" if lacked_s >= self.timeouts.wait_for_workers_s else None
 
     @property
-    def next(self) -> float | None:
-        if self.listen_until is not None:
-            return self.listen_until
-        return self.join if self.loss is None else self.loss
+    def next_deadline(self) -> float | None:
+        if self.takeover_until is not None:
+            return self.takeover_until
+        return self.join_due if self.loss_due is None else self.loss_due
 
     def __bool__(self) -> bool:
-        return any(due is not None for due in (self.listen_until, self.loss, self.join, self.short_since))
+        times = (self.takeover_until, self.loss_due, self.join_due, self.lacks_workers_since)
+        return any(time is not None for time in times)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -104,211 +106,218 @@ class Coordinator:
     view: InitVar[View | None]
     roster: InitVar[msg.Roster | None]
     started: str = ""  # UTC start time of the job, sent to every node
-    tenure: Tenure = field(init=False)  # the state that the next primary will take over
+    replicated: ReplicatedState = field(init=False)  # the state that the next primary will take over
     waits_for: str = ""  # what the job lacks to begin; empty once it has begun
-    _roll: Roll = field(init=False)
-    _dues: Dues = field(init=False)
+    _registry: NodeRegistry = field(init=False)
+    _timers: Timers = field(init=False)
     _quarantine: Quarantine = field(init=False)
     _complaints: Complaints = field(init=False)
     _admission: Admission = field(init=False)
-    _waits: Waits = field(default_factory=Waits)
+    _wait_graph: WaitGraph = field(default_factory=WaitGraph)
     _failures: Failures = field(default_factory=Failures)
     ended: bool = False
 
     def __post_init__(self, now: float, lineage: str, view: View | None, roster: msg.Roster | None) -> None:
-        self.tenure = Tenure(msg.Roster(lineage=lineage, terms=self.policy.terms))
+        self.replicated = ReplicatedState(msg.Roster(lineage=lineage, terms=self.policy.terms))
         self._admission = Admission(self.policy.min_nodes)
-        self._roll = Roll(own_id=self.node_id, timeouts=self.timeouts)
-        self._dues = Dues(self.timeouts, short_since=now)
+        self._registry = NodeRegistry(primary_id=self.node_id, timeouts=self.timeouts)
+        self._timers = Timers(self.timeouts, lacks_workers_since=now)
         self._quarantine = Quarantine(young_s=self.timeouts.young_s)
-        self._complaints = Complaints(own_id=self.node_id, timeouts=self.timeouts)
+        self._complaints = Complaints(primary_id=self.node_id, timeouts=self.timeouts)
         if roster is not None:
             self._follow(now, roster)
         if view is not None:
             self._start_from(now, view)
 
     def _follow(self, now: float, roster: msg.Roster) -> None:
-        self.tenure.follow(roster)
+        self.replicated.follow(roster)
         for entry in roster.nodes:
-            self._roll.await_node(now, entry)
+            self._registry.await_node(now, entry)
 
     def _start_from(self, now: float, view: View) -> None:
-        own = self._roll.nodes.get(self.node_id)
-        if self.tenure.start_from(view, 0 if own is None else own.entry.index):
-            self._dues.took_over(now, view)
+        own_node = self._registry.nodes.get(self.node_id)
+        if self.replicated.start_from(view, 0 if own_node is None else own_node.entry.index):
+            self._timers.start_takeover(now, view)
             for member in view.members:
-                self._roll.await_member(now, member)
+                self._registry.await_member(now, member)
 
     def next_deadline(self) -> float | None:
-        """When the next view is due, if one is; leases are checked at every Tick."""
-        return self._dues.next
+        """When the next view is due, if one is; leases are checked at every tick."""
+        return self._timers.next_deadline
 
     def claim(self, address: msg.Address) -> msg.Claim:
-        view = self.tenure.view
-        lineage, epoch = (self.tenure.kept.lineage, view.epoch) if view else ("", 0)
-        return msg.Claim(node_id=self.node_id, address=address, lineage=lineage, epoch=epoch)
+        view = self.replicated.view
+        if view is None:
+            return msg.Claim(node_id=self.node_id, address=address, lineage="", epoch=0)
+        lineage = self.replicated.roster.lineage
+        return msg.Claim(node_id=self.node_id, address=address, lineage=lineage, epoch=view.epoch)
 
-    def claims(self, seeds: Sequence[msg.Address], own: msg.Address) -> list[tuple[msg.Address, msg.Claim]]:
-        known = {own, *(node.entry.address for node in self._roll.nodes.values())}
-        return [(seed, self.claim(own)) for seed in seeds if seed not in known]
+    def seed_claims(
+        self, seeds: Sequence[msg.Address], own_address: msg.Address
+    ) -> list[tuple[msg.Address, msg.Claim]]:
+        node_addresses = {own_address, *(node.entry.address for node in self._registry.nodes.values())}
+        return [(seed, self.claim(own_address)) for seed in seeds if seed not in node_addresses]
 
     # -- events; each returns the actions to carry out ---------------------------------------------------------
 
     def connected(self, now: float, hello: msg.NodeHello, host: str) -> list[Action]:
         """A node has connected or reconnected, from the address `host`."""
-        tenure = self.tenure
-        if (answer := self._admission.answer(now, hello, tenure, self._roll)) is not None:
-            return self._settled(now, [Send(hello.node.node_id, answer), membership.Drop(hello.node.node_id)])
-        if hello.roster is not None and tenure.view is None:
+        replicated = self.replicated
+        if (answer := self._admission.answer(now, hello, replicated, self._registry)) is not None:
+            return self._with_decisions(now, [Send(hello.node.node_id, answer), membership.Drop(hello.node.node_id)])
+        if hello.roster is not None and replicated.view is None:
             self._follow(now, hello.roster)
         if hello.view is not None:
-            if hello.roster is not None and tenure.view is not None and hello.view.epoch > tenure.view.epoch:
-                tenure.kept = replace(tenure.kept, electorate=hello.roster.electorate)
+            if hello.roster is not None and replicated.view is not None and hello.view.epoch > replicated.view.epoch:
+                replicated.roster = replace(replicated.roster, electorate=hello.roster.electorate)
             self._start_from(now, hello.view)
-        entry = self._roll.register(now, hello, host)
+        entry = self._registry.register(now, hello, host)
         welcome = msg.NodeWelcome(index=entry.index, started=self.started)
-        return self._settled(now, [Send(entry.node_id, welcome), *self._roll.greet(entry.node_id, tenure.view)])
+        greeting = self._registry.greet(entry.node_id, replicated.view)
+        return self._with_decisions(now, [Send(entry.node_id, welcome), *greeting])
 
-    def said(self, now: float, node_id: str, message: msg.Message) -> list[Action]:
-        node = self._roll.heard(now, node_id)
-        view = self.tenure.view
-        out = list[Action]()
+    def on_message(self, now: float, node_id: str, message: msg.Message) -> list[Action]:
+        node = self._registry.record_message(now, node_id)
+        view = self.replicated.view
+        actions = list[Action]()
         if node is None:
-            return out
+            return actions
         match message:
             case msg.Pulse(epoch=epoch):
-                self._roll.saw(node_id, epoch)
-                if not self.tenure.kept.electorate:
-                    return out
+                self._registry.record_seen_epoch(node_id, epoch)
+                if not self.replicated.roster.electorate:
+                    return actions
             case msg.Report():
                 node.report = message
             case msg.StopJob():
-                out += [Send(other_id, message) for other_id, _ in self._roll.connected()]
+                actions += [Send(other_id, message) for other_id, _ in self._registry.connected()]
             case msg.Resend():
                 node.sent_epoch = -1
             case msg.Suspect(worker_id=worker_id) if view is not None:
                 if not view.finished:
                     self._complaints.add(now, view, worker_id)
-                self._forward(view, message, out)
+                self._forward(view, message, actions)
             case msg.Await() if view is not None:
-                self._forward(view, message, out)
-                self._look_for_deadlock(now, view, message, out)
+                self._forward(view, message, actions)
+                self._look_for_deadlock(now, view, message, actions)
             case msg.Failed():
-                expected = sum(node.report.expected_workers for _, node in self._roll.connected())
+                expected = sum(node.report.expected_workers for _, node in self._registry.connected())
                 if (reason := self._failures.add(view, message, expected)) is not None:
-                    self._end(msg.Turn.ENDED, reason, out)
+                    self._end(msg.Turn.ENDED, reason, actions)
             case _:
                 pass
-        return self._settled(now, out)
+        return self._with_decisions(now, actions)
 
     def disconnected(self, now: float, node_id: str) -> list[Action]:
-        self._roll.disconnected(now, node_id)
-        return self._settled(now, [])
+        self._registry.disconnected(now, node_id)
+        return self._with_decisions(now, [])
 
     def gone(self, now: float, node_id: str) -> list[Action]:
         """A node has signed off, or its process has ended: its workers are dead."""
-        self._roll.gone(node_id)
-        return self._settled(now, [])
+        self._registry.gone(node_id)
+        return self._with_decisions(now, [])
 
     def resumed(self, now: float) -> list[Action]:
         """This process was suspended for a while, so the silence of others doesn't mean that they are dead."""
-        self._roll.resumed(now)
-        self._dues.resumed(now)
-        return self._settled(now, [])
+        self._registry.resumed(now)
+        self._timers.resumed(now)
+        return self._with_decisions(now, [])
 
     def tick(self, now: float) -> list[Action]:
-        waits = self._roll.changed(now) or self._dues or self._quarantine.waiting or self._complaints
-        return self._settled(now, []) if waits else []
+        has_work = self._registry.standings_changed(now) or self._timers or self._quarantine.waiting or self._complaints
+        return self._with_decisions(now, []) if has_work else []
 
-    def _settled(self, now: float, out: list[Action]) -> list[Action]:
+    def _with_decisions(self, now: float, actions: list[Action]) -> list[Action]:
         if not self.ended:
-            self._settle(now, out)
-        return out
+            self._decide(now, actions)
+        return actions
 
-    def _forward(self, view: View, message: msg.Suspect | msg.Await, out: list[Action]) -> None:
+    def _forward(self, view: View, message: msg.Suspect | msg.Await, actions: list[Action]) -> None:
         member = view.member(message.worker_id)
-        node = self._roll.nodes.get(member.node_id) if member else None
+        node = self._registry.nodes.get(member.node_id) if member else None
         if node is not None and node.connected:
-            out.append(Send(node.entry.node_id, message))
+            actions.append(Send(node.entry.node_id, message))
 
-    def _look_for_deadlock(self, now: float, view: View, message: msg.Await, out: list[Action]) -> None:
+    def _look_for_deadlock(self, now: float, view: View, message: msg.Await, actions: list[Action]) -> None:
         if view.member(message.by) is None or view.member(message.worker_id) is None:
             return
-        self._waits.report(now, message)
-        found = self._waits.deadlock(now, view)
-        if found is not None:
-            victim, reason = found
+        self._wait_graph.report(now, message)
+        deadlock = self._wait_graph.deadlock(now, view)
+        if deadlock is not None:
+            victim, reason = deadlock
             turned = msg.Turned(turn=msg.Turn.FENCED, reason=reason, worker_id=victim.worker_id)
-            out.append(Send(victim.node_id, turned))
-            self._waits.forget()
+            actions.append(Send(victim.node_id, turned))
+            self._wait_graph.forget()
 
-    def _settle(self, now: float, out: list[Action]) -> None:
-        self._roll.look(now)
-        if self._dues.listening(now, awaited=self._roll.awaited()):
+    def _decide(self, now: float, actions: list[Action]) -> None:
+        self._registry.update_standings(now)
+        if self._timers.is_taking_over(now, awaited=self._registry.awaits_nodes()):
             return
-        out += self._admission.check(self._roll, formed=self.tenure.view is not None)
-        state = self._judged(now, out)
-        view, reason = membership.view_compute(now, state)
-        if view is not None and not self._publish(now, state, view, out):
+        actions += self._admission.refuse_incompatible(self._registry, formed=self.replicated.view is not None)
+        state = self._current_state(now, actions)
+        view, reason = membership.next_view(now, state)
+        if view is not None and not self._publish(now, state, view, actions):
             return
-        newest = self.tenure.view
+        newest = self.replicated.view
         self.waits_for = reason if newest is None else ""
-        if (limit := self._dues.exceeded(now, state)) is not None:
-            self._give_up(reason, limit, out)
-        out += [
-            membership.Drop(node_id) for node_id in self._roll.forget(nodes_of(newest))
-        ]  # they may rejoin as new nodes
+        if (limit := self._timers.exceeded_limit(now, state)) is not None:
+            self._give_up(reason, limit, actions)
+        dead_but_connected = self._registry.forget_dead(nodes_of(newest))
+        actions += [membership.Drop(node_id) for node_id in dead_but_connected]  # they may rejoin as new nodes
         if newest is not None:
-            out += self._roll.hand_out(self._roster(), newest)
-            out += self._roll.catch_up(newest)
-            out += self._admission.turn_away(newest, self._roll.workers(of_connected=True))
+            actions += self._registry.distribute_roster(self._roster(), newest)
+            actions += self._registry.catch_up(newest)
+            actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
-    def _judged(self, now: float, out: list[Action]) -> State:
-        if self.tenure.view is not None:
-            self.tenure.confirm(self._roll.informed(self.tenure.view.epoch))
-        state = self.tenure.state(self._roll.states(self._admission.refused), self.policy)
-        state, rests = self._quarantine.with_waiting(now, self._complaints.with_unreachable(now, state))
-        out += rests
-        return self._dues.with_due_times(now, state, doubtful=self._roll.doubtful(now))
+    def _current_state(self, now: float, actions: list[Action]) -> State:
+        if self.replicated.view is not None:
+            self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
+        state = self.replicated.state(self._registry.states(self._admission.refused), self.policy)
+        state = self._complaints.with_unreachable(now, state)
+        state, quarantine_events = self._quarantine.with_waiting(now, state)
+        actions += quarantine_events
+        return self._timers.with_due_times(now, state, may_lose_more_nodes=self._registry.may_lose_more_nodes(now))
 
-    def _publish(self, now: float, state: State, view: View, out: list[Action]) -> bool:
+    def _publish(self, now: float, state: State, view: View, actions: list[Action]) -> bool:
         old = state.view
-        tenure = self.tenure
+        replicated = self.replicated
         took_witness = False
         if old is None:
-            self.witness(f"{tenure.kept.lineage}-0")  # shows after a partition whether both sides see the same storage
+            # shows after a partition whether both sides see the same storage
+            self.witness(f"{replicated.roster.lineage}-0")
         else:
-            witness = f"{tenure.kept.lineage}-{tenure.kept.claims + 1}"
-            refusal, took_witness = membership.decide_split(membership.changes(state), lambda: self.witness(witness))
+            witness = f"{replicated.roster.lineage}-{replicated.roster.claims + 1}"
+            refusal, took_witness = membership.decide_split(membership.changes_in(state), lambda: self.witness(witness))
             if refusal:
-                self._end(msg.Turn.FENCED, refusal, out)  # this side, as the other one may continue
+                self._end(msg.Turn.FENCED, refusal, actions)  # this side, as the other one may continue
                 return False
-        tenure.advance(state, view, took_witness=took_witness)
+        replicated.record_view(state, view, took_witness=took_witness)
         self._complaints.published(now, state)
         self._quarantine.published(now, state, view)
-        self._dues.published(now, view)
-        self._waits.forget()
+        self._timers.published(now, view)
+        self._wait_graph.forget()
         self._failures.published(view)
-        out.append(membership.Published(view, 0 if old is None else old.epoch))  # recorded before any node acts on it
-        out += self._roll.hand_out(self._roster(), view)
-        out += self._roll.catch_up(view, old)
-        self._roll.saw(self.node_id, view.epoch)
+        follows = 0 if old is None else old.epoch
+        actions.append(membership.Published(view, follows))  # recorded before any node acts on it
+        actions += self._registry.distribute_roster(self._roster(), view)
+        actions += self._registry.catch_up(view, old)
+        self._registry.record_seen_epoch(self.node_id, view.epoch)
         return True
 
     def _roster(self) -> msg.Roster:
-        return self.tenure.roster(self.node_id, self._roll.entries())
+        return self.replicated.roster_with(self.node_id, self._registry.entries())
 
-    def _give_up(self, reason: str, limit: str, out: list[Action]) -> None:
-        view = self.tenure.view
+    def _give_up(self, reason: str, limit: str, actions: list[Action]) -> None:
+        view = self.replicated.view
         refused = len(self._admission.refused)
         if view is not None:
             reason = f"{len(view.members)} workers are left, and it needs {self.policy.min_workers}"
         if refused:
             reason += f"; {refused} were refused"
         waited = f"the job has waited {getattr(self.timeouts, limit):g} s for workers"
-        self._end(msg.Turn.ENDED, f"{waited}: {reason}; to let it wait for longer, set elasticity.{limit}", out)
+        self._end(msg.Turn.ENDED, f"{waited}: {reason}; to let it wait for longer, set elasticity.{limit}", actions)
 
-    def _end(self, turn: msg.Turn, reason: str, out: list[Action]) -> None:
+    def _end(self, turn: msg.Turn, reason: str, actions: list[Action]) -> None:
         """Turn all nodes away, also this one."""
         self.ended = True
-        out += [Send(node_id, msg.Turned(turn=turn, reason=reason)) for node_id, _ in self._roll.live()]
+        actions += [Send(node_id, msg.Turned(turn=turn, reason=reason)) for node_id, _ in self._registry.live()]

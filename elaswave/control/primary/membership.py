@@ -15,6 +15,7 @@ from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms
 from elaswave.run.events import Described
 
 P = ParamSpec("P")
+REASONS_SHOWN = 8  # of the changes in one view
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -52,6 +53,9 @@ class Status(StrEnum):
     UNKNOWN = "unknown"
 
 
+_PLANNED_ENDS = (Status.DEPARTED, Status.FINISHED)
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Changes:
     statuses: Mapping[str, Status]  # of its members, by worker id
@@ -72,54 +76,55 @@ class Changes:
         )
 
     def count(self, status: Status) -> int:
-        return sum(s is status for s in self.statuses.values())
+        return sum(actual is status for actual in self.statuses.values())
 
 
-def changes(state: State) -> Changes:
+def changes_in(state: State) -> Changes:
     view = state.view
     if view is None:
         return Changes(statuses={}, joiners=())
     statuses = {member.worker_id: status_of(member, state) for member in view.members}
-    finished = view.finished or Status.FINISHED in statuses.values()
-    joiners = (
-        ()
-        if finished
-        else tuple(
-            (node, worker)
-            for node, worker in _ready(state)
-            if not (worker.member or worker.worker_id in statuses or worker.worker_id in state.waiting)
-        )
+    electors = {worker_id: statuses.get(worker_id, Status.UNKNOWN) for worker_id in state.electorate}
+    if view.finished or Status.FINISHED in statuses.values():
+        return Changes(statuses=statuses, joiners=(), electors=electors)
+    joiners = tuple(
+        (node, worker)
+        for node, worker in _ready_workers(state)
+        if not (worker.member or worker.worker_id in statuses or worker.worker_id in state.waiting)
     )
-    electors = {worker: statuses.get(worker, Status.UNKNOWN) for worker in state.electorate}
-    unreachable = frozenset(
-        worker for worker in state.unreachable if statuses.get(worker) is Status.ALIVE and not finished
-    )
-    addresses = {} if finished else _new_addresses(view, state)
+    unreachable = frozenset(worker_id for worker_id in state.unreachable if statuses.get(worker_id) is Status.ALIVE)
+    addresses = _new_addresses(view, state)
     return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable, addresses=addresses)
 
 
 def _new_addresses(view: View, state: State) -> dict[str, Mapping[str, object]]:
     """A worker's never changes; a node that is a member itself tells the others its state by it."""
     known = {member.worker_id: member.address for member in view.members}
-    reported = {worker.worker_id: worker.join.address for node in _live(state) for worker in node.report.workers}
+    reported = {worker.worker_id: worker.join.address for node in _live_nodes(state) for worker in node.report.workers}
     return {worker_id: address for worker_id, address in reported.items() if known.get(worker_id, address) != address}
 
 
-def _live(state: State) -> list[NodeState]:
+def _live_nodes(state: State) -> list[NodeState]:
     """Nodes that are alive, in the order that determines the first ranks."""
-    return sorted((n for n in state.nodes.values() if n.standing is Standing.LIVE), key=lambda n: n.entry.index)
+    live = [node for node in state.nodes.values() if node.standing is Standing.LIVE]
+    return sorted(live, key=lambda node: node.entry.index)
 
 
-def _ready(state: State) -> list[tuple[NodeState, WorkerRecord]]:
-    return [(node, w) for node in _live(state) for w in sorted(node.report.workers, key=lambda w: w.local_rank)]
+def _ready_workers(state: State) -> list[tuple[NodeState, WorkerRecord]]:
+    return [
+        (node, worker)
+        for node in _live_nodes(state)
+        for worker in sorted(node.report.workers, key=lambda worker: worker.local_rank)
+    ]
 
 
 def lacks_processes(state: State) -> bool:
     """Whether a job that has too few workers waits for processes that don't exist, not just for some to get ready."""
-    reports = [node.report for node in _live(state) if node.report.expected_workers]
+    reports = [node.report for node in _live_nodes(state) if node.report.expected_workers]
     if state.view is not None:
         return len(state.view.members) + sum(report.coming for report in reports) < state.min_workers
-    return len(reports) < state.min_nodes or any(len(r.workers) + r.coming < r.expected_workers for r in reports)
+    is_incomplete = any(len(report.workers) + report.coming < report.expected_workers for report in reports)
+    return len(reports) < state.min_nodes or is_incomplete
 
 
 def status_of(member: Member, state: State) -> Status:
@@ -139,8 +144,8 @@ def status_of(member: Member, state: State) -> Status:
         case Standing.PENDING:
             return Status.ALIVE
         case Standing.LIVE:
-            there = any(worker.worker_id == member.worker_id for worker in node.report.workers)
-            return Status.ALIVE if there else Status.LOST
+            is_reported = any(worker.worker_id == member.worker_id for worker in node.report.workers)
+            return Status.ALIVE if is_reported else Status.LOST
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -185,30 +190,30 @@ Event = Published | Record
 Action = Send | Drop | Event
 
 
-def view_compute(now: float, state: State) -> tuple[View | None, str]:
+def next_view(now: float, state: State) -> tuple[View | None, str]:
     """The next view and its reason; or None, and what the job waits for."""
     if state.view is None:
-        return _form(state)
-    found = changes(state)
-    if not found.any:
+        return _first_view(state)
+    changes = changes_in(state)
+    if not changes.any:
         return None, "nothing has changed"
-    if now < (state.loss_due if found.lost else state.join_due):
+    if now < (state.loss_due if changes.lost else state.join_due):
         return None, "waiting for changes that may share the view"
-    view = _succeed(state.view, state, found)
+    view = _successor_of(state.view, state, changes)
     return view, view.reason
 
 
 def missing_to_form(state: State) -> str | None:
     """What a job waits for before its first view; None if it can start."""
-    live = [node for node in _live(state) if node.report.expected_workers]
+    live = [node for node in _live_nodes(state) if node.report.expected_workers]
     ready = sum(len(node.report.workers) for node in live)
     expected = sum(node.report.expected_workers for node in live)
     if len(live) < state.min_nodes:
         hint = f" ({LOOPBACK_ONLY})" if live and all(is_loopback(node.entry.address[0]) for node in live) else ""
         return f"{len(live)} of {state.min_nodes} nodes and {ready} of their {expected} workers are here{hint}"
-    short = [node for node in live if len(node.report.workers) < node.report.expected_workers]
-    if short or not ready:
-        names = ", ".join(_progress_of(node) for node in short)
+    incomplete = [node for node in live if len(node.report.workers) < node.report.expected_workers]
+    if incomplete or not ready:
+        names = ", ".join(_progress_of(node) for node in incomplete)
         hint = "" if ready else "; a worker is here when its script has reached the training"
         return f"{ready} of {expected} workers are here ({names}){hint}"
     return None
@@ -220,40 +225,42 @@ def _progress_of(node: NodeState) -> str:
     return f"node {node.entry.node_id}: {len(report.workers)} of {report.expected_workers}{coming}"
 
 
-def _form(state: State) -> tuple[View | None, str]:
+def _first_view(state: State) -> tuple[View | None, str]:
     missing = missing_to_form(state)
     if missing is not None:
         return None, missing
-    members = tuple(_member(rank, node, worker) for rank, (node, worker) in enumerate(_ready(state)))
-    reason = f"formed with {counted(len(members), 'worker')} on {counted(len(_live(state)), 'node')}"
+    members = tuple(_member(rank, node, worker) for rank, (node, worker) in enumerate(_ready_workers(state)))
+    reason = f"formed with {counted(len(members), 'worker')} on {counted(len(_live_nodes(state)), 'node')}"
     view = View(
         epoch=state.next_epoch, members=members, reason=reason, paused=len(members) < state.min_workers, term=state.term
     )
     return view, reason
 
 
-def _succeed(old: View, state: State, found: Changes) -> View:
-    staying = [m for m in old.members if found.statuses[m.worker_id] is Status.ALIVE]
+def _successor_of(old: View, state: State, changes: Changes) -> View:
     staying = [
-        replace(m, address=found.addresses[m.worker_id]) if m.worker_id in found.addresses else m for m in staying
+        replace(member, address=changes.addresses.get(member.worker_id, member.address))
+        for member in old.members
+        if changes.statuses[member.worker_id] is Status.ALIVE
     ]
     free = vacancies_after(state, staying)
-    ranks = assign_ranks(found.joiners, free, staying)
-    joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in found.joiners]
-    left = {w for w, status in found.statuses.items() if status in (Status.DEPARTED, Status.FINISHED)}
-    finished = old.finished or Status.FINISHED in found.statuses.values()
-    members = tuple(sorted([*staying, *joined], key=lambda m: m.rank))
+    ranks = assign_ranks(changes.joiners, free, staying)
+    joined = [_member(ranks[worker.worker_id], node, worker) for node, worker in changes.joiners]
+    left = {worker_id for worker_id, status in changes.statuses.items() if status in _PLANNED_ENDS}
+    still_free = [vacancy for vacancy in free if vacancy.rank not in ranks.values()]
+    finished = old.finished or Status.FINISHED in changes.statuses.values()
+    members = tuple(sorted([*staying, *joined], key=lambda member: member.rank))
     return replace(
         old,
         epoch=state.next_epoch,
         members=members,
-        reason=reason_for(old, state, found, joined),
+        reason=reason_for(old, state, changes, joined),
         departed=old.departed | left,
         paused=len(members) < state.min_workers and not finished,
         finished=finished,
         term=state.term,
-        coming=() if finished else coming_ranks(state, [v for v in free if v.rank not in ranks.values()]),
-        relinks=old.relinks + bool(found.unreachable),
+        coming=() if finished else coming_ranks(state, still_free),
+        relinks=old.relinks + bool(changes.unreachable),
     )
 
 
@@ -269,10 +276,11 @@ def _member(rank: int, node: NodeState, worker: WorkerRecord) -> Member:
 
 
 def vacancies_after(state: State, staying: Sequence[Member]) -> tuple[Vacancy, ...]:
-    there = {m.rank for m in staying}
-    free = {v.rank: v for v in state.vacancies if v.rank not in there}
-    for member in state.view.members if state.view else ():
-        if member.rank not in there:
+    taken_ranks = {member.rank for member in staying}
+    free = {vacancy.rank: vacancy for vacancy in state.vacancies if vacancy.rank not in taken_ranks}
+    members = state.view.members if state.view else ()
+    for member in members:
+        if member.rank not in taken_ranks:
             free[member.rank] = Vacancy(rank=member.rank, worker_id=member.worker_id, node_id=member.node_id)
     return tuple([free[rank] for rank in sorted(free)])
 
@@ -294,18 +302,18 @@ def assign_ranks(
                 take(vacancy, worker)
                 break
     for node, worker in joiners:
-        own = [v for v in vacancies if v.node_id == node.entry.node_id]
-        if worker.worker_id not in ranks and own:
-            take(own[0], worker)
-    top = max([m.rank for m in staying] + [v.rank for v in free], default=-1)
+        of_its_node = [vacancy for vacancy in vacancies if vacancy.node_id == node.entry.node_id]
+        if worker.worker_id not in ranks and of_its_node:
+            take(of_its_node[0], worker)
+    highest_rank = max([member.rank for member in staying] + [vacancy.rank for vacancy in free], default=-1)
     for _, worker in joiners:
         if worker.worker_id in ranks:
             continue
         if vacancies:
             take(vacancies[0], worker)
         else:
-            top += 1
-            ranks[worker.worker_id] = top
+            highest_rank += 1
+            ranks[worker.worker_id] = highest_rank
     return ranks
 
 
@@ -313,34 +321,39 @@ def coming_ranks(state: State, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
     """Free ranks that will be filled: the node of the last worker runs fewer workers than it should."""
     if not vacancies:
         return ()
-    short = {n.entry.node_id: n.report.expected_workers - len(n.report.workers) for n in _live(state)}
+    missing = {
+        node.entry.node_id: node.report.expected_workers - len(node.report.workers) for node in _live_nodes(state)
+    }
     coming = []
     for vacancy in vacancies:
-        if short.get(vacancy.node_id, 0) > 0:
-            short[vacancy.node_id] -= 1
+        if missing.get(vacancy.node_id, 0) > 0:
+            missing[vacancy.node_id] -= 1
             coming.append(vacancy.rank)
     return tuple(coming)
 
 
-def reason_for(old: View, state: State, found: Changes, joined: Sequence[Member]) -> str:
+def reason_for(old: View, state: State, changes: Changes, joined: Sequence[Member]) -> str:
     parts: list[str] = []
-    missing = [m for m in old.members if found.statuses[m.worker_id] is not Status.ALIVE]
+    missing = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
     for status, verb in (
         (Status.LOST, "lost"),
         (Status.UNKNOWN, CUT_OFF),
         (Status.DEPARTED, "left"),
         (Status.FINISHED, "finished"),
     ):
-        gone = [m for m in missing if found.statuses[m.worker_id] is status]
-        parts += [f"{verb} rank {m.rank}{_because(m, state)}" for m in gone]
-    parts += [f"joined rank {m.rank}" for m in joined]
-    parts += [f"connections to rank {m.rank} broke" for m in old.members if m.worker_id in found.unreachable]
-    parts += [f"news of rank {m.rank}" for m in old.members if m.worker_id in found.addresses]
-    shown = parts[:8] + ([f"and {len(parts) - 8} more"] if len(parts) > 8 else [])
-    return "; ".join(shown)
+        gone = [member for member in missing if changes.statuses[member.worker_id] is status]
+        parts += [f"{verb} rank {member.rank}{_cause_of_absence(member, state)}" for member in gone]
+    parts += [f"joined rank {member.rank}" for member in joined]
+    parts += [
+        f"connections to rank {member.rank} broke" for member in old.members if member.worker_id in changes.unreachable
+    ]
+    parts += [f"news of rank {member.rank}" for member in old.members if member.worker_id in changes.addresses]
+    if len(parts) > REASONS_SHOWN:
+        parts[REASONS_SHOWN:] = [f"and {len(parts) - REASONS_SHOWN} more"]
+    return "; ".join(parts)
 
 
-def _because(member: Member, state: State) -> str:
+def _cause_of_absence(member: Member, state: State) -> str:
     node = state.nodes.get(member.node_id)
     if member.worker_id in state.evicted:
         return ": others cannot reach it"
@@ -370,17 +383,18 @@ class Quorum(IntEnum):
     STOP = 2
 
 
-def quorum(found: Changes) -> Quorum:
+def quorum(changes: Changes) -> Quorum:
     """More than half of the members must be reachable; known deaths don't count, unreachable members do.
 
     While members of older views may not know the newest view, more than half of them must be reachable, too: otherwise
     newcomers could outvote older members that are about to continue on the other side.
     """
-    return max(_majority(found.statuses), _majority(found.electors))
+    return max(_majority(changes.statuses), _majority(changes.electors))
 
 
 def _majority(statuses: Mapping[str, Status]) -> Quorum:
-    alive, unknown = (sum(s is status for s in statuses.values()) for status in (Status.ALIVE, Status.UNKNOWN))
+    alive = sum(status is Status.ALIVE for status in statuses.values())
+    unknown = sum(status is Status.UNKNOWN for status in statuses.values())
     if alive > unknown or unknown == 0:
         return Quorum.GO
     return Quorum.WITNESS if alive == unknown else Quorum.STOP
@@ -390,11 +404,11 @@ def electorate_after(state: State, view: View) -> frozenset[str]:
     """Earlier live members that also count for the quorum until enough have `view`; empty if they are its members."""
     if state.view is None:
         return frozenset()
-    statuses = changes(state).statuses
+    statuses = changes_in(state).statuses
     before = state.electorate or frozenset(state.view.worker_ids())
-    gone = (Status.LOST, Status.DEPARTED, Status.FINISHED)
-    left = frozenset(worker for worker in before if statuses.get(worker) not in gone)
-    return frozenset() if left == set(view.worker_ids()) else left
+    ended = (Status.LOST, *_PLANNED_ENDS)
+    remaining = frozenset(worker_id for worker_id in before if statuses.get(worker_id) not in ended)
+    return frozenset() if remaining == set(view.worker_ids()) else remaining
 
 
 def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
@@ -402,18 +416,18 @@ def seen_by_most(electorate: frozenset[str], seen: Collection[str]) -> bool:
     return 2 * len(electorate & set(seen)) > len(electorate)
 
 
-def decide_split(found: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
+def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> tuple[str, bool]:
     """Prevent split brain: only one side of a network partition may continue.
 
     A majority takes the witness, too, where there is one: the other side may count the members of an older view.
     Returns why this side may not, empty if it may, and whether it has taken the witness. `take_witness` returns True:
     taken now, False: the other side has it, None: there is no witness.
     """
-    alive = found.count(Status.ALIVE)
-    unknown = found.count(Status.UNKNOWN)
+    alive = changes.count(Status.ALIVE)
+    unknown = changes.count(Status.UNKNOWN)
     if not unknown:
         return "", False
-    verdict = quorum(found)
+    verdict = quorum(changes)
     if verdict is Quorum.STOP:
         why = f"it reaches {alive} workers, and {unknown} unreachable ones may continue without it"
         if alive > unknown:

@@ -45,12 +45,12 @@ def from_json(kind: type[T], value: object) -> T:
 
 
 _NAMES = {list: "a list", dict: "an object"}
-_hints = cache(get_type_hints)
-_form = cache(lambda kind: (get_origin(kind), get_args(kind)))
+_type_hints = cache(get_type_hints)
+_origin_and_arguments = cache(lambda kind: (get_origin(kind), get_args(kind)))
 
 
 def _read(kind: Any, value: Any, path: str) -> Any:
-    origin, parts = _form(kind)
+    origin, parts = _origin_and_arguments(kind)
     if kind is object:
         return value
     if origin in (Union, types.UnionType):  # with None
@@ -67,9 +67,9 @@ def _read(kind: Any, value: Any, path: str) -> Any:
         return {key: _read(parts[1], item, f"{path}.{key}") for key, item in _checked(dict, value, path).items()}
     if is_dataclass(kind):
         given = _checked(dict, value, path)
-        hints = _hints(kind)
-        if wrong := sorted(given.keys() ^ hints.keys()):
-            raise ProtocolError(f"{path}: missing or unknown field {wrong[0][:40]!r}")
+        hints = _type_hints(kind)
+        if odd_fields := sorted(given.keys() ^ hints.keys()):
+            raise ProtocolError(f"{path}: missing or unknown field {odd_fields[0][:40]!r}")
         return kind(**{name: _read(hint, given[name], f"{path}.{name}") for name, hint in hints.items()})
     if issubclass(kind, StrEnum):
         if not isinstance(value, str) or value not in set(kind):

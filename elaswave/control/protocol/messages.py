@@ -357,13 +357,17 @@ def _check(message: Message) -> None:
 
 
 def delta_between(old: View, new: View) -> NewView:
-    before = {m.worker_id: m for m in old.members}
-    after = {m.worker_id: m for m in new.members}
-    moved = {w for w in before.keys() & after.keys() if (before[w], before[w].address) != (after[w], after[w].address)}
+    before = {member.worker_id: member for member in old.members}
+    after = {member.worker_id: member for member in new.members}
+    moved = {
+        worker_id
+        for worker_id in before.keys() & after.keys()
+        if (before[worker_id], before[worker_id].address) != (after[worker_id], after[worker_id].address)
+    }
     return NewView(
         base_epoch=old.epoch,
         gone=tuple(sorted((before.keys() - after.keys()) | moved)),
-        new=tuple([m for m in new.members if m.worker_id not in before or m.worker_id in moved]),
+        new=tuple([member for member in new.members if member.worker_id not in before or member.worker_id in moved]),
         view=replace(new, members=(), departed=new.departed - old.departed),
     )
 
@@ -381,6 +385,6 @@ def apply_delta(old: View | None, delta: NewView) -> View:
     if old is None or delta.base_epoch != old.epoch or view.epoch <= old.epoch:
         known = "none" if old is None else f"view {old.epoch}"
         raise ProtocolError(f"a delta from view {delta.base_epoch} to {view.epoch} does not apply to {known}")
-    members = [m for m in old.members if m.worker_id not in gone] + list(delta.new)
+    members = [member for member in old.members if member.worker_id not in gone] + list(delta.new)
     members.sort(key=lambda member: member.rank)
     return replace(view, members=tuple(members), departed=old.departed | view.departed)

@@ -8,8 +8,9 @@ import socket
 import struct
 from typing import NoReturn
 
-from elaswave.control.protocol.handshake import MAGIC, Handshake, Tunnel, speaks_tls
+from elaswave.control.protocol.handshake import MAGIC, Handshake
 from elaswave.control.protocol.messages import Message, decode, encode
+from elaswave.control.protocol.tls import Tunnel, speaks_tls
 from elaswave.errors import AuthenticationError, ProtocolError, TlsError
 
 FRAME_BYTES_MAX = 1 << 20
@@ -64,29 +65,29 @@ class Channel:
         self._context = context
         self._tunnel = tunnel
         self._handshake: Handshake | None = None
-        self._own: FrameTags | None = None
-        self._peers: FrameTags | None = None
+        self._sent_tags: FrameTags | None = None
+        self._received_tags: FrameTags | None = None
         self._buffer = bytearray()
-        self._waiting: list[Message] = []
+        self._unsent_messages: list[Message] = []
         self._magic_seen = False
         self.outgoing = bytearray()
         if tunnel is None:
-            self._begin(context)
+            self._begin_handshake(context)
         else:
             self.outgoing += tunnel.outgoing()
 
-    def _begin(self, context: bytes) -> None:
+    def _begin_handshake(self, context: bytes) -> None:
         self._handshake = Handshake(self._secret, initiator=self._initiator, context=context)
         self._put(self._handshake.hello())
 
     @property
     def ready(self) -> bool:
-        return self._own is not None
+        return self._sent_tags is not None
 
     def send(self, message: Message) -> None:
         """Queue a message; it is sent only after the peer has authenticated itself."""
         if not self.ready:
-            self._waiting.append(message)
+            self._unsent_messages.append(message)
             return
         if len(self.outgoing) > OUTGOING_BYTES_MAX:
             raise ProtocolError(f"the peer has left more than {OUTGOING_BYTES_MAX} bytes unread")
@@ -94,9 +95,9 @@ class Channel:
 
     def frame(self, message: Message) -> bytes:
         """The next frame, for a caller that sends it at once by itself; allowed only once `ready`."""
-        assert self._own is not None
+        assert self._sent_tags is not None
         body = pack(message)
-        return len(body).to_bytes(_LENGTH_BYTES, "big") + self._own.next(body) + body
+        return len(body).to_bytes(_LENGTH_BYTES, "big") + self._sent_tags.next(body) + body
 
     def _put(self, data: bytes) -> None:
         if self._tunnel is None:
@@ -109,7 +110,7 @@ class Channel:
         self._buffer += data if self._tunnel is None else self._decrypt(self._tunnel, data)
         if self._handshake is not None and not self.ready:
             self._shake_hands(self._handshake)
-        return self._frames(self._peers) if self._peers is not None else []
+        return self._frames(self._received_tags) if self._received_tags is not None else []
 
     def _decrypt(self, tunnel: Tunnel, data: bytes) -> bytes:
         try:
@@ -117,7 +118,7 @@ class Channel:
         finally:
             self.outgoing += tunnel.outgoing()  # after an error, the TLS alert
         if tunnel.up and self._handshake is None:
-            self._begin(self._context + b" over TLS " + tunnel.binding)
+            self._begin_handshake(self._context + b" over TLS " + tunnel.binding)
         return plain
 
     def _shake_hands(self, handshake: Handshake) -> None:
@@ -130,10 +131,10 @@ class Channel:
             if answer is not None:
                 self._put(answer)
         if handshake.done:
-            self._own = FrameTags(handshake.key(own=True))
-            self._peers = FrameTags(handshake.key(own=False))
-            waiting = self._waiting
-            self._waiting = []
+            self._sent_tags = FrameTags(handshake.key(for_sending=True))
+            self._received_tags = FrameTags(handshake.key(for_sending=False))
+            waiting = self._unsent_messages
+            self._unsent_messages = []
             for message in waiting:
                 self.send(message)
 

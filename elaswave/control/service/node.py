@@ -18,50 +18,17 @@ from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, T
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
 from elaswave.control.primary.membership import Policy, Published, Record
-from elaswave.control.protocol.handshake import Tls
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
-from elaswave.control.service import reactor
-from elaswave.control.service.doors import NodeDoor, WorkerDoor
+from elaswave.control.protocol.tls import Tls
+from elaswave.control.service import reactor, tcp
+from elaswave.control.service.connections import NodeConnections, WorkerConnections
+from elaswave.control.service.witness import file_witness
 from elaswave.errors import DeadlineExceeded, ElasWaveError, LaunchError
 from elaswave.run import run_folder as run_folders
 from elaswave.run.event_fields import Node, ViewChange
 from elaswave.run.events import Recorder
 
 TICKS_PER_HEARTBEAT = 4
-FOLDER = "witness"
-
-
-def file_witness(run_folder: Path | None, owner: str) -> Callable[[str], bool | None]:
-    """A function that takes the witness of a given name: only one side of a network partition can, and may continue.
-
-    It returns True when this call created the file, False when another node had created it, None when there is no
-    shared storage. Creating a file exclusively is atomic on local file systems and on NFS from version 3 on.
-
-    Names are LINEAGE-NUMBER. Number 0 is created when the job forms; a node that doesn't see it has other storage, and
-    no witness.
-    """
-
-    def take(name: str) -> bool | None:
-        if run_folder is None:
-            return None
-        path = run_folder / FOLDER / name
-        lineage, _, number = name.rpartition("-")
-        if number != "0" and not path.with_name(f"{lineage}-0").exists():
-            return None
-        try:
-            path.parent.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-        except FileExistsError:
-            return False
-        except OSError:
-            return None
-        with os.fdopen(descriptor, "w") as file:
-            file.write(owner + "\n")
-        return True
-
-    return take
-
-
 STOP_TIMEOUT_S = 5.0
 INDEX_MARGIN_S = 5.0
 """Added to the timeout, so that the search for the primary ends first: its error says more than a timeout."""
@@ -100,15 +67,17 @@ class NodeService:
         self._core: NodeCore | None = None  # None before the start
         self._tick_at = 0.0
         self._commands: collections.deque[Callable[[NodeCore, float], object]] = collections.deque()
-        self._changed = threading.Condition()
+        self._state_changed = threading.Condition()
         self.view: View | None = None  # the newest one
         self.error: ElasWaveError | None = None  # why this node has left the job; LaunchError and others
-        self.finished = self._left = False
+        self.finished = False
+        self._has_left = False
         self._index: int | None = None
-        self._stopping = self._stopped = False
+        self._stopping = False
+        self._stopped = False
 
     def start(self) -> None:
-        listener, self.address, seed_index = reactor.open_listener(self.seeds, self.bind)
+        listener, self.address, seed_index = tcp.open_listener(self.seeds, self.bind)
         core = self._core = self._make_core(seed_index)
         self.recorder.emit(
             Node,
@@ -120,8 +89,8 @@ class NodeService:
             listeners=[os.fstat(listener.fileno()).st_ino],
         )
         self._reactor = reactor.Reactor(after_input=lambda: self._carry_out(core))
-        self._nodes = NodeDoor(self, core, self._reactor, listener)
-        self._workers = WorkerDoor(self, core, self._reactor)
+        self._node_connections = NodeConnections(self, core, self._reactor, listener)
+        self._worker_connections = WorkerConnections(self, core, self._reactor)
         self._thread = threading.Thread(target=self._run, args=(core,), name="elaswave-node", daemon=True)
         self._thread.start()
 
@@ -148,7 +117,7 @@ class NodeService:
             failover=Failover(
                 now=now,
                 node_id=self.node_id,
-                own=self.address,
+                own_address=self.address,
                 seeds=seeds,
                 seed_index=seed_index,
                 timeouts=timeouts,
@@ -179,22 +148,24 @@ class NodeService:
                 while self._commands:
                     now = self.clock.monotonic()
                     self._commands.popleft()(core, now)
-                    core.settle(now)
+                    core.advance(now)
                     self._carry_out(core)
-                left = core.workers.left
-                self._publish(view=core.view, error=core.error, finished=core.finished, _index=core.index, _left=left)
+                has_left = core.workers.has_left
+                self._publish(
+                    view=core.view, error=core.error, finished=core.finished, _index=core.index, _has_left=has_left
+                )
         except BaseException as error:
             self._publish(error=LaunchError(f"the node's service failed: {error!r}"))
             raise
         finally:
-            core.goodbye(self.clock.monotonic())
+            core.sign_off(self.clock.monotonic())
             self._carry_out(core)
-            self._workers.close()
-            self._nodes.close()
+            self._worker_connections.close()
+            self._node_connections.close()
             self._reactor.close()
-            with self._changed:
+            with self._state_changed:
                 self._stopped = True
-                self._changed.notify_all()
+                self._state_changed.notify_all()
 
     def _wait_for_events(self, core: NodeCore) -> None:
         def due() -> float:
@@ -205,44 +176,44 @@ class NodeService:
         now = self.clock.monotonic()
         if now >= due():
             self._tick_at = now + self.timeouts.heartbeat_s / TICKS_PER_HEARTBEAT
-            self._workers.close_strangers(now)
-            self._nodes.tick(now)
+            self._worker_connections.close_unidentified(now)
+            self._node_connections.tick(now)
             self._carry_out(core)
             core.tick(now)
             self._carry_out(core)
 
-    def _publish(self, **seen: object) -> None:
-        if any(getattr(self, name) is not value for name, value in seen.items()):
-            with self._changed:
-                vars(self).update(seen)
-                self._changed.notify_all()
+    def _publish(self, **state: object) -> None:
+        if any(getattr(self, name) is not value for name, value in state.items()):
+            with self._state_changed:
+                vars(self).update(state)
+                self._state_changed.notify_all()
 
     def _carry_out(self, core: NodeCore) -> None:
         while core.actions:
-            self._do(core.actions.pop(0))
+            self._carry_out_action(core.actions.pop(0))
 
-    def _do(self, action: Action) -> None:
+    def _carry_out_action(self, action: Action) -> None:
         match action:
             case ToWorker(worker_id, message):
-                self._workers.send(worker_id, message)
+                self._worker_connections.send(worker_id, message)
             case ToPeer(key, message):
-                self._nodes.send_to_peer(key, message)
+                self._node_connections.send_to_peer(key, message)
             case ClosePeer(key):
-                self._nodes.close_peer(key)
+                self._node_connections.close_peer(key)
             case ToPrimary(message):
-                self._nodes.send_to_primary(message)
+                self._node_connections.send_to_primary(message)
             case CloseLink():
-                self._nodes.drop_link()
+                self._node_connections.drop_link()
             case Dial(address):
-                self._nodes.dial(address)
+                self._node_connections.dial(address)
             case WatchNode(entry):
-                self._nodes.watch_node(entry)
+                self._node_connections.watch_node(entry)
             case Kill(pid):
                 processes.kill_session(pid)
             case Record(kind, fields):
                 self.recorder.emit(kind, **fields)
             case Published(view, follows):
-                members = [(m.rank, m.worker_id, m.pid) for m in view.members]
+                members = [(member.rank, member.worker_id, member.pid) for member in view.members]
                 self.recorder.emit(
                     ViewChange,
                     node_id=self.node_id,
@@ -284,7 +255,7 @@ class NodeService:
 
     def worker_env(self) -> dict[str, str]:
         return {
-            "ELASWAVE_NODE_SOCKET": self._workers.address,
+            "ELASWAVE_NODE_SOCKET": self._worker_connections.address,
             "ELASWAVE_RUN_ID": self.run_id,
             "ELASWAVE_NODE_ID": self.node_id,
             "ELASWAVE_BIND": self.bind,
@@ -292,8 +263,8 @@ class NodeService:
 
     def wait(self, done: Callable[[], bool], deadline: Deadline, what: str) -> None:
         """Wait until `done`; raises why this node has left the job, or that it could not do `what` in time."""
-        with self._changed:
-            self._changed.wait_for(lambda: done() or self.error is not None or self._stopped, deadline.left_s())
+        with self._state_changed:
+            self._state_changed.wait_for(lambda: done() or self.error is not None or self._stopped, deadline.left_s())
             if done():
                 return
             if self.error is not None:
@@ -304,8 +275,8 @@ class NodeService:
 
     def wait_empty(self, deadline: Deadline) -> View | None:
         """The newest view, as soon as it has no members or the deadline has passed."""
-        with self._changed:
-            self._changed.wait_for(
+        with self._state_changed:
+            self._state_changed.wait_for(
                 lambda: self._stopped or self.view is None or not self.view.members, deadline.left_s()
             )
         return self.view
@@ -318,19 +289,19 @@ class NodeService:
         self._commands.append(run)
         self._reactor.wake()
 
-    def _ask(self, run: Callable[[NodeCore, float], T]) -> T | None:
+    def _call_in_thread(self, run: Callable[[NodeCore, float], T]) -> T | None:
         """Call `run(core, now)` in the service's thread and return its result; None when the thread doesn't run."""
         answer: list[T] = []
 
-        def answer_it(core: NodeCore, now: float) -> None:
-            found = run(core, now)
-            with self._changed:
-                answer.append(found)
-                self._changed.notify_all()
+        def run_and_answer(core: NodeCore, now: float) -> None:
+            result = run(core, now)
+            with self._state_changed:
+                answer.append(result)
+                self._state_changed.notify_all()
 
-        self._command(answer_it)
-        with self._changed:
-            self._changed.wait_for(lambda: bool(answer) or self._stopped, STOP_TIMEOUT_S)
+        self._command(run_and_answer)
+        with self._state_changed:
+            self._state_changed.wait_for(lambda: bool(answer) or self._stopped, STOP_TIMEOUT_S)
         return answer[0] if answer else None
 
     def expect(self, worker_id: str, pid: int) -> None:
@@ -362,26 +333,26 @@ class NodeService:
 
     def waits_for(self) -> str:
         """Why this node is in no job yet, or what its job lacks to begin; empty where another node is the primary."""
-        return self._ask(lambda core, now: core.waits_for) or ""
+        return self._call_in_thread(lambda core, now: core.waits_for) or ""
 
     def at_rest(self) -> bool:
         """Whether the training of a local worker has ended, while its script goes on."""
-        return bool(self._ask(lambda core, now: core.workers.at_rest))
+        return bool(self._call_in_thread(lambda core, now: core.workers.at_rest))
 
     def why_killed(self, worker_id: str) -> str:
-        return self._ask(lambda core, now: core.workers.why_killed(worker_id)) or ""
+        return self._call_in_thread(lambda core, now: core.workers.why_killed(worker_id)) or ""
 
     def has_finished(self, worker_id: str) -> bool:
-        return bool(self._ask(lambda core, now: core.workers.has_finished(worker_id)))
+        return bool(self._call_in_thread(lambda core, now: core.workers.has_finished(worker_id)))
 
     def spare_pid_for(self, local_rank: int) -> tuple[int, str] | None:
         """The spare that replaces a process that died, as (pid, worker id); activates one if needed. Call it once."""
-        return self._ask(lambda core, now: core.workers.spare_for(now, local_rank))
+        return self._call_in_thread(lambda core, now: core.workers.spare_for(now, local_rank))
 
     def leave(self, deadline: Deadline, *, is_interrupt: bool = False) -> None:
         """Planned leave: ask every local worker to leave at its next step boundary; at the deadline, kill the rest."""
-        self._ask(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt))
+        self._call_in_thread(lambda core, now: core.workers.leave(now, is_interrupt=is_interrupt))
         with contextlib.suppress(ElasWaveError):
-            self.wait(lambda: self._left, deadline, "leave")
+            self.wait(lambda: self._has_left, deadline, "leave")
             return
         self._command(lambda core, now: core.workers.kill_rest())

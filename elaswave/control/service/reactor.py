@@ -1,21 +1,16 @@
-"""An epoll event loop with non-blocking streams, and the TCP operations that may block and run outside of it."""
+"""An epoll event loop with non-blocking streams."""
 
 import collections
 import contextlib
-import errno
-import ipaddress
 import os
 import select
 import socket
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
-from elaswave.base.clock import Deadline
-from elaswave.base.processes import port_holder
-from elaswave.control.protocol.handshake import Tls
-from elaswave.control.protocol.messages import Address, Message
-from elaswave.control.protocol.wire import RECEIVE_BYTES, Channel, Closed, Stream, tune_tcp
-from elaswave.errors import LaunchError, ProtocolError
+from elaswave.control.protocol.messages import Message
+from elaswave.control.protocol.wire import Closed, Stream
+from elaswave.errors import ProtocolError
 
 READS_MAX = 16  # limit of reads per connection, and of accepts per listener, in one turn
 
@@ -44,14 +39,14 @@ class Reactor:
             if not self.closed:
                 os.eventfd_write(self._wakeup, 1)
 
-    def notify(self, act: Callable[[], None]) -> None:
-        """Call `act` in the reactor's thread; after `close`, at once, so that it can release its resources."""
+    def notify(self, notice: Callable[[], None]) -> None:
+        """Call `notice` in the reactor's thread; after `close`, at once, so that it can release its resources."""
         with self._lock:
             if not self.closed:
-                self._notices.append(act)
+                self._notices.append(notice)
                 os.eventfd_write(self._wakeup, 1)
                 return
-        act()
+        notice()
 
     def poll(self, timeout_s: float) -> None:
         ready = self._epoll.poll(timeout_s)
@@ -77,14 +72,14 @@ class Reactor:
             self._writers.pop(descriptor, None)
             self._epoll.unregister(descriptor)
 
-    def listen(self, listener: socket.socket, meet: Callable[[socket.socket], None]) -> None:
+    def listen(self, listener: socket.socket, on_connection: Callable[[socket.socket], None]) -> None:
         def accept() -> None:
             for _ in range(READS_MAX):
                 try:
                     sock, _ = listener.accept()
                 except OSError:
                     return
-                meet(sock)
+                on_connection(sock)
 
         self.watch(listener.fileno(), accept)
 
@@ -134,12 +129,12 @@ class Reactor:
         error = None
         try:
             for _ in range(READS_MAX):
-                more = stream.receive()
+                received = stream.receive()
                 if stream.unsent:
                     self.flush(stream)
-                if not more:
+                if not received:
                     break
-                messages += more
+                messages += received
         except (Closed, ProtocolError) as closed:
             error = closed
         try:
@@ -148,8 +143,8 @@ class Reactor:
                 self._after_input()
                 if stream.is_closed:
                     return None
-        except ProtocolError as wrong:
-            error = wrong
+        except ProtocolError as protocol_error:
+            error = protocol_error
         if error is not None:
             # the traceback refers to the callers' frames, which will hold the error: a reference cycle
             error.__traceback__ = error.__context__ = None
@@ -161,137 +156,3 @@ class Reactor:
             with contextlib.suppress(Closed):
                 stream.flush()
             stream.close()
-
-
-# TCP operations that may block: name lookup, listening and connecting. Runs outside the service's event loop.
-
-CONTEXT = b"node"
-BACKLOG = 1024
-OUTSIDE = ("192.0.2.1", 9)
-OUTSIDE_6 = ("2001:db8::1", 9)
-"""Documentation addresses (RFC 5737, 3849): no host has them, so the route to them is the default route."""
-_NOT_OURS = frozenset({errno.EADDRNOTAVAIL, errno.EADDRINUSE, errno.EACCES})
-
-
-def listen(host: str, port: int) -> socket.socket:
-    try:
-        listener = socket.create_server((host, port), backlog=BACKLOG)
-    except OSError as error:
-        if error.errno is None or error.errno >= 0:
-            raise
-        listener = socket.create_server((host, port), family=socket.AF_INET6, backlog=BACKLOG)  # no IPv4 address
-    listener.setblocking(False)
-    return listener
-
-
-def listen_on_seed(seed: Address) -> socket.socket | None:
-    """A listener at a seed's address; None when that is on another host, or in use."""
-    host, port = seed
-    try:
-        listener = listen(host, port)
-    except OSError as error:
-        if error.errno in _NOT_OURS:
-            return None
-        if error.errno is None or error.errno >= 0:
-            raise
-        is_own_name = socket.gethostname() in (host, host.partition(".")[0])  # a pod starts before its name resolves
-        return _listen_anywhere(port) if is_own_name else None
-    if _is_exact(host) or not ipaddress.ip_address(listener.getsockname()[0]).is_loopback:
-        return listener
-    listener.close()  # /etc/hosts may map the host's own name to loopback, where no other host can reach it
-    return _listen_anywhere(port)
-
-
-def _listen_anywhere(port: int) -> socket.socket | None:
-    with contextlib.suppress(OSError):
-        only_6 = _source_address(OUTSIDE) is None and _source_address(OUTSIDE_6) is not None
-        return listen("::" if only_6 else "0.0.0.0", port)
-    return None
-
-
-def _is_exact(host: str) -> bool:
-    """Whether it is an address or localhost; any other name may resolve to loopback on its own host."""
-    if host == "localhost":
-        return True
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
-
-
-def own_address(seeds: Sequence[Address]) -> str | None:
-    """This host's address towards the first seed elsewhere; loopback only for loopback seeds, None without a route."""
-    found = None
-    for seed in seeds:
-        address = _source_address(seed)
-        if address is None:
-            continue
-        if _is_exact(seed[0]) or not ipaddress.ip_address(address).is_loopback:
-            return address
-        found = found or _source_address(OUTSIDE) or _source_address(OUTSIDE_6) or address
-    return found
-
-
-def _source_address(target: Address) -> str | None:
-    for family in (socket.AF_INET, socket.AF_INET6):
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect(target)  # sends nothing, only looks up the route
-            return str(probe.getsockname()[0])
-    return None
-
-
-def open_listener(seeds: Sequence[Address], bind: str) -> tuple[socket.socket, Address, int | None]:
-    """Listen on this host's first free seed, else at `bind`; with the address for others, and the seed's index."""
-    for index, seed in enumerate(seeds):
-        listener = listen_on_seed(seed)
-        if listener is not None:
-            return listener, (seed[0], listener.getsockname()[1]), index
-    try:
-        listener = listen(bind, 0)
-    except OSError as error:
-        raise LaunchError(
-            f"cannot listen on {bind}: {error.strerror or error}; set elasticity.bind to an address of this host"
-        ) from error
-    everywhere = bind in ("", "0.0.0.0", "::")  # then others reach it at the interface towards the seed
-    reached = own_address(seeds[:1]) or socket.gethostname() if everywhere else bind
-    return listener, (reached, listener.getsockname()[1]), None
-
-
-def dial(address: Address, timeout_s: float) -> socket.socket:
-    sock = socket.create_connection(address, timeout_s)
-    tune_tcp(sock, timeout_s)
-    return sock
-
-
-def holder_of(address: Address) -> str:
-    """The process that listens at an address of this host; empty when it is on another host or not visible."""
-    host, port = address
-    try:
-        is_here = host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        is_here = False
-    return port_holder(port) if is_here or _source_address(address) == host else ""
-
-
-def channel_between_nodes(secret: bytes, tls: Tls | None, *, initiator: bool) -> Channel:
-    tunnel = None if tls is None else tls.tunnel(initiator=initiator)
-    return Channel(secret, initiator=initiator, context=CONTEXT, tunnel=tunnel)
-
-
-def deliver(address: Address, secret: bytes, tls: Tls | None, message: Message, timeout_s: float) -> None:
-    """Connect, authenticate, and deliver one message. Raises OSError or ProtocolError."""
-    deadline = Deadline(timeout_s)
-    channel = channel_between_nodes(secret, tls, initiator=True)
-    channel.send(message)
-    with dial(address, timeout_s) as sock:
-        while not channel.ready or channel.outgoing:
-            sock.settimeout(max(0.001, deadline.left_s()))
-            sock.sendall(channel.outgoing)
-            channel.outgoing.clear()
-            if channel.ready:
-                break
-            data = sock.recv(RECEIVE_BYTES)
-            if not data:
-                raise ConnectionResetError("the peer closed the connection")
-            channel.receive(data)

@@ -17,7 +17,7 @@ from elaswave.base.topology import View, lost_between
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
-from elaswave.control.protocol.handshake import job_secret
+from elaswave.control.protocol.secret import job_secret
 from elaswave.errors import BenchError, ConfigError, PeerLost
 from elaswave.lab.bench import repair
 from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, store

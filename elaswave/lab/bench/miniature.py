@@ -14,7 +14,7 @@ from typing import Self
 
 from elaswave.base.clock import Deadline
 from elaswave.control.detector import Timeouts
-from elaswave.control.protocol.handshake import VARIABLE, job_secret
+from elaswave.control.protocol.secret import VARIABLE, job_secret
 from elaswave.control.service.node import NodeService
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS

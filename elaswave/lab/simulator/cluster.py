@@ -11,7 +11,7 @@ import numpy as np
 
 from elaswave.base.topology import View
 from elaswave.control.detector import Standing, Timeouts, examine_node, examine_worker
-from elaswave.control.primary.membership import NodeState, State, vacancies_after, view_compute
+from elaswave.control.primary.membership import NodeState, State, next_view, vacancies_after
 from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.errors import ConfigError, ElasWaveError
 from elaswave.state.zero import ring
@@ -154,7 +154,7 @@ class World:
         return self._next(now_s)
 
     def _next(self, now_s: float) -> View:
-        view, reason = view_compute(now_s, self._state)
+        view, reason = next_view(now_s, self._state)
         if view is None:
             raise ElasWaveError(f"no view at {now_s:.3f} s: {reason}")
         vacancies = vacancies_after(self._state, list(view.members))

@@ -92,7 +92,7 @@ class SimNode(Process):
             failover=Failover(
                 now=self.now(),
                 node_id=self.node_id,
-                own=address,
+                own_address=address,
                 seeds=seeds,
                 seed_index=seeds.index(address) if address in seeds else None,
                 timeouts=world.timeouts,
@@ -131,7 +131,7 @@ class SimNode(Process):
     # -- time --------------------------------------------------------------------------------------------------
 
     def _tick(self) -> None:
-        """As `NodeIO.run_once` when something is due."""
+        """As `NodeService._wait_for_events` when something is due."""
         now = self.now()
         self.later(self._tick_s, self._tick)
         if now >= self._claim_at:
@@ -151,7 +151,7 @@ class SimNode(Process):
             )
 
     def _claim_seeds(self) -> None:
-        for seed, claim in self.core.claims():
+        for seed, claim in self.core.seed_claims():
             if self.world.network.apart(self.host, seed[0]):
                 continue
             if not self.world.hold_seed(self, seed):
@@ -165,7 +165,7 @@ class SimNode(Process):
     # -- what the core wants -----------------------------------------------------------------------------------
 
     def carry_out(self) -> None:
-        """As `NodeIO.carry_out`."""
+        """As `NodeService._carry_out`, after every input."""
         if self._leads is not (self.core.coordinator is not None):
             self._leads, self.listens_since, self.heard = not self._leads, self.engine.now, set()
         actions = self.core.actions
@@ -333,7 +333,7 @@ class SimNode(Process):
     def worker_said(self, worker_id: str, message: Any) -> None:
         """A worker's message is here."""
         self.core.workers.on_message(self.now(), worker_id, message)
-        self.core.settle(self.now())
+        self.core.advance(self.now())
         self.carry_out()
 
     def worker_sign(self, worker_id: str, evidence: Evidence) -> None:
@@ -341,7 +341,7 @@ class SimNode(Process):
         if evidence is Evidence.EXIT:
             self.workers.pop(worker_id, None)
         self.core.workers.death_sign(self.now(), worker_id, evidence)
-        self.core.settle(self.now())
+        self.core.advance(self.now())
         self.carry_out()
 
     def _died(self, worker_id: str) -> None:

@@ -136,7 +136,7 @@ class World:
     def stop_node(self, node: SimNode) -> None:
         """An agent that is out of the job, or at its end, says goodbye and ends."""
         if not node.dead:
-            node.core.goodbye(node.now())
+            node.core.sign_off(node.now())
             node.carry_out()
             self.kill_node(node)
 
@@ -190,12 +190,12 @@ class World:
     def _leave(self, node: SimNode) -> None:
         """SIGTERM: a planned leave; the agent ends when its workers have."""
         node.core.workers.leave(node.now())
-        node.core.settle(node.now())
+        node.core.advance(node.now())
         node.carry_out()
         self.engine.after(0.1, self._left, node, self.engine.now + self.timeouts.leave_timeout_s)
 
     def _left(self, node: SimNode, latest: float) -> None:
-        if node.core.workers.left or self.engine.now >= latest:
+        if node.core.workers.has_left or self.engine.now >= latest:
             node.deliver(self.stop_node, node)
         elif not node.dead:
             self.engine.after(0.1, self._left, node, latest)
@@ -262,7 +262,7 @@ class World:
     def _check_end(self) -> None:
         checker = self.checker
         alive = [
-            node for node in self.nodes if not node.dead and node.core.error is None and not node.core.workers.left
+            node for node in self.nodes if not node.dead and node.core.error is None and not node.core.workers.has_left
         ]
         if checker.finished and checker.committed_max >= self.steps:
             return

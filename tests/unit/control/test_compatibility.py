@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 import pytest
 
-from elaswave.control.primary.admission import CUT, DATA, DENORMALS, PARAMETERS, SCRIPT, mismatch
+from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, PARAMETERS, SCRIPT, mismatch
 from elaswave.control.protocol.messages import Join
 
 

@@ -1,7 +1,7 @@
 """The search for the primary: whom to ask, when to lead, when to give up."""
 
 from elaswave.control.detector import Timeouts
-from elaswave.control.node.failover import SILENT_MAX, Dial, Failover, Promote, Silent
+from elaswave.control.node.failover import SILENT_MAX, Dial, Failover, Promote, SilentPeer
 from elaswave.control.protocol.messages import NodeEntry, Roster
 from elaswave.errors import AuthenticationError, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
@@ -9,9 +9,15 @@ TIMEOUTS = Timeouts(grace_s=1.0, suspicion_s=1.0, heartbeat_s=0.2, wait_for_work
 A, B, C = ("h", 1), ("h", 2), ("h", 3)
 
 
-def search(own=A, seeds=(A, B, C), seed_index=0, roster=None, node_id="a"):
+def search(own_address=A, seeds=(A, B, C), seed_index=0, roster=None, node_id="a"):
     return Failover(
-        now=0.0, node_id=node_id, own=own, seeds=seeds, seed_index=seed_index, timeouts=TIMEOUTS, roster=roster
+        now=0.0,
+        node_id=node_id,
+        own_address=own_address,
+        seeds=seeds,
+        seed_index=seed_index,
+        timeouts=TIMEOUTS,
+        roster=roster,
     )
 
 
@@ -49,13 +55,13 @@ def test_the_first_seed_leads_after_its_grace_although_others_live():
 
 
 def test_a_later_seed_leads_only_when_the_earlier_ones_are_dead():
-    failover = search(own=B, seed_index=1)
+    failover = search(own_address=B, seed_index=1)
     assert Promote() not in run(failover, 5.0, {A: "alive"})
     assert run(failover, 10.0, {})[-1] == Promote()
 
 
 def test_who_is_no_seed_never_starts_a_job_and_gives_up():
-    failover = search(own=("h", 9), seed_index=None)
+    failover = search(own_address=("h", 9), seed_index=None)
     assert Promote() not in run(failover, 20.0, {})
     error = run(failover, 31.0, {})[-1]
     assert isinstance(error, LaunchError)
@@ -63,7 +69,7 @@ def test_who_is_no_seed_never_starts_a_job_and_gives_up():
 
 
 def test_who_has_answered_since_is_no_reason():
-    failover = search(own=("h", 9), seed_index=None)
+    failover = search(own_address=("h", 9), seed_index=None)
     run(failover, 20.0, {})
     told = str(run(failover, 31.0, {A: "alive"})[-1])
     assert "h:1: refused" not in told
@@ -71,18 +77,18 @@ def test_who_has_answered_since_is_no_reason():
 
 
 def test_a_job_of_one_node_leads_at_once():
-    failover = search(own=("h", 77), seeds=(("h", 0),), seed_index=0)
+    failover = search(own_address=("h", 77), seeds=(("h", 0),), seed_index=0)
     assert run(failover, 0.0, {})[-1] == Promote()
 
 
 def test_hints_are_followed():
-    failover = search(own=("h", 9), seed_index=None)
+    failover = search(own_address=("h", 9), seed_index=None)
     assert run(failover, 0.0, {A: ("h", 5)})[:2] == [Dial(A), Dial(("h", 5))]
 
 
 def test_the_next_in_the_roster_leads_when_the_primary_is_dead():
     known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own=B, seed_index=None, roster=known, node_id="b")
+    failover = search(own_address=B, seed_index=None, roster=known, node_id="b")
     failover.found_primary()
     failover.lost_primary(5.0)
     assert run(failover, 5.0, {}) == [Dial(A), Promote()]
@@ -90,7 +96,7 @@ def test_the_next_in_the_roster_leads_when_the_primary_is_dead():
 
 def test_a_dead_process_is_not_even_asked():
     known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own=B, seed_index=None, roster=known, node_id="b")
+    failover = search(own_address=B, seed_index=None, roster=known, node_id="b")
     failover.found_primary()
     failover.gone.add("a")
     failover.lost_primary(5.0)
@@ -99,7 +105,7 @@ def test_a_dead_process_is_not_even_asked():
 
 def test_a_later_one_in_the_roster_waits_for_the_earlier_ones():
     known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own=C, seed_index=None, roster=known, node_id="c")
+    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
     failover.found_primary()
     failover.lost_primary(5.0)
     assert run(failover, 5.0, {B: "alive"}) == [Dial(A), Dial(B)]
@@ -109,7 +115,7 @@ def test_a_later_one_in_the_roster_waits_for_the_earlier_ones():
 
 def test_a_member_that_finds_nobody_is_fenced():
     known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own=C, seed_index=None, roster=known, node_id="c")
+    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
     failover.found_primary()
     failover.lost_primary(5.0)
     assert isinstance(run(failover, 60.0, {B: "alive"})[-1], Fenced)
@@ -117,7 +123,7 @@ def test_a_member_that_finds_nobody_is_fenced():
 
 def test_a_member_that_was_stopped_has_not_searched_meanwhile():
     known = roster(("a", A), ("b", B), ("c", C))
-    failover = search(own=C, seed_index=None, roster=known, node_id="c")
+    failover = search(own_address=C, seed_index=None, roster=known, node_id="c")
     failover.found_primary()
     failover.lost_primary(5.0)
     run(failover, 5.0, {B: "alive"})
@@ -146,14 +152,14 @@ def test_a_refusal_ends_the_search_always():
 
 
 def test_whoever_stays_silent_is_named():
-    failover = search(own=("h", 9), seeds=(A,), seed_index=None)
+    failover = search(own_address=("h", 9), seeds=(A,), seed_index=None)
     for i in range(SILENT_MAX - 1):
-        assert not any(isinstance(a, ElasWaveError) for a in run(failover, float(i), {A: Silent()}))
-    assert "accepts connections and does not answer" in str(run(failover, 10.0, {A: Silent()})[-1])
+        assert not any(isinstance(a, ElasWaveError) for a in run(failover, float(i), {A: SilentPeer()}))
+    assert "accepts connections and does not answer" in str(run(failover, 10.0, {A: SilentPeer()})[-1])
 
 
 def test_lost_packets_blame_no_program():
-    failover = search(own=("h", 9), seeds=(A,), seed_index=None)
+    failover = search(own_address=("h", 9), seeds=(A,), seed_index=None)
     for second in range(30):
         assert run(failover, float(second), {A: TimeoutError("timed out")}) == [Dial(A)]
     assert "h:1: timed out" in failover.waits_for

@@ -15,11 +15,11 @@ from elaswave.control.primary.membership import (
     State,
     Status,
     assign_ranks,
-    changes,
+    changes_in,
     decide_split,
+    next_view,
     quorum,
     seen_by_most,
-    view_compute,
 )
 from elaswave.control.protocol.messages import (
     Fate,
@@ -65,7 +65,7 @@ def state(old, *nodes, **fields):
 
 
 def test_forming_orders_by_node_and_local_rank():
-    new, reason = view_compute(0, state(None, node("b", ["x", "y"], index=1), node("a", ["z"], index=0)))
+    new, reason = next_view(0, state(None, node("b", ["x", "y"], index=1), node("a", ["z"], index=0)))
     assert [m.worker_id for m in new.members] == ["z", "x", "y"]
     assert reason == "formed with 3 workers on 2 nodes"
 
@@ -80,7 +80,7 @@ def test_forming_orders_by_node_and_local_rank():
     ],
 )
 def test_forming_says_what_is_missing(nodes, min_nodes, expected):
-    new, reason = view_compute(0, state(None, *nodes, min_nodes=min_nodes))
+    new, reason = next_view(0, state(None, *nodes, min_nodes=min_nodes))
     assert new is None
     assert expected in reason
 
@@ -88,16 +88,16 @@ def test_forming_says_what_is_missing(nodes, min_nodes, expected):
 def test_losses_wait_for_each_other_and_joins_longer():
     old = view(member(0, "m0"), member(1, "m1"))
     lost = state(old, node("a", ["m0"]), loss_due=1.0, join_due=9.0)
-    assert view_compute(0.9, lost)[0] is None
-    assert view_compute(1.0, lost)[0].ranks() == (0,)
+    assert next_view(0.9, lost)[0] is None
+    assert next_view(1.0, lost)[0].ranks() == (0,)
     joined = state(old, node("a", ["m0", "m1", "x"]), loss_due=1.0, join_due=9.0)
-    assert view_compute(8.9, joined)[0] is None
-    assert view_compute(9.0, joined)[0].ranks() == (0, 1, 2)
+    assert next_view(8.9, joined)[0] is None
+    assert next_view(9.0, joined)[0].ranks() == (0, 1, 2)
 
 
 def test_a_worker_its_node_no_longer_lists_is_lost():
     old = view(member(0, "m0"), member(1, "m1"))
-    found = changes(state(old, node("a", ["m1"])))
+    found = changes_in(state(old, node("a", ["m1"])))
     assert found.statuses == {"m0": Status.LOST, "m1": Status.ALIVE}
 
 
@@ -111,24 +111,24 @@ def test_a_worker_its_node_no_longer_lists_is_lost():
     ],
 )
 def test_the_standing_of_a_node_decides_over_its_workers(standing, expected):
-    found = changes(state(view(member(0, "m0")), node("a", ["m0"], standing=standing)))
+    found = changes_in(state(view(member(0, "m0")), node("a", ["m0"], standing=standing)))
     assert found.statuses == {"m0": expected}
 
 
 @pytest.mark.parametrize("standing", list(Standing))
 def test_a_fate_that_the_node_has_reported_stands(standing):
-    found = changes(state(view(member(0, "m0")), node("a", [], standing=standing, fates={"m0": Fate.DEPARTED})))
+    found = changes_in(state(view(member(0, "m0")), node("a", [], standing=standing, fates={"m0": Fate.DEPARTED})))
     assert found.statuses == {"m0": Status.DEPARTED}
 
 
 def test_members_that_were_dropped_do_not_come_back():
     old = view(member(0, "m0"))
-    assert view_compute(0, state(old, node("a", ["m0", "m1"])))[0] is None
+    assert next_view(0, state(old, node("a", ["m0", "m1"])))[0] is None
 
 
 def test_departed_and_finished_are_no_losses():
     old = view(member(0, "m0"), member(1, "m1"), member(2, "m2"))
-    new, _ = view_compute(
+    new, _ = next_view(
         0, state(old, node("a", ["m2"], fates={"m0": Fate.DEPARTED, "m1": Fate.FINISHED}), min_workers=3)
     )
     assert new.departed == {"m0", "m1"}
@@ -138,7 +138,7 @@ def test_departed_and_finished_are_no_losses():
 
 def test_nobody_joins_a_finished_job():
     old = view(member(0, "m0"), finished=True)
-    assert view_compute(0, state(old, node("a", ["m0", "x"])))[0] is None
+    assert next_view(0, state(old, node("a", ["m0", "x"])))[0] is None
 
 
 def ranks_of_joiners(joiners, vacancies, staying=()):
@@ -149,7 +149,7 @@ def ranks_of_joiners(joiners, vacancies, staying=()):
     for m in staying:
         nodes.setdefault(m.node_id, []).append(record(m.worker_id, member=True))
     found = [node(name, workers, index=i) for i, (name, workers) in enumerate(sorted(nodes.items()))]
-    new, _ = view_compute(0, state(old, *found, vacancies=vacancies))
+    new, _ = next_view(0, state(old, *found, vacancies=vacancies))
     return {m.worker_id: m.rank for m in new.members if m.worker_id not in {s.worker_id for s in staying}}
 
 
@@ -171,7 +171,7 @@ def test_a_newcomer_prefers_ranks_of_its_own_node_then_the_lowest_then_a_new_one
 
 def found_with(alive, lost, unknown):
     statuses = [Status.ALIVE] * alive + [Status.LOST] * lost + [Status.UNKNOWN] * unknown
-    return changes(state(view())).__class__(statuses={str(i): s for i, s in enumerate(statuses)}, joiners=())
+    return changes_in(state(view())).__class__(statuses={str(i): s for i, s in enumerate(statuses)}, joiners=())
 
 
 @pytest.mark.parametrize(
@@ -287,7 +287,7 @@ def test_a_delta_applied_is_the_new_view(old, new):
 def test_a_view_tells_which_ranks_are_to_come_back(expected, workers, coming):
     old = view(*(member(rank, f"m{rank}") for rank in range(3)), member(3, "m3", "b"))
     nodes = {"a": node("a", workers, expected=expected), "b": node("b", ["m3"])}
-    after, _ = view_compute(0.0, State(view=old, nodes=nodes, next_epoch=6))
+    after, _ = next_view(0.0, State(view=old, nodes=nodes, next_epoch=6))
     assert after is not None
     assert after.coming == coming
 
@@ -297,7 +297,7 @@ def test_nobody_comes_back_to_a_node_that_is_gone_or_to_a_job_that_is_done():
     gone = {"a": node("a", ["m0"]), "b": node("b", [], standing=Standing.GONE, expected=1)}
     done = {"a": node("a", ["m0"]), "b": node("b", [], expected=1, fates={"m1": Fate.FINISHED})}
     for nodes in (gone, done):
-        after, _ = view_compute(0.0, State(view=old, nodes=nodes, next_epoch=6))
+        after, _ = next_view(0.0, State(view=old, nodes=nodes, next_epoch=6))
         assert after is not None
         assert after.coming == ()
 
@@ -323,7 +323,7 @@ def test_any_change_leaves_one_worker_per_rank_and_nobody_dead(lost, joined, vac
     for i, (owner, replaces) in enumerate(joined):
         workers[owner].append(record(f"j{i}", i, replaces=f"m{i}" if replaces else ""))
     nodes = [node(name, found, index=i) for i, (name, found) in enumerate(workers.items())]
-    new, _ = view_compute(0, state(old, *nodes, vacancies=vacancies))
+    new, _ = next_view(0, state(old, *nodes, vacancies=vacancies))
     if not lost and not joined:
         assert new is None
         return

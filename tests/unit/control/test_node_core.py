@@ -204,7 +204,7 @@ def test_a_planned_leave_interrupts_nobody():
     world.run(0.2)
     assert world.view(first).ranks() == (0, 1)
     assert world.view(first).departed == set(leavers)
-    assert world.cores[second].workers.left
+    assert world.cores[second].workers.has_left
 
 
 def test_too_few_workers_pause_the_job_until_others_come():
@@ -276,7 +276,7 @@ def test_a_standby_takes_over_when_the_primary_is_killed():
 
 def test_a_primary_that_says_goodbye_is_followed_up_at_once():
     world, (first, second) = formed(hosts=["a", "a"])
-    world.cores[first].goodbye(world.now)
+    world.cores[first].sign_off(world.now)
     assert [one.message for one in world.cores[first].actions if isinstance(one, ToPeer)] == [Bye()]
     world.cores[second].on_primary_message(world.now, Bye())
     assert world.cores[second].coordinator is not None
@@ -520,7 +520,7 @@ def test_members_that_fall_silent_one_by_one_are_not_outvoted():
     world.partition(names[:2], names[2:])
     coordinator = world.cores[names[0]].coordinator
     for delay_s, name in zip((0.0, 0.0, 0.1), names[2:], strict=True):
-        coordinator._roll.nodes[name].heard_at = world.now + delay_s
+        coordinator._registry.nodes[name].heard_at = world.now + delay_s
     world.run(8)
     assert all(isinstance(world.ended.get(name), Fenced) for name in names[:2])
     (leader,) = world.primaries
@@ -531,9 +531,9 @@ def test_a_view_is_settled_once_most_have_seen_it():
     world, (first, *_) = formed(nodes=3, workers=1)
     world.node(1)
     world.run_until(lambda: world.view(first).epoch == 2)
-    assert world.cores[first].coordinator.tenure.kept.electorate == frozenset(world.view(first).worker_ids()[:3])
+    assert world.cores[first].coordinator.replicated.roster.electorate == frozenset(world.view(first).worker_ids()[:3])
     world.run(2 * world.timeouts.heartbeat_s)
-    assert world.cores[first].coordinator.tenure.kept.electorate == frozenset()
+    assert world.cores[first].coordinator.replicated.roster.electorate == frozenset()
 
 
 def test_a_primary_that_was_held_up_reads_before_it_judges():
@@ -557,7 +557,7 @@ def test_the_smaller_side_does_not_count_those_it_is_about_to_miss(shared):
     world.partition(names[:2], names[2:])
     coordinator = world.cores[names[0]].coordinator
     for delay_s, name in zip((-0.3, -0.2, 0.0), names[2:], strict=True):
-        coordinator._roll.nodes[name].heard_at = world.now + delay_s
+        coordinator._registry.nodes[name].heard_at = world.now + delay_s
     world.run(8)
     (leader,) = world.primaries
     assert leader in names[2:]

@@ -93,7 +93,7 @@ def test_a_death_is_reported_until_a_view_knows_of_it(node: Node) -> None:
     assert node.done(Death) == ["a"]
     report = node.workers.report()
     assert (report.fates, report.evidence) == ({"a": Fate.LOST}, {"a": str(Evidence.EXIT)})
-    assert not node.workers.left
+    assert not node.workers.has_left
     node.view("b")
     assert node.workers.report().fates == node.workers.report().evidence == {}
 
@@ -228,7 +228,7 @@ def test_after_the_last_step_nobody_is_needed(node: Node) -> None:
     node.done(Kill)
     node.view(finished=True)
     assert node.done(Turned) == ["s"]
-    assert node.workers.left
+    assert node.workers.has_left
 
 
 def test_the_others_are_told_with_which_error_a_worker_ends(node: Node):

@@ -76,7 +76,7 @@ def test_who_replaces_a_lost_node_waits_until_its_place_is_free(fate: str):
 def test_a_place_is_free_as_soon_as_its_node_says_that_it_leaves():
     world, (_, second) = full()
     world.cores[second].workers.leave(world.now)
-    world.cores[second].settle(world.now)
+    world.cores[second].advance(world.now)
     world.run(0.1)
     third = world.node(2, max_nodes=2)
     world.run_until(lambda: world.view(third) is not None)

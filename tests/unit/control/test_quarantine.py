@@ -4,7 +4,7 @@ import pytest
 from support.virtual import World
 
 from elaswave.control.detector import Timeouts
-from elaswave.control.primary.failures import FREE, LONGEST_S, SHORTEST_S, Quarantine, rest_s
+from elaswave.control.primary.failures import BACK_OFF_MAX_S, BACK_OFF_MIN_S, FREE_LOSSES, Quarantine, back_off_s
 from elaswave.control.primary.membership import Policy
 
 PLACE, OTHER = ("host", 0, 1), ("host", 1, 1)
@@ -21,17 +21,17 @@ def lose(quarantine: Quarantine, times: int, *, lived_s: float = 1.0, lost: bool
 
 
 def test_the_rest_doubles_up_to_a_limit():
-    rests = [rest_s(losses) for losses in range(FREE + 12)]
-    assert rests[: FREE + 1] == [0.0] * (FREE + 1)
-    assert rests[FREE + 1 : FREE + 4] == [SHORTEST_S, 2 * SHORTEST_S, 4 * SHORTEST_S]
-    assert rests[-1] == LONGEST_S
+    rests = [back_off_s(losses) for losses in range(FREE_LOSSES + 12)]
+    assert rests[: FREE_LOSSES + 1] == [0.0] * (FREE_LOSSES + 1)
+    assert rests[FREE_LOSSES + 1 : FREE_LOSSES + 4] == [BACK_OFF_MIN_S, 2 * BACK_OFF_MIN_S, 4 * BACK_OFF_MIN_S]
+    assert rests[-1] == BACK_OFF_MAX_S
 
 
 @pytest.mark.parametrize(
     ("given", "waits"),
     [
-        ({"times": FREE}, False),
-        ({"times": FREE + 1}, True),
+        ({"times": FREE_LOSSES}, False),
+        ({"times": FREE_LOSSES + 1}, True),
         ({"times": 9, "lost": False}, False),
         ({"times": 9, "lived_s": 30.0}, False),
         ({"times": 9, "lived_s": 29.0}, True),
@@ -40,15 +40,15 @@ def test_the_rest_doubles_up_to_a_limit():
 def test_who_has_to_wait(given: dict, waits: bool):
     quarantine = Quarantine(young_s=30.0)
     now = lose(quarantine, **given)
-    assert ("new" in quarantine.look(now, {"new": PLACE, "elsewhere": OTHER})) is waits
+    assert ("new" in quarantine.update_waiting(now, {"new": PLACE, "elsewhere": OTHER})) is waits
     assert "elsewhere" not in quarantine.waiting
-    assert not quarantine.look(now + LONGEST_S, {"new": PLACE})
+    assert not quarantine.update_waiting(now + BACK_OFF_MAX_S, {"new": PLACE})
 
 
 def test_a_long_life_makes_good():
     quarantine = Quarantine(young_s=30.0)
-    now = lose(quarantine, 1, lived_s=100.0, start=lose(quarantine, FREE + 1))
-    assert not quarantine.look(lose(quarantine, FREE, start=now), {"new": PLACE})
+    now = lose(quarantine, 1, lived_s=100.0, start=lose(quarantine, FREE_LOSSES + 1))
+    assert not quarantine.update_waiting(lose(quarantine, FREE_LOSSES, start=now), {"new": PLACE})
 
 
 def world_of_two(min_workers: int) -> tuple[World, str]:
@@ -61,7 +61,7 @@ def world_of_two(min_workers: int) -> tuple[World, str]:
 
 def flap(world: World, node: str) -> None:
     """Lose the node's worker as often as it is free to, and once more; another one comes."""
-    for _ in range(FREE + 1):
+    for _ in range(FREE_LOSSES + 1):
         world.kill(world.ids(node)[0])
         world.run(0.1)
         world.worker(node, 0)
@@ -73,7 +73,7 @@ def test_a_job_goes_on_without_a_worker_that_flaps_and_takes_it_in_later():
     flap(world, second)
     assert world.view(second).ranks() == (0,)
     taken_s = world.run_until(lambda: len(world.view(second).members) == 2)
-    assert SHORTEST_S - 0.5 < taken_s < SHORTEST_S
+    assert BACK_OFF_MIN_S - 0.5 < taken_s < BACK_OFF_MIN_S
 
 
 def test_a_job_that_is_short_of_workers_takes_what_it_gets():

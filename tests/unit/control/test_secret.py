@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from elaswave.control.protocol.handshake import FILE_VARIABLE, VARIABLE, job_secret, problem
+from elaswave.control.protocol.secret import FILE_VARIABLE, VARIABLE, job_secret, secret_problem
 from elaswave.errors import LaunchError
 
 
@@ -82,9 +82,9 @@ def test_a_home_where_none_can_be_made_is_told(place, monkeypatch):
         monkeypatch.setattr("pwd.getpwuid", {}.__getitem__)
     else:
         monkeypatch.setenv("HOME", place)
-    assert problem()
+    assert secret_problem()
     monkeypatch.setenv(VARIABLE, "x" * 32)
-    assert not problem()
+    assert not secret_problem()
 
 
 def test_many_that_start_at_once_agree():

@@ -6,7 +6,7 @@ import pytest
 from support.virtual import World
 
 from elaswave.control.detector import Evidence, Timeouts, examine_worker
-from elaswave.control.primary.failures import Waits, describe
+from elaswave.control.primary.failures import WaitGraph, describe_deadlock
 from elaswave.control.protocol.messages import Await, Pulse
 
 
@@ -27,17 +27,17 @@ def test_who_hangs(signs: dict, hangs: bool):
     assert (found is Evidence.HUNG) is hangs
 
 
-def tell(waits: Waits, now: float, *pairs: str, waited_s: float = 5.0) -> None:
+def tell(waits: WaitGraph, now: float, *pairs: str, waited_s: float = 5.0) -> None:
     for waiter, awaited in pairs:
         waits.report(now, Await(worker_id=awaited, by=waiter, why=f"{waiter}{awaited}", waited_s=waited_s))
 
 
 def waiters(*pairs: str) -> set[str]:
     """Who is in a circle, of those who wait for so long that it counts."""
-    waits = Waits()
+    waits = WaitGraph()
     for second in range(7):
         tell(waits, float(second), *pairs)
-    return {wait.told.by for wait in waits.circle(6.0)}
+    return {wait.first_report.by for wait in waits.cycle(6.0)}
 
 
 def test_circles_are_found_in_any_order_and_chains_are_none():
@@ -48,18 +48,18 @@ def test_circles_are_found_in_any_order_and_chains_are_none():
 
 
 def test_a_wait_counts_only_while_it_lasts_and_once_it_has_lasted():
-    waits = Waits()
+    waits = WaitGraph()
     tell(waits, 100.0, "ab", "ba")
-    assert not waits.circle(101.0), "they may still go on"
+    assert not waits.cycle(101.0), "they may still go on"
     for second in range(101, 106):
         tell(waits, float(second), "ab", "ba")
-    assert not waits.circle(104.9)
-    circle = waits.circle(105.0)
-    told = describe(circle, {"a": "rank 0", "b": "rank 1"}.__getitem__, 105.0)
+    assert not waits.cycle(104.9)
+    cycle = waits.cycle(105.0)
+    told = describe_deadlock(cycle, {"a": "rank 0", "b": "rank 1"}.__getitem__, 105.0)
     assert "deadlock for 10 s" in told
     assert "rank 0 waits for rank 1 in ab" in told
     assert "rank 1 waits for rank 0 in ba" in told
-    assert not waits.circle(109.0), "nobody has said so for a while"
+    assert not waits.cycle(109.0), "nobody has said so for a while"
 
 
 def formed() -> tuple[World, list[str], list[str]]:

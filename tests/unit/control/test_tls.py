@@ -4,8 +4,8 @@ import pytest
 from support.certificates import needs_openssl, openssl, own_certificate, signed_certificate
 
 from elaswave.config import from_mapping
-from elaswave.control.protocol.handshake import Tls
 from elaswave.control.protocol.messages import Pulse
+from elaswave.control.protocol.tls import Tls
 from elaswave.control.protocol.wire import Channel
 from elaswave.errors import AuthenticationError, ConfigError, ProtocolError, TlsError
 

@@ -1,6 +1,6 @@
 """The witness file: taken once, and only by those who see the storage on which the job formed."""
 
-from elaswave.control.service.node import file_witness
+from elaswave.control.service.witness import file_witness
 
 
 def test_only_the_first_takes_it(tmp_path):

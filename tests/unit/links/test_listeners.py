@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from elaswave.config import Transport
-from elaswave.control.service import reactor
+from elaswave.control.service import tcp
 from elaswave.links import listeners
 from elaswave.links.listeners import Listeners
 
@@ -32,10 +32,10 @@ def test_workers_reach_each_other():
 
 
 def test_a_node_listens_at_its_seed_and_knows_its_address():
-    listener, address, index = reactor.open_listener([("::1", 0)], "::1")
+    listener, address, index = tcp.open_listener([("::1", 0)], "::1")
     assert (address, index) == (("::1", listener.getsockname()[1]), 0)
-    assert reactor.own_address([address]) == "::1"
-    reactor.dial(address, 20).close()
+    assert tcp.own_address([address]) == "::1"
+    tcp.dial(address, 20).close()
     listener.close()
 
 
@@ -48,7 +48,7 @@ def test_a_name_may_have_an_address_of_ipv6_only(monkeypatch):
         return create(("::1", address[1]), family=family, **more)
 
     monkeypatch.setattr(socket, "create_server", create_server)
-    with reactor.listen("pod-0.job", 0) as listener:
+    with tcp.listen("pod-0.job", 0) as listener:
         assert listener.getsockname()[0] == "::1"
 
 

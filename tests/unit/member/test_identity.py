@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.config import load
-from elaswave.control.primary.admission import CUT, DATA
+from elaswave.control.primary.compatibility import CUT, DATA
 from elaswave.core import identity
 from elaswave.core.identity import SETTINGS_BYTES_MAX, digest_of, everything, settings, shapes_identity
 

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
 from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
-from elaswave.control.primary.admission import mismatch
+from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
 from elaswave.state.checkpoint.folders import FILE

@@ -11,7 +11,7 @@ from elaswave.control.protocol import messages as msg
 
 
 @dataclass(slots=True)
-class Node:
+class KnownNode:
     entry: msg.NodeEntry
     report: msg.Report = field(default_factory=msg.Report)
     heard_at: float = 0.0
@@ -27,19 +27,19 @@ class Node:
 
 
 @dataclass(slots=True)
-class Roll:
+class NodeRegistry:
     """All nodes of the job; dead ones until the view has no member on them."""
 
-    own_id: str  # node that the primary runs in; alive while connected
+    primary_id: str  # node that the primary runs in; alive while connected
     timeouts: Timeouts
-    nodes: dict[str, Node] = field(default_factory=dict)  # by node id
-    standings: dict[str, Standing] = field(default_factory=dict)  # of each node, as of the last `look`
+    nodes: dict[str, KnownNode] = field(default_factory=dict)  # by node id
+    standings: dict[str, Standing] = field(default_factory=dict)  # of each node, as of the last `update_standings`
     resumed_at: float = float("-inf")  # when this process last resumed after it was suspended
-    _roster: msg.Roster | None = None  # the newest that was sent
+    _sent_roster: msg.Roster | None = None  # the newest that was sent
 
     def await_node(self, now: float, entry: msg.NodeEntry) -> None:
         if entry.node_id not in self.nodes:
-            self.nodes[entry.node_id] = Node(
+            self.nodes[entry.node_id] = KnownNode(
                 entry=entry, heard_at=now, disconnected_at=now, patience_s=self.timeouts.takeover_s
             )
 
@@ -47,15 +47,15 @@ class Roll:
         self.await_node(now, msg.NodeEntry(node_id=member.node_id, host_id=member.host_id, index=len(self.nodes)))
 
     def register(self, now: float, hello: msg.NodeHello, host: str) -> msg.NodeEntry:
-        known = self.nodes.get(hello.node.node_id)
-        own_host, port = hello.node.address
-        index = known.entry.index if known else lowest_free({node.entry.index for node in self.nodes.values()})
-        entry = replace(hello.node, address=(own_host or host, port), index=index)
+        previous = self.nodes.get(hello.node.node_id)
+        listener_host, port = hello.node.address
+        index = previous.entry.index if previous else lowest_free({node.entry.index for node in self.nodes.values()})
+        entry = replace(hello.node, address=(listener_host or host, port), index=index)
         epoch = hello.view.epoch if hello.view else -1
-        self.nodes[entry.node_id] = Node(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
+        self.nodes[entry.node_id] = KnownNode(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
         return entry
 
-    def heard(self, now: float, node_id: str) -> Node | None:
+    def record_message(self, now: float, node_id: str) -> KnownNode | None:
         node = self.nodes.get(node_id)
         if node is None or not node.connected:
             return None
@@ -79,24 +79,24 @@ class Roll:
             if node.disconnected_at is not None:
                 node.disconnected_at = now
 
-    def forget(self, held: set[str]) -> list[str]:
-        """Remove dead and unreachable nodes that are not in `held`; returns those that are still connected."""
-        connected = []
+    def forget_dead(self, member_nodes: set[str]) -> list[str]:
+        """Remove dead and unreachable nodes that are not in `member_nodes`; returns those that are still connected."""
+        still_connected = []
         for node_id, standing in self.standings.items():
-            if standing in (Standing.GONE, Standing.UNKNOWN) and node_id not in held:
+            if standing in (Standing.GONE, Standing.UNKNOWN) and node_id not in member_nodes:
                 if self.nodes[node_id].disconnected_at is None:
-                    connected.append(node_id)
+                    still_connected.append(node_id)
                 del self.nodes[node_id]
-        return connected
+        return still_connected
 
-    def look(self, now: float) -> None:
+    def update_standings(self, now: float) -> None:
         self.standings = {node_id: self.standing(now, node) for node_id, node in self.nodes.items()}
 
-    def changed(self, now: float) -> bool:
-        return any(self.standing(now, node) is not self.standings.get(n) for n, node in self.nodes.items())
+    def standings_changed(self, now: float) -> bool:
+        return any(self.standing(now, node) is not self.standings.get(node_id) for node_id, node in self.nodes.items())
 
-    def standing(self, now: float, node: Node) -> Standing:
-        if node.entry.node_id == self.own_id and node.connected:
+    def standing(self, now: float, node: KnownNode) -> Standing:
+        if node.entry.node_id == self.primary_id and node.connected:
             return Standing.LIVE
         return examine_node(
             self.timeouts,
@@ -106,34 +106,36 @@ class Roll:
             silence_s=now - node.heard_at,
         )
 
-    def heard_since(self, node: Node, time: float) -> bool:
+    def heard_since(self, node: KnownNode, time: float) -> bool:
         """Whether a node was surely alive after `time`; a message that arrived just then may have been sent before."""
-        sure = max(time, self.resumed_at) + self.timeouts.heartbeat_s
-        return node.entry.node_id == self.own_id or (node.connected and node.heard_at >= sure)
+        certain_from = max(time, self.resumed_at) + self.timeouts.heartbeat_s
+        return node.entry.node_id == self.primary_id or (node.connected and node.heard_at >= certain_from)
 
-    def saw(self, node_id: str, epoch: int) -> None:
+    def record_seen_epoch(self, node_id: str, epoch: int) -> None:
         node = self.nodes.get(node_id)
         if node is not None:
             node.seen_epoch = max(node.seen_epoch, epoch)
 
-    def informed(self, epoch: int) -> set[str]:
+    def nodes_with_epoch(self, epoch: int) -> set[str]:
         return {node_id for node_id, node in self.nodes.items() if node.seen_epoch >= epoch}
 
-    def live(self) -> list[tuple[str, Node]]:
-        return [(n, self.nodes[n]) for n, standing in self.standings.items() if standing is Standing.LIVE]
+    def live(self) -> list[tuple[str, KnownNode]]:
+        return [
+            (node_id, self.nodes[node_id]) for node_id, standing in self.standings.items() if standing is Standing.LIVE
+        ]
 
-    def connected(self) -> list[tuple[str, Node]]:
+    def connected(self) -> list[tuple[str, KnownNode]]:
         return [(node_id, node) for node_id, node in self.nodes.items() if node.connected]
 
-    def awaited(self) -> bool:
+    def awaits_nodes(self) -> bool:
         return any(standing is Standing.PENDING for standing in self.standings.values())
 
-    def doubtful(self, now: float) -> bool:
+    def may_lose_more_nodes(self, now: float) -> bool:
         """Whether a node that counts as alive may turn out to be unreachable within a lease."""
         late_s = 2 * self.timeouts.heartbeat_s
-        others = [(n, node) for n, node in self.nodes.items() if n != self.own_id]
-        return self.awaited() or any(
-            self.standings.get(n) is Standing.LIVE and now - node.heard_at > late_s for n, node in others
+        others = [(node_id, node) for node_id, node in self.nodes.items() if node_id != self.primary_id]
+        return self.awaits_nodes() or any(
+            self.standings.get(node_id) is Standing.LIVE and now - node.heard_at > late_s for node_id, node in others
         )
 
     def entries(self) -> tuple[msg.NodeEntry, ...]:
@@ -144,46 +146,49 @@ class Roll:
         return [(node_id, worker) for node_id, node in nodes for worker in node.report.workers]
 
     def states(self, refused: Iterable[str]) -> dict[str, NodeState]:
-        out = set(refused)
-        found = {}
+        refused_ids = set(refused)
+        states = {}
         for node_id, node in self.nodes.items():
-            report = replace(node.report, workers=tuple([w for w in node.report.workers if w.worker_id not in out]))
-            found[node_id] = NodeState(entry=node.entry, standing=self.standings[node_id], report=report)
-        return found
+            admitted = [worker for worker in node.report.workers if worker.worker_id not in refused_ids]
+            report = replace(node.report, workers=tuple(admitted))
+            states[node_id] = NodeState(entry=node.entry, standing=self.standings[node_id], report=report)
+        return states
 
     def catch_up(self, view: View, old: View | None = None) -> list[Send]:
         """The newest view for all who lack it; `old` is the one before, if this one has just been published."""
         delta = None if old is None else msg.delta_between(old, view)
-        return [sent for _, node in self.connected() for sent in self._catch_up(node, view, delta)]
+        return [send for _, node in self.connected() for send in self._catch_up(node, view, delta)]
 
-    def _catch_up(self, node: Node, view: View, delta: msg.NewView | None = None) -> list[Send]:
+    def _catch_up(self, node: KnownNode, view: View, delta: msg.NewView | None = None) -> list[Send]:
         if node.sent_epoch == view.epoch:
             return []
         news = msg.news_for(node.sent_epoch, view, delta)
         node.sent_epoch = view.epoch
         return [Send(node.entry.node_id, news)]
 
-    def hand_out(self, roster: msg.Roster, view: View) -> list[Send]:
-        if roster == self._roster:
+    def distribute_roster(self, roster: msg.Roster, view: View) -> list[Send]:
+        if roster == self._sent_roster:
             return []
-        self._roster = roster
-        held = nodes_of(view)
-        return [sent for _, node in self.connected() for sent in self._brief(node, held, roster, view)]
+        self._sent_roster = roster
+        member_nodes = nodes_of(view)
+        return [send for _, node in self.connected() for send in self._send_roster(node, member_nodes, roster, view)]
 
     def greet(self, node_id: str, view: View | None) -> list[Send]:
-        if self._roster is None or view is None:
+        if self._sent_roster is None or view is None:
             return []
-        return self._brief(self.nodes[node_id], nodes_of(view), self._roster, view)
+        return self._send_roster(self.nodes[node_id], nodes_of(view), self._sent_roster, view)
 
-    def _brief(self, node: Node, held: Collection[str], roster: msg.Roster, view: View) -> list[Send]:
-        """The roster; a node that has an older view, and no members (it isn't in `held`), gets the newest view first.
+    def _send_roster(
+        self, node: KnownNode, member_nodes: Collection[str], roster: msg.Roster, view: View
+    ) -> list[Send]:
+        """The roster; a node that has an older view, and no members in this one, gets this view first.
 
         With its older view and this roster, it would count the witness taken against it as its own, and take the next
         one. New nodes need the roster first: a node must not have a view without knowing the lineage of its job.
         """
-        left_behind = node.entry.node_id not in held and max(node.sent_epoch, node.seen_epoch) >= 0
-        before = self._catch_up(node, view) if left_behind else []
-        return [*before, Send(node.entry.node_id, roster)]
+        was_cut_off = node.entry.node_id not in member_nodes and max(node.sent_epoch, node.seen_epoch) >= 0
+        newest_view = self._catch_up(node, view) if was_cut_off else []
+        return [*newest_view, Send(node.entry.node_id, roster)]
 
 
 def nodes_of(view: View | None) -> set[str]:
@@ -196,23 +201,25 @@ published views that no remaining node has seen."""
 
 
 @dataclass(slots=True)
-class Tenure:
-    kept: msg.Roster  # what the next primary gets, but for the nodes
+class ReplicatedState:
+    """What every node has a copy of, so that it can take over as the primary."""
+
+    roster: msg.Roster  # what the next primary gets, but for the nodes
     view: View | None = None  # the newest one; None while the job forms
     last_epoch: int = 0  # the next view gets a later one
 
     def follow(self, roster: msg.Roster) -> None:
-        term = max(self.kept.term, roster.term + 1)
-        claims = max(self.kept.claims, roster.claims)
-        self.kept = replace(roster, term=term, claims=claims)
+        term = max(self.roster.term, roster.term + 1)
+        claims = max(self.roster.claims, roster.claims)
+        self.roster = replace(roster, term=term, claims=claims)
 
-    def start_from(self, view: View, place: int) -> bool:
-        """Continue from this view; false if it isn't newer than the known one. `place`: index of the primary's node."""
+    def start_from(self, view: View, node_index: int) -> bool:
+        """Continue from this view; false if it isn't newer than the known one. `node_index`: of the primary."""
         if self.view is not None and view.epoch <= self.view.epoch:
             return False
         self.view = view
-        self.last_epoch = max(self.last_epoch, view.epoch + EPOCH_LEAP * (1 + place) - 1)
-        self.kept = replace(self.kept, term=max(self.kept.term, view.term + 1))
+        self.last_epoch = max(self.last_epoch, view.epoch + EPOCH_LEAP * (1 + node_index) - 1)
+        self.roster = replace(self.roster, term=max(self.roster.term, view.term + 1))
         return True
 
     def state(self, nodes: Mapping[str, NodeState], policy: Policy) -> State:
@@ -220,31 +227,33 @@ class Tenure:
         return State(
             view=self.view,
             nodes=nodes,
-            vacancies=self.kept.vacancies,
+            vacancies=self.roster.vacancies,
             min_nodes=policy.min_nodes,
             min_workers=policy.min_workers,
             next_epoch=self.last_epoch + 1,
-            term=self.kept.term,
-            electorate=self.kept.electorate,
+            term=self.roster.term,
+            electorate=self.roster.electorate,
         )
 
-    def advance(self, state: State, view: View, *, took_witness: bool) -> None:
+    def record_view(self, state: State, view: View, *, took_witness: bool) -> None:
         if self.view is not None:
             electorate = frozenset() if took_witness else membership.electorate_after(state, view)
             staying = [member for member in self.view.members if view.rank_of(member.worker_id) == member.rank]
             filled = set(view.ranks())
-            vacancies = tuple(v for v in membership.vacancies_after(state, staying) if v.rank not in filled)
-            claims = self.kept.claims + took_witness
-            self.kept = replace(self.kept, electorate=electorate, vacancies=vacancies, claims=claims)
+            freed = membership.vacancies_after(state, staying)
+            vacancies = tuple(vacancy for vacancy in freed if vacancy.rank not in filled)
+            claims = self.roster.claims + took_witness
+            self.roster = replace(self.roster, electorate=electorate, vacancies=vacancies, claims=claims)
         self.view = view
         self.last_epoch = view.epoch
 
-    def confirm(self, informed: Collection[str]) -> None:
+    def confirm(self, informed_nodes: Collection[str]) -> None:
+        """Earlier members no longer count for the quorum once most are on nodes that have the newest view."""
         if self.view is None:
             return
-        seen = [member.worker_id for member in self.view.members if member.node_id in informed]
-        if membership.seen_by_most(self.kept.electorate, seen):
-            self.kept = replace(self.kept, electorate=frozenset())
+        seen = [member.worker_id for member in self.view.members if member.node_id in informed_nodes]
+        if membership.seen_by_most(self.roster.electorate, seen):
+            self.roster = replace(self.roster, electorate=frozenset())
 
-    def roster(self, primary: str, nodes: Sequence[msg.NodeEntry]) -> msg.Roster:
-        return replace(self.kept, primary=primary, nodes=tuple(nodes))
+    def roster_with(self, primary: str, nodes: Sequence[msg.NodeEntry]) -> msg.Roster:
+        return replace(self.roster, primary=primary, nodes=tuple(nodes))

@@ -12,13 +12,14 @@ from elaswave.base import processes
 from elaswave.base.life_mutex import DeathWatch
 from elaswave.control.detector import Evidence
 from elaswave.control.node.core import NodeCore
-from elaswave.control.node.failover import Silent
+from elaswave.control.node.failover import SilentPeer
 from elaswave.control.node.workers import already_connected
 from elaswave.control.protocol import messages as msg
 from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.wire import Channel, Stream, credentials, tune_tcp
-from elaswave.control.service import reactor as dialing
-from elaswave.control.service.reactor import BACKLOG, Reactor
+from elaswave.control.service import tcp
+from elaswave.control.service.reactor import Reactor
+from elaswave.control.service.tcp import listen_on_seed
 from elaswave.errors import ElasWaveError, ProtocolError
 from elaswave.run.event_fields import Error
 
@@ -26,20 +27,21 @@ if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
 PROOF_TIMEOUT_S = 5.0  # how long a connection may take to authenticate and send its hello
-STRANGERS_MAX = 256  # limit of connections that have not sent a hello
+UNIDENTIFIED_MAX = 256  # limit of connections that have not sent a hello
+PEERS_MAX = 16_384
 
 
 @dataclass(slots=True, eq=False)
 class _Worker:
     stream: Stream
     pid: int
-    since: float
+    opened_at: float
     worker_id: str = ""
     process: int | None = None
     watch: DeathWatch | None = None
 
 
-class WorkerDoor:
+class WorkerConnections:
     """All connections of workers. `address` is abstract (leading @), so that a killed process leaves no file behind."""
 
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor) -> None:
@@ -48,39 +50,39 @@ class WorkerDoor:
         self._reactor = reactor
         self._now = service.clock.monotonic
         self._workers: dict[str, _Worker] = {}
-        self._strangers: set[_Worker] = set()
+        self._unidentified: set[_Worker] = set()
         name = f"elaswave-{secrets.token_hex(12)}"
         self.address = "@" + name
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC)
         self._listener.bind("\0" + name)
-        self._listener.listen(BACKLOG)
+        self._listener.listen(tcp.BACKLOG)
         self._listener.setblocking(False)
         self._reactor.listen(self._listener, self._accept)
 
     def _accept(self, sock: socket.socket) -> None:
         pid, uid = credentials(sock)
-        if uid not in (os.getuid(), 0) or len(self._strangers) >= STRANGERS_MAX:
+        if uid not in (os.getuid(), 0) or len(self._unidentified) >= UNIDENTIFIED_MAX:
             sock.close()
             return
         stream = Stream(
             sock, Channel(self._service.secret, initiator=False, context=WORKER_CONTEXT), takes_descriptors=True
         )
         worker = _Worker(stream, pid, self._now())
-        self._strangers.add(worker)
+        self._unidentified.add(worker)
         self._reactor.add(stream, lambda: self._read(worker))
 
-    def close_strangers(self, now: float) -> None:
-        for worker in [w for w in self._strangers if now - w.since > PROOF_TIMEOUT_S]:
+    def close_unidentified(self, now: float) -> None:
+        for worker in [w for w in self._unidentified if now - w.opened_at > PROOF_TIMEOUT_S]:
             self._close(worker)
 
     def close(self) -> None:
-        for worker in [*self._workers.values(), *self._strangers]:
+        for worker in [*self._workers.values(), *self._unidentified]:
             self._close(worker)
         self._reactor.unwatch(self._listener.fileno())
         self._listener.close()
 
     def _close(self, worker: _Worker) -> None:
-        self._strangers.discard(worker)
+        self._unidentified.discard(worker)
         self._workers.pop(worker.worker_id, None)
         if worker.watch is not None:
             worker.watch.cancel()
@@ -108,7 +110,7 @@ class WorkerDoor:
         now = self._now()
         if worker.worker_id:
             self._core.workers.on_message(now, worker.worker_id, message)
-            self._core.settle(now)
+            self._core.advance(now)
         elif isinstance(message, msg.WorkerHello):
             self._on_hello(now, worker, message)
         else:
@@ -125,7 +127,7 @@ class WorkerDoor:
             self._close(worker)
             return
         worker.worker_id = hello.worker_id
-        self._strangers.discard(worker)
+        self._unidentified.discard(worker)
         self._workers[hello.worker_id] = worker
         worker.process = processes.open_process(worker.pid)
         if worker.process is not None:
@@ -174,10 +176,7 @@ class WorkerDoor:
     def _death_sign(self, worker_id: str, evidence: Evidence) -> None:
         now = self._now()
         self._core.workers.death_sign(now, worker_id, evidence)
-        self._core.settle(now)
-
-
-PEERS_MAX = 16_384
+        self._core.advance(now)
 
 
 @dataclass(slots=True, eq=False)
@@ -185,19 +184,21 @@ class _Peer:
     key: int
     stream: Stream
     host: str
-    since: float
+    opened_at: float
     introduced: bool = False
 
 
 @dataclass(slots=True, eq=False)
 class _Link:
     address: msg.Address
-    since: float
+    opened_at: float
     stream: Stream | None = None
     answered: bool = False
 
 
-class NodeDoor:
+class NodeConnections:
+    """The connections of other nodes to this one (peers), and this node's connection to the primary (the link)."""
+
     def __init__(self, service: "NodeService", core: NodeCore, reactor: Reactor, listener: socket.socket) -> None:
         self._service = service
         self._core = core
@@ -207,7 +208,7 @@ class NodeDoor:
         self._peers: dict[int, _Peer] = {}
         self._next_peer = 0
         self._link: _Link | None = None
-        self._processes: set[int] = set()
+        self._watched_processes: set[int] = set()
         self._seeds_held: set[msg.Address] = set()
         self._claim_at = 0.0
         self._claiming = threading.Lock()
@@ -219,20 +220,20 @@ class NodeDoor:
             self._reactor.close_stream(peer.stream)
         self._peers.clear()
         self.drop_link()
-        for process in self._processes:
+        for process in self._watched_processes:
             self._reactor.unwatch(process)
             os.close(process)
-        self._processes.clear()
+        self._watched_processes.clear()
         for listener in self._listeners:
             self._reactor.unwatch(listener.fileno())
             listener.close()
 
     def tick(self, now: float) -> None:
-        for peer in [p for p in self._peers.values() if not p.introduced and now - p.since > PROOF_TIMEOUT_S]:
+        for peer in [p for p in self._peers.values() if not p.introduced and now - p.opened_at > PROOF_TIMEOUT_S]:
             self.close_peer(peer.key)
         link = self._link
-        if link is not None and not link.answered and now - link.since > 2 * self._dial_timeout_s:
-            silent = Silent("the peer accepts connections but does not answer")
+        if link is not None and not link.answered and now - link.opened_at > 2 * self._dial_timeout_s:
+            silent = SilentPeer("the peer accepts connections but does not answer")
             self._dial_failed(link, TimeoutError("timed out") if link.stream is None else silent)
         if now >= self._claim_at:
             self._claim_at = now + self._service.timeouts.claim_s
@@ -243,13 +244,13 @@ class NodeDoor:
         self._reactor.listen(listener, self._accept)
 
     def _accept(self, sock: socket.socket) -> None:
-        strangers = sum(not peer.introduced for peer in self._peers.values())
+        unidentified = sum(not peer.introduced for peer in self._peers.values())
         try:
             tune_tcp(sock, self._service.timeouts.suspicion_s)
             host = sock.getpeername()[0]
         except OSError:
             host = ""
-        if not host or strangers >= STRANGERS_MAX or len(self._peers) >= PEERS_MAX:
+        if not host or unidentified >= UNIDENTIFIED_MAX or len(self._peers) >= PEERS_MAX:
             sock.close()
             return
         self._next_peer += 1
@@ -258,7 +259,7 @@ class NodeDoor:
         self._reactor.add(peer.stream, lambda: self._read_peer(peer))
 
     def _stream(self, sock: socket.socket, *, initiator: bool) -> Stream:
-        return Stream(sock, dialing.channel_between_nodes(self._service.secret, self._service.tls, initiator=initiator))
+        return Stream(sock, tcp.channel_between_nodes(self._service.secret, self._service.tls, initiator=initiator))
 
     def _read_peer(self, peer: _Peer) -> None:
         def handle(message: msg.Message) -> None:
@@ -293,10 +294,10 @@ class NodeDoor:
 
         def connect() -> None:
             try:
-                sock = dialing.dial(address, self._dial_timeout_s)
+                sock = tcp.dial(address, self._dial_timeout_s)
             except OSError as error:
-                found = error
-                self._reactor.notify(lambda: self._dial_failed(link, found))
+                dial_error = error
+                self._reactor.notify(lambda: self._dial_failed(link, dial_error))
             else:
                 self._reactor.notify(lambda: self._dial_connected(link, sock))
 
@@ -314,8 +315,8 @@ class NodeDoor:
         if link is self._link:
             self.drop_link()
             # only for the final error of a new node: the search is slow on hosts with many processes
-            is_strange = self._core.index is None and isinstance(error, ProtocolError | Silent)
-            if is_strange and (holder := dialing.holder_of(link.address)):
+            is_stranger = self._core.index is None and isinstance(error, ProtocolError | SilentPeer)
+            if is_stranger and (holder := tcp.holder_of(link.address)):
                 error.add_note(holder)
             self._core.dial_failed(self._now(), error)
 
@@ -352,17 +353,17 @@ class NodeDoor:
             return
 
         def ended() -> None:
-            self._processes.discard(process)
+            self._watched_processes.discard(process)
             self._reactor.unwatch(process)
             os.close(process)
             self._core.node_gone(self._now(), entry.node_id)
 
-        self._processes.add(process)
+        self._watched_processes.add(process)
         self._reactor.watch(process, ended)
 
     def _claim_seeds(self) -> None:
         """As the primary, listen on every free seed of this host, and announce this node to the other seeds."""
-        claims = [(seed, claim) for seed, claim in self._core.claims() if seed not in self._seeds_held]
+        claims = [(seed, claim) for seed, claim in self._core.seed_claims() if seed not in self._seeds_held]
         if claims and self._claiming.acquire(blocking=False):
             threading.Thread(target=self._claim, args=(claims,), name="elaswave-claim", daemon=True).start()
 
@@ -371,9 +372,9 @@ class NodeDoor:
         try:
             for seed, claim in claims:
                 with contextlib.suppress(OSError, ProtocolError):
-                    listener = dialing.listen_on_seed(seed)
+                    listener = listen_on_seed(seed)
                     if listener is None:
-                        dialing.deliver(seed, self._service.secret, self._service.tls, claim, self._dial_timeout_s)
+                        tcp.deliver(seed, self._service.secret, self._service.tls, claim, self._dial_timeout_s)
                     else:
                         self._reactor.notify(lambda seed=seed, listener=listener: self._hold_seed(seed, listener))
         finally:

@@ -4,9 +4,9 @@ import socket
 
 import pytest
 
-from elaswave.control.service import reactor
+from elaswave.control.service import tcp
 
-ROUTES = {"10.0.0.2": "10.0.0.1", "127.0.0.1": "127.0.0.1", reactor.OUTSIDE[0]: "10.9.9.9"}
+ROUTES = {"10.0.0.2": "10.0.0.1", "127.0.0.1": "127.0.0.1", tcp.OUTSIDE[0]: "10.9.9.9"}
 NAMES = {"own-name": "127.0.0.1", "localhost": "127.0.0.1", "other": "10.0.0.2"}
 
 
@@ -44,7 +44,7 @@ class Probe:
 )
 def test_own_address(monkeypatch: pytest.MonkeyPatch, seeds: list[str], address: str | None) -> None:
     monkeypatch.setattr(socket, "socket", Probe)
-    assert reactor.own_address([(seed, 29400) for seed in seeds]) == address
+    assert tcp.own_address([(seed, 29400) for seed in seeds]) == address
 
 
 def test_a_name_that_nobody_knows_is_this_host_if_it_calls_itself_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,7 +55,7 @@ def test_a_name_that_nobody_knows_is_this_host_if_it_calls_itself_so(monkeypatch
 
     monkeypatch.setattr(socket, "create_server", create_server)
     monkeypatch.setattr(socket, "gethostname", lambda: "own-name")
-    listener = reactor.listen_on_seed(("own-name", 29400))
+    listener = tcp.listen_on_seed(("own-name", 29400))
     assert listener is not None
     listener.close()
-    assert reactor.listen_on_seed(("other", 29400)) is None
+    assert tcp.listen_on_seed(("other", 29400)) is None

@@ -1,0 +1,133 @@
+"""Whether two workers can train together, and if not, what differs.
+
+A digest covers everything that affects the result. Besides it each worker sends versions, such as `torch`, and some
+inputs of the digest: settings by their dotted keys, and `data set`, `script text`, `argument NAME`, `parameter NAME`
+and `all parameters`.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from elaswave.control.protocol import messages as msg
+
+DATA = "data set"
+SCRIPT = "script text"
+PARAMETERS = "all parameters"
+DEVICE = "device"
+DENORMALS = "denormals"  # told by a worker whose processor can't flush them
+CUT = "and more"  # sent by a worker that has left out names for lack of space
+SHOWN_MAX = 3  # differences named in the error; many have the same cause
+_GROUPS = "optimizer.groups."
+_RATES = "optimizer.rates."
+_CLASS = "optimizer.class"
+_OPTIONS = {"lr": "learning rate", "weight_decay": "weight decay"}
+
+
+def mismatch(reference: msg.Join, join: msg.Join, worker_id: str, *, formed: bool = True) -> str | None:
+    """Why a worker can't train with `reference`, and the remedy; `formed`: that is a member, not the first newcomer."""
+    expected = reference.versions
+    actual = join.versions
+    in_reference = "in the job" if formed else "on the first worker"
+    names = _differing(expected, actual)
+    if DEVICE in names and DEVICE in expected and DEVICE in actual:
+        return (
+            f"worker {worker_id} computes on {actual[DEVICE]}, the job on {expected[DEVICE]}: their results differ "
+            "in some bits; use the same kind of device everywhere, such as training.device = 'cpu'"
+        )
+    if DENORMALS in names:
+        worker_can, others_can = ("can't", "can") if DENORMALS in actual else ("can", "can't")
+        return (
+            f"the processor of worker {worker_id} {worker_can} flush denormals to zero, those {in_reference} "
+            f"{others_can}: they give other bits; use the same kind everywhere, or training.denormals = 'keep'"
+        )
+    libraries = [name for name in names if "." not in name and " " not in name]
+    if libraries:
+        name = libraries[0]
+        return (
+            f"worker {worker_id} runs {name} {actual.get(name, '(unknown)')}, the job runs {name} "
+            f"{expected.get(name, '(unknown)')}; install the same {name} on all hosts"
+        )
+    if reference.config_digest == join.config_digest:
+        return None
+    if names == [DATA]:
+        others = "the job's workers" if formed else "others"
+        return (
+            f"the data set has other samples on this worker than on {others}. It may be split by rank, drawn at random "
+            "without a seed, or read from another file. Pass the whole data set, the same on every worker: elaswave "
+            "distributes it"
+        )
+    causes = _causes(names)
+    shown = [_difference(name, expected.get(name), actual.get(name), in_reference) for name in causes[:SHOWN_MAX]]
+    if len(causes) > SHOWN_MAX:
+        shown.append(f"{len(causes) - SHOWN_MAX} more differences")
+    if not shown:
+        shown.append(f"it has another configuration ({join.config_digest[:12]}, not {reference.config_digest[:12]})")
+    return f"this worker cannot train with the others: {'; '.join(shown)}. {_remedy(causes, formed=formed)}"
+
+
+def _differing(expected: Mapping[str, str], actual: Mapping[str, str]) -> list[str]:
+    comparable = (
+        expected.keys() & actual.keys() if CUT in expected or CUT in actual else expected.keys() | actual.keys()
+    )
+    return sorted(
+        (name for name in comparable if expected.get(name) != actual.get(name)), key=lambda n: (_cause_order(n), n)
+    )
+
+
+def _cause_order(name: str) -> int:
+    """Sort key: the user's own settings come before values that follow from them."""
+    consequences = (_CLASS, _GROUPS, _RATES, "parameter ", PARAMETERS, SCRIPT, DATA)
+    position = next((number for number, start in enumerate(consequences) if name.startswith(start)), -1)
+    return position + 2 if position >= 0 else int(name.startswith("argument "))
+
+
+def _causes(names: Sequence[str]) -> list[str]:
+    kinds = [name.split(" ")[0].split(".")[0] for name in names]
+    optimizer_setting_differs = any(
+        name.startswith("optimizer.") and not name.startswith((_CLASS, _GROUPS, _RATES)) for name in names
+    )
+    return [
+        name
+        for name in names
+        if not (optimizer_setting_differs and name.startswith((_CLASS, _GROUPS, _RATES)))
+        and not (name.startswith(_RATES) and any(other.startswith(_GROUPS) for other in names))
+        and not (name == PARAMETERS and "parameter" in kinds)
+    ]
+
+
+def _difference(name: str, expected: str | None, actual: str | None, in_reference: str) -> str:
+    if name == DATA:
+        return "its data set has other samples"
+    if name == SCRIPT:
+        return "its script has another text (was it edited since the start?)"
+    if name == PARAMETERS:
+        return "its model has other parameters"
+    kind, _, rest = name.partition(" ")
+    if kind == "parameter":
+        return f"parameter {rest} of the model {_shape(actual)} here, {_shape(expected)} {in_reference}"
+    if kind == "argument":
+        return f"{name} is {actual or 'not given'} here, {expected or 'not given'} {in_reference}"
+    return f"{_setting(name)} is {actual or 'its default'} here, {expected or 'its default'} {in_reference}"
+
+
+def _shape(shape: str | None) -> str:
+    return f"has the shape {shape}" if shape else "is missing"
+
+
+def _setting(name: str) -> str:
+    if name.startswith(_GROUPS):
+        group, _, option = name.removeprefix(_GROUPS).partition(".")
+        return f"the {_OPTIONS.get(option, option)} of parameter group {group}"
+    if name.startswith(_RATES):
+        return f"the learning rate of step {name.removeprefix(_RATES)}"
+    return "the optimizer" if name == _CLASS else name
+
+
+def _remedy(names: Sequence[str], *, formed: bool) -> str:
+    remedies = ["Start every worker with the same script, arguments and settings"]
+    if formed:
+        remedies.append("to start a separate job, use another port in --rdzv-endpoint")
+    if any(name.startswith("argument ") for name in names):
+        remedies.append("list arguments that may differ in ELASWAVE_MAY_DIFFER, on every node")
+    elif SCRIPT not in names:
+        remedies.append("give a seed to whatever the script draws at random before it trains")
+    return "; ".join(remedies)

@@ -1,0 +1,117 @@
+"""The secret by which the processes of one job authenticate each other; never in arguments, logs or run folders."""
+
+import hashlib
+import hmac
+import os
+import secrets
+import stat
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from elaswave.base.files import write_file
+from elaswave.errors import LaunchError
+
+if TYPE_CHECKING:
+    pass
+
+
+VARIABLE = "ELASWAVE_SECRET"
+FILE_VARIABLE = "ELASWAVE_SECRET_FILE"
+BYTES_MIN = 16
+NO_FILE = "cannot make"  # begins the one `secret_problem` that a job on one machine doesn't have
+REMEDY = "run: chmod 600 {path} (a Secret of Kubernetes: defaultMode 0440, and fsGroup for the pod)"
+
+
+def job_secret(run_id: str) -> bytes:
+    """The key of job `run_id`: 32 bytes, derived from the base secret with HMAC-SHA256.
+
+    The base secret is `ELASWAVE_SECRET`, else the content of the file `ELASWAVE_SECRET_FILE`, else that of
+    `~/.config/elaswave/secret`, which is created on first use.
+    """
+    return hmac.digest(_base_secret(), b"elaswave job " + run_id.encode(), hashlib.sha256)
+
+
+def variables_on_one_machine() -> dict[str, str]:
+    """Variables for a job that no other machine joins: a secret of its own, if this user can't have a file with one."""
+    if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE):
+        return {}
+    try:
+        _create(_user_file())
+    except LaunchError:
+        return {VARIABLE: secrets.token_hex(32)}
+    return {}
+
+
+def secret_problem() -> str:
+    """Why this user has no usable secret; empty when there is one or it can be created. Creates no file."""
+    try:
+        if os.environ.get(VARIABLE) or os.environ.get(FILE_VARIABLE) or (user_file := _user_file()).exists():
+            _base_secret()
+            return ""
+    except LaunchError as error:
+        return str(error)
+    existing_folder = next(folder for folder in user_file.parents if folder.exists())
+    return "" if os.access(existing_folder, os.W_OK) else f"{NO_FILE} {user_file}: {existing_folder} cannot be written"
+
+
+def _user_file() -> Path:
+    try:
+        return Path.home() / ".config" / "elaswave" / "secret"
+    except RuntimeError as error:
+        message = f"this user has no home directory; set HOME, or set {VARIABLE} to a secret"
+        raise LaunchError(message) from error
+
+
+def _base_secret() -> bytes:
+    from_variable = os.environ.get(VARIABLE)
+    if from_variable:
+        return _long_enough(from_variable.encode(), VARIABLE)
+    path = os.environ.get(FILE_VARIABLE)
+    if path:
+        return _read(Path(path), FILE_VARIABLE)
+    user_file = _user_file()
+    _create(user_file)
+    return _read(user_file, "the secret of this user")
+
+
+def is_open_to_others(file_status: os.stat_result) -> bool:
+    """Whether a file's mode lets others than its owner access it; root's files may be readable by their group."""
+    allowed = stat.S_IRGRP if file_status.st_uid == 0 else 0
+    return bool(file_status.st_mode & (stat.S_IRWXG | stat.S_IRWXO) & ~allowed)
+
+
+def _long_enough(value: bytes, source: str) -> bytes:
+    value = value.strip()
+    if len(value) < BYTES_MIN:
+        raise LaunchError(f"{source} has {len(value)} bytes; use at least {BYTES_MIN} random bytes")
+    return value
+
+
+def _read(path: Path, source: str) -> bytes:
+    try:
+        with path.open("rb") as file:
+            file_status = os.fstat(file.fileno())
+            value = file.read(4096)
+    except OSError as error:
+        raise LaunchError(f"{source}: cannot read {path}: {error.strerror}") from error
+    if is_open_to_others(file_status):
+        raise LaunchError(f"{source}: other users can read {path}; {REMEDY.format(path=path)}")
+    return _long_enough(value, f"{source} ({path})")
+
+
+def _create(path: Path) -> None:
+    """Create the file with a random secret if it is missing; of several concurrent processes, one wins."""
+    if path.exists():
+        return
+
+    def write_secret(hidden: Path) -> None:
+        hidden.touch(mode=0o600, exist_ok=False)  # others can't read it at any time
+        hidden.write_text(secrets.token_hex(32) + "\n")
+
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        write_file(path, write_secret, is_durable=True, overwrites=False)
+    except OSError as error:
+        raise LaunchError(
+            f"cannot create {path}: {error.strerror}; set {VARIABLE} to a secret or {FILE_VARIABLE} to its file"
+        ) from error
