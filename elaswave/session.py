@@ -20,7 +20,15 @@ from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras
 from elaswave.run.monitor.console import PlainProgress
-from elaswave.run.monitor.sinks import CallbackSink, Detail, Logger, LoggerSink, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.run.monitor.sinks import (
+    CallbackSink,
+    DetailFilter,
+    Logger,
+    LoggerSink,
+    OpenTelemetry,
+    SafeSink,
+    TensorBoard,
+)
 from elaswave.run.run_folder import CONFIG_FILE, LATER, VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 
@@ -91,14 +99,14 @@ def check_resume(config: Config, training: int) -> None:
 def open_recorder(
     config: Config, loggers: Sequence[Logger | Callable[[], Logger]] = (), callbacks: Sequence[object] = ()
 ) -> Recorder:
-    extras.check(config)
+    extras.check_packages(config)
     all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
     all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]
     sinks: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers)), *map(SafeSink, map(CallbackSink, all_callbacks))]
     folder = os.environ.get(VARIABLE)
     worker_id = os.environ.get("ELASWAVE_WORKER_ID") or f"{os.getpid():012x}"
     if folder:
-        sinks.append(Detail(JsonlSink(folder, worker_id=worker_id), config.run.detailed_steps))
+        sinks.append(DetailFilter(JsonlSink(folder, worker_id=worker_id), config.run.detailed_steps))
         if not (Path(folder) / CONFIG_FILE).exists():
             with contextlib.suppress(OSError):  # a full disk must not end the training
                 write_config(Path(folder), config.model_dump(mode="json"))

@@ -7,7 +7,7 @@ from itertools import islice
 from typing import Any, NoReturn
 
 from elaswave.base.spelling import closest_name
-from elaswave.config.loading import names as setting_names
+from elaswave.config.loading import setting_names
 from elaswave.errors import ConfigError
 
 RUNS = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"
@@ -39,7 +39,7 @@ class Parser(argparse.ArgumentParser):
 
     def parse_with_settings(self, words: Sequence[str]) -> tuple[argparse.Namespace, list[str]]:
         """Parse the options, and return them with the settings; raises ConfigError for a word that is neither."""
-        own = list[str]()
+        options = list[str]()
         settings = list[str]()
         left = iter(words)
         for word in left:  # argparse would take the value of a setting for an argument
@@ -47,46 +47,52 @@ class Parser(argparse.ArgumentParser):
             if name.startswith("--") and "." in name:
                 settings += [word] if has_value else [word, *islice(left, 1)]
             else:
-                own.append(word)
-        found, rest = self.parse_known_args(own)
+                options.append(word)
+        arguments, rest = self.parse_known_args(options)
         if unknown := self._unknown(rest):
             word, instead = unknown[0]
             remedy = f"did you mean {instead}?" if instead else "there is no such option; settings are --section.key"
             raise ConfigError("command line", word, remedy)
-        return found, rest + settings
+        return arguments, rest + settings
 
     def _get_option_tuples(self, option_string: str) -> list[Any]:
         """Settings can't be abbreviated: argparse would call a script's own `--checkpoint` ambiguous."""
         return [match for match in super()._get_option_tuples(option_string) if "." not in match[1]]
 
     def error(self, message: str) -> NoReturn:
-        meant = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
-        told = f"{message}; did you mean {', '.join(meant)}?" if meant else f"{message}; see: {self.prog} --help"
-        self.exit(2, f"elaswave: error: {told.removeprefix('argument ')}\n")
+        corrections = [f"{instead} in place of {word}" for word, instead in self._unknown(self._words) if instead]
+        text = (
+            f"{message}; did you mean {', '.join(corrections)}?"
+            if corrections
+            else f"{message}; see: {self.prog} --help"
+        )
+        self.exit(2, f"elaswave: error: {text.removeprefix('argument ')}\n")
 
     def _unknown(self, words: Sequence[str]) -> list[tuple[str, str]]:
         """Unknown options, each with the most similar known one, or an empty text."""
         names = (word.partition("=")[0] for word in words if word.startswith("--") and word != "--")
-        own = [*self._option_string_actions]
-        unknown = (n for n in names if n not in own and not (self.allow_abbrev and any(o.startswith(n) for o in own)))
+        options = [*self._option_string_actions]
+        unknown = (
+            n for n in names if n not in options and not (self.allow_abbrev and any(o.startswith(n) for o in options))
+        )
         return [(name, self._closest(name.removeprefix("--"))) for name in unknown]
 
     def _closest(self, name: str) -> str:
         """A setting with that name in any section, otherwise the most similar option or setting."""
-        own = [option[2:] for option in self._option_string_actions if option.startswith("--")]
-        settings = [one for one in setting_names() if "." in one] if self._settings else []
-        called_so = [one for one in settings if one.endswith(f".{name.replace('-', '_')}")]
-        found = closest_name(name, called_so) or closest_name(name, own) or closest_name(name, settings)
-        return f"--{found}" if found else ""
+        options = [option[2:] for option in self._option_string_actions if option.startswith("--")]
+        settings = [setting for setting in setting_names() if "." in setting] if self._settings else []
+        called_so = [setting for setting in settings if setting.endswith(f".{name.replace('-', '_')}")]
+        closest = closest_name(name, called_so) or closest_name(name, options) or closest_name(name, settings)
+        return f"--{closest}" if closest else ""
 
 
 def whole_from(least: int) -> Callable[[str], int]:
     """The type of an argument that is a whole number from `least` on; its default may be below."""
 
     def read(word: str) -> int:
-        if (found := _number(int, "a whole number")(word)) < least:
+        if (number := _number(int, "a whole number")(word)) < least:
             raise argparse.ArgumentTypeError(f"give at least {least} in place of {word}")
-        return found
+        return number
 
     return read
 

@@ -29,18 +29,18 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults; compares bits")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS)
     parser.add_argument("--live", action="store_true", help="the run is still running: ignore its live processes")
-    given = parser.parse_args(argv)
-    folder = find_run(given.run, given.runs)
-    job = RunState()
-    job.take(Follower(folder).stream())
-    state = job.state(over=is_over(job))
-    if not given.live and state.goes_on:
-        raise ConfigError("RUN", given.run, "is still running; check it after its end, or add --live")
-    reference = checker.digests(find_run(given.reference, given.runs)) if given.reference else None
+    arguments = parser.parse_args(argv)
+    folder = find_run(arguments.run, arguments.runs)
+    run_state = RunState()
+    run_state.observe_all(Follower(folder).stream())
+    state = run_state.state(over=is_over(run_state))
+    if not arguments.live and state.goes_on:
+        raise ConfigError("RUN", arguments.run, "is still running; check it after its end, or add --live")
+    reference = checker.digests(find_run(arguments.reference, arguments.runs)) if arguments.reference else None
     if reference is not None and not reference:
-        raise ConfigError("--reference", given.reference, "has committed no step; name a run that has finished")
-    verdicts = checker.check(folder, reference=reference, over=not given.live)
-    Console().print(Text(f"{'state':<10} {job.told(state)}", style=STATE_STYLES[state]), soft_wrap=True)
+        raise ConfigError("--reference", arguments.reference, "has committed no step; name a run that has finished")
+    verdicts = checker.check(folder, reference=reference, over=not arguments.live)
+    Console().print(Text(f"{'state':<10} {run_state.describe(state)}", style=STATE_STYLES[state]), soft_wrap=True)
     for verdict in verdicts:
         result = "broken" if verdict.violations else "holds" if verdict.looked_at else "nothing to check"
         print(f"{verdict.rule:<10} {result:<7} {verdict.looked_at}")

@@ -38,24 +38,24 @@ def run(argv: Sequence[str]) -> int:
 
 
 def show_result(wounded: Path, unharmed: Path) -> int:
-    found = write_report(wounded, unharmed)
-    report.show(found, Path(os.path.relpath(wounded)))
+    result = write_report(wounded, unharmed)
+    report.show(result, Path(os.path.relpath(wounded)))
     print()
-    for one in found.recoveries:
-        _show_replacement(found.history, one)
-    if not found.recoveries:
+    for recovery in result.recoveries:
+        _show_replacement(result.history, recovery)
+    if not result.recoveries:
         print("No worker was lost: the run ended before the kill. Try again on a less busy machine.")
-    elif found.failures:
-        print(f"The demo has failed: {'; '.join(found.failures)}.")
+    elif result.failures:
+        print(f"The demo has failed: {'; '.join(result.failures)}.")
     else:
         print("Both runs are bitwise equal: losing a worker has changed no parameter.")
-    return 0 if found.recoveries and not found.failures else 1
+    return 0 if result.recoveries and not result.failures else 1
 
 
-def _show_replacement(history: History, one: Recovery) -> None:
-    rank = one.lost_ranks[0]
-    since = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= one.epoch]
-    commit = next((commit for commit in since if commit.worker_id not in one.lost_workers), None)
-    if commit is not None and one.fault_t is not None:
-        after = duration(commit.t - one.fault_t)
+def _show_replacement(history: History, recovery: Recovery) -> None:
+    rank = recovery.lost_ranks[0]
+    since = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= recovery.epoch]
+    commit = next((commit for commit in since if commit.worker_id not in recovery.lost_workers), None)
+    if commit is not None and recovery.fault_t is not None:
+        after = duration(commit.t - recovery.fault_t)
         print(f"A new process has taken over rank {rank} in step {commit.step}, committed {after} after the kill.")

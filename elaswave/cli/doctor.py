@@ -1,6 +1,6 @@
 """`elaswave doctor`: checks whether this machine can run jobs, and names remedies; 0 it can, 1 it cannot.
 
-`look` collects facts about the machine, and `judge` evaluates them.
+`inspect_machine` collects facts about the machine, and `judge` evaluates them.
 """
 
 import ctypes
@@ -78,7 +78,7 @@ class Machine:
     unseen: str = ""  # why torch does not find the GPU that is there
     plain_kernels: str = ""  # why sums and digests on the accelerator are slower than possible
     compiled: bool = _fact(lambda: load(LOOPS) is not None and load(SCHEDULING) is not None)  # the inner loops
-    handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(one.name for one in entry_points(group=HANDLERS))))
+    handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(entry.name for entry in entry_points(group=HANDLERS))))
     """Names of the rendezvous back ends that torchrun finds."""
     pidfd: bool = _fact(lambda: _works(lambda: os.pidfd_open(os.getpid())))
     memfd: bool = _fact(lambda: _works(lambda: os.memfd_create("elaswave-doctor")))
@@ -109,7 +109,7 @@ class Machine:
     free_bytes: int | None  # on its disk; None when it isn't writable
 
 
-def look(folder: Path, port: int | None, seeds: Sequence[Address] = ()) -> Machine:
+def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = ()) -> Machine:
     return Machine(
         **_torch(),
         endpoint=tuple((f"{host}:{port}", _problem_of_seed((host, port))) for host, port in seeds),
@@ -131,21 +131,21 @@ def _torch() -> dict[str, Any]:
         return {"torch_too_old": str(error)}
     from elaswave.launch.launcher import torch_contract
 
-    found: dict[str, Any] = {"torch": torch.__version__, "torch_too_old": torch_contract.too_old()}
+    facts: dict[str, Any] = {"torch": torch.__version__, "torch_too_old": torch_contract.too_old()}
     if dist.is_available():
-        found |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
-    if found["torch_too_old"]:
-        return found
+        facts |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
+    if facts["torch_too_old"]:
+        return facts
     from elaswave.base import device
     from elaswave.base.kernels import in_torch
 
-    found["torch_lacks"] = tuple(torch_contract.problems())
+    facts["torch_lacks"] = tuple(torch_contract.problems())
     if not (accelerators := tuple(device.kinds_and_sizes())):
-        return {**found, "unseen": device.why_gpu_is_not_found()}
+        return {**facts, "unseen": device.why_gpu_is_not_found()}
     chosen = device.choose(device.AUTO, 0)
     plain = in_torch.why_not(chosen) if chosen.type in in_torch.KINDS else ""
     return {
-        **found,
+        **facts,
         "accelerators": accelerators,
         "loads": tuple(device.free_memory_and_utilization()),
         "plain_kernels": plain,
@@ -157,38 +157,40 @@ def _torch() -> dict[str, Any]:
 
 def memory_bytes() -> int | None:
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    return min((limit for limit in _numbers("memory.max", "memory.limit_in_bytes") if limit < total), default=None)
+    return min(
+        (limit for limit in _cgroup_numbers("memory.max", "memory.limit_in_bytes") if limit < total), default=None
+    )
 
 
 def cores() -> float | None:
     """CPU quota of the control group, in cores; None without one."""
-    found = []
-    for folder in _folders():
+    quotas = []
+    for folder in _cgroup_folders():
         words = (_text(folder / "cpu.max") or "").split()
         words = words or [_text(folder / f"cpu.cfs_{name}_us") or "" for name in ("quota", "period")]
         if len(words) == 2 and all(word.isdigit() for word in words) and int(words[1]):
-            found.append(int(words[0]) / int(words[1]))
-    return min(found, default=None)
+            quotas.append(int(words[0]) / int(words[1]))
+    return min(quotas, default=None)
 
 
 def processes() -> int | None:
     """Limit of processes and threads for the control group, and for the user unless it is root; None without one."""
-    own = _limit(resource.RLIMIT_NPROC)
-    limits = [] if own is None or os.geteuid() == 0 else [own]
-    return min([*limits, *_numbers("pids.max")], default=None)
+    of_user = _limit(resource.RLIMIT_NPROC)
+    limits = [] if of_user is None or os.geteuid() == 0 else [of_user]
+    return min([*limits, *_cgroup_numbers("pids.max")], default=None)
 
 
 def _limit(kind: int) -> int | None:
-    found, _ = resource.getrlimit(kind)
-    return None if found == resource.RLIM_INFINITY else found
+    soft_limit, _ = resource.getrlimit(kind)
+    return None if soft_limit == resource.RLIM_INFINITY else soft_limit
 
 
-def _numbers(*names: str) -> Iterator[int]:
-    texts = (_text(folder / name) or "" for folder in _folders() for name in names)
+def _cgroup_numbers(*names: str) -> Iterator[int]:
+    texts = (_text(folder / name) or "" for folder in _cgroup_folders() for name in names)
     return (int(text) for text in texts if text.isdigit())
 
 
-def _folders() -> Iterator[Path]:
+def _cgroup_folders() -> Iterator[Path]:
     """Folders of this process's control groups and their parents; the lowest limit of any of them applies."""
     for line in (_text(OWN_GROUPS) or "").splitlines():
         _, controllers, path = line.split(":", 2)
@@ -196,7 +198,7 @@ def _folders() -> Iterator[Path]:
             folder = top / path.lstrip("/")
             if not folder.is_dir():
                 folder = top  # in a container, its own group is mounted there
-            yield from (one for one in (folder, *folder.parents) if one.is_relative_to(top))
+            yield from (ancestor for ancestor in (folder, *folder.parents) if ancestor.is_relative_to(top))
 
 
 def _text(path: Path) -> str | None:
@@ -206,10 +208,10 @@ def _text(path: Path) -> str | None:
 
 
 def _free_bytes(folder: Path) -> int | None:
-    place = next(path for path in (folder, *folder.parents) if path.exists())
+    existing = next(path for path in (folder, *folder.parents) if path.exists())
     with suppress(OSError):
-        if place.is_dir() and os.access(place, os.W_OK | os.X_OK):
-            return shutil.disk_usage(place).free
+        if existing.is_dir() and os.access(existing, os.W_OK | os.X_OK):
+            return shutil.disk_usage(existing).free
     return None
 
 
@@ -277,8 +279,10 @@ OLDEST_PYTHON = (3, 11)
 NEWEST_PYTHON = (3, 13)
 OPEN_FILES_MIN = 256  # with fewer, a job of some dozen workers can't connect all of them
 OPEN_FILES_GOOD = 4096
-PROCESSES_MIN, PROCESSES_GOOD = 100, 1000  # a worker of a small job has about 20 threads, and so has a spare
-MEMORY_MIN, MEMORY_GOOD = 512 << 20, 2 << 30  # Python with torch needs about 300 MiB in every worker, spare and agent
+PROCESSES_MIN = 100  # a worker of a small job has about 20 threads, and so has a spare
+PROCESSES_GOOD = 1000
+MEMORY_MIN = 512 << 20  # Python with torch needs about 300 MiB in every worker, spare and agent
+MEMORY_GOOD = 2 << 30
 SHARED_BYTES = 256 << 20
 LOCKED_BYTES = 1 << 30
 FREE_SHARE = 0.9  # of an accelerator's memory; if less is free, another process uses it
@@ -311,7 +315,7 @@ _warns = partial(_judged, Level.WARNING)
 
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
-    return (*_software(machine), *_kernel(machine), *_network(machine), *_room(machine))
+    return (*_software(machine), *_kernel(machine), *_network(machine), *_resources(machine))
 
 
 def _software(machine: Machine) -> Iterator[Finding]:
@@ -338,21 +342,29 @@ def _software(machine: Machine) -> Iterator[Finding]:
     yield _warns("torchrun's agent", "; ".join(machine.torch_lacks), remedy, "restarts single workers")
     remedy = "install gcc, then pip install elaswave again; until then numpy gives the same bits, but slower"
     yield _warns("inner loops", "" if machine.compiled else "not compiled", remedy, "compiled")
-    for name, there in (("gloo", machine.has_gloo), ("NCCL", machine.has_nccl)):
-        state = f"available for elasticity.collectives = {name.lower()!r}" if there else "not in this torch; not needed"
+    for name, is_available in (("gloo", machine.has_gloo), ("NCCL", machine.has_nccl)):
+        state = (
+            f"available for elasticity.collectives = {name.lower()!r}"
+            if is_available
+            else "not in this torch; not needed"
+        )
         yield Finding(name, Level.OK, state)
     yield from _accelerators(machine)
 
 
 def _accelerators(machine: Machine) -> Iterator[Finding]:
-    found = machine.accelerators
-    for kind, num_bytes in dict.fromkeys(found):
-        state = f"{found.count((kind, num_bytes))} x {kind}" + (f", {size(num_bytes)} each" if num_bytes else "")
-        busy = [load for one, (_, load) in zip(found, machine.loads, strict=False) if one == (kind, num_bytes) and load]
+    accelerators = machine.accelerators
+    for kind, num_bytes in dict.fromkeys(accelerators):
+        state = f"{accelerators.count((kind, num_bytes))} x {kind}" + (f", {size(num_bytes)} each" if num_bytes else "")
+        busy = [
+            load
+            for other, (_, load) in zip(accelerators, machine.loads, strict=False)
+            if other == (kind, num_bytes) and load
+        ]
         state += f", up to {max(busy)}% busy" if busy else ""
         remedy = "different kinds give different bits: select one kind in CUDA_VISIBLE_DEVICES"
-        yield _warns("accelerator", state if len({kind for kind, _ in found}) > 1 else "", remedy, state)
-    for number, ((_, num_bytes), (free, busy)) in enumerate(zip(found, machine.loads, strict=False)):
+        yield _warns("accelerator", state if len({kind for kind, _ in accelerators}) > 1 else "", remedy, state)
+    for number, ((_, num_bytes), (free, busy)) in enumerate(zip(accelerators, machine.loads, strict=False)):
         if free < FREE_SHARE * num_bytes:
             state = f"number {number} has {size(free)} of {size(num_bytes)} free" + (f", {busy}% busy" if busy else "")
             remedy = "end the processes that use it, such as those of an earlier job; for CUDA, nvidia-smi lists them"
@@ -360,7 +372,7 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
     if machine.plain_kernels:
         remedy = "install the Triton version that this torch needs; the bits are the same without it"
         yield Finding("Triton", Level.WARNING, machine.plain_kernels, remedy)
-    if machine.unseen or not found:
+    if machine.unseen or not accelerators:
         problem = f"torch does not find the GPU: {machine.unseen}" if machine.unseen else ""
         remedy = "install the torch that fits the driver, which nvidia-smi shows, or a newer driver; for jobs on the "
         remedy += "CPU, set training.device = 'cpu', or CUDA_VISIBLE_DEVICES= to hide the GPU"
@@ -409,8 +421,8 @@ def _network(machine: Machine) -> Iterator[Finding]:
         yield _fails(f"port {machine.port}", machine.port_problem, "use another one in --rdzv-endpoint", "free")
 
 
-def _room(machine: Machine) -> Iterator[Finding]:
-    yield from _allowed(machine)
+def _resources(machine: Machine) -> Iterator[Finding]:
+    yield from _limits(machine)
     remedy = "set TMPDIR to a writable folder: torchrun stores the workers' errors there"
     yield _fails("temporary files", machine.temporary, remedy, "writable")
     files = f"{machine.open_files:,}"
@@ -418,15 +430,15 @@ def _room(machine: Machine) -> Iterator[Finding]:
     remedy = f"ulimit -n {OPEN_FILES_GOOD}: each worker has a connection to each other worker"
     yield check("open files", files if machine.open_files < OPEN_FILES_GOOD else "", remedy, files)
     if machine.free_bytes is None:
-        told = f"{machine.folder}/ is not writable"
-        yield Finding("run folder", Level.FAILURE, told, "set run.folder to another folder")
+        unwritable = f"{machine.folder}/ is not writable"
+        yield Finding("run folder", Level.FAILURE, unwritable, "set run.folder to another folder")
         return
     problem = f"{machine.free_bytes >> 20} MiB free for {machine.folder}/" if machine.free_bytes < SPACE_BYTES else ""
     remedy = f"free {SPACE_BYTES >> 20} MiB, or set run.folder to another disk"
     yield _warns("run folder", problem, remedy, f"{machine.free_bytes / 2**30:,.1f} GiB free for {machine.folder}/")
 
 
-def _allowed(machine: Machine) -> Iterator[Finding]:
+def _limits(machine: Machine) -> Iterator[Finding]:
     limits = (
         ("processes", machine.processes, PROCESSES_MIN, PROCESSES_GOOD, "ulimit -u, or docker run --pids-limit"),
         ("memory", machine.memory_bytes, MEMORY_MIN, MEMORY_GOOD, "resources.limits.memory, or docker run --memory"),
@@ -435,12 +447,15 @@ def _allowed(machine: Machine) -> Iterator[Finding]:
         if limit is None:
             yield Finding(what, Level.OK, "no limit")
             continue
-        shown, enough = (size(one) if what == "memory" else f"{one:,}" for one in (limit, good))
+        shown, enough = (size(value) if what == "memory" else f"{value:,}" for value in (limit, good))
         problem = f"at most {shown} for all workers together" if limit < good else ""
         check = _fails if limit < least else _warns
         yield check(what, problem, f"allow {enough}: {where}", f"at most {shown}")
     shared = "" if machine.shared_bytes is None else size(machine.shared_bytes)
-    problem = f"only {shared}" if shared and (machine.shared_bytes or 0) < SHARED_BYTES else "" if shared else "missing"
+    if machine.shared_bytes is None:
+        problem = "missing"
+    else:
+        problem = f"only {shared}" if machine.shared_bytes < SHARED_BYTES else ""
     remedy = f"docker run --shm-size=1g if a DataLoader has num_workers: they need at least {size(SHARED_BYTES)}"
     yield _warns("/dev/shm", problem, remedy, shared)
     if machine.accelerators and machine.locked_bytes is not None and machine.locked_bytes < LOCKED_BYTES:
@@ -464,16 +479,17 @@ def run(argv: Sequence[str]) -> int:
     if args.port is not None:
         preflight.check_port(args.port)
     seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)
-    findings = judge(look(Path(args.runs).absolute(), args.port, seeds))
-    failures, warnings = (sum(one.level is level for one in findings) for level in (Level.FAILURE, Level.WARNING))
+    findings = judge(inspect_machine(Path(args.runs).absolute(), args.port, seeds))
+    failures = sum(finding.level is Level.FAILURE for finding in findings)
+    warnings = sum(finding.level is Level.WARNING for finding in findings)
     if args.json:
-        print(json.dumps({"ok": not failures, "findings": [asdict(one) for one in findings]}))
+        print(json.dumps({"ok": not failures, "findings": [asdict(finding) for finding in findings]}))
         return int(failures > 0)
-    width = max(len(one.what) for one in findings)
-    for one in findings:
-        print(f"{one.level:<7}  {one.what:<{width}}  {one.found}")
-        if one.remedy:
-            print(f"{'':<7}  {'':<{width}}  -> {one.remedy}")
-    told = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
-    print(f"\n{told}" + (f"; warnings: {warnings}" if warnings else ""))
+    width = max(len(finding.what) for finding in findings)
+    for finding in findings:
+        print(f"{finding.level:<7}  {finding.what:<{width}}  {finding.found}")
+        if finding.remedy:
+            print(f"{'':<7}  {'':<{width}}  -> {finding.remedy}")
+    verdict = f"no job can run here; failures: {failures}" if failures else "jobs can run here"
+    print(f"\n{verdict}" + (f"; warnings: {warnings}" if warnings else ""))
     return int(failures > 0)

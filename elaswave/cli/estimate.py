@@ -21,10 +21,10 @@ from elaswave.engines.layers.planner.estimate import (
     whole,
     workers_needed,
 )
-from elaswave.run.monitor.recoveries import table
+from elaswave.run.monitor.recoveries import text_table
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
-ASSUMED = {f"--{one.name.replace('_', '-')}": one for one in fields(Job) if one.metadata}
+ASSUMED = {f"--{field.name.replace('_', '-')}": field for field in fields(Job) if field.metadata}
 HEAD = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "lost worker")
 NAMES = {"links": "by links", "nccl": "ElasWave"}
 ABOVE = "For each worker: GB in memory of device and host, and GB received in a step."
@@ -36,9 +36,9 @@ by links: where workers share a GPU. lost worker: at most, for that step."""
 
 def amount(word: str) -> float:
     """A number as people write it, such as 1e9, 7B, 350M or 80GB."""
-    found = re.fullmatch(r"([\d._]+(?:E\+?\d+)?) ?([KMGT]?)(B?)", word.upper())
+    match = re.fullmatch(r"([\d._]+(?:E\+?\d+)?) ?([KMGT]?)(B?)", word.upper())
     try:
-        value = float(found[1]) * UNITS[found[2] or found[3]] if found else 0.0
+        value = float(match[1]) * UNITS[match[2] or match[3]] if match else 0.0
     except ValueError:
         value = 0.0
     if not 0 < value < 1e30:
@@ -47,7 +47,7 @@ def amount(word: str) -> float:
 
 
 def short(value: float) -> str:
-    unit = next((one for one in "TGMK" if value >= 0.9995 * UNITS[one]), "")
+    unit = next((prefix for prefix in "TGMK" if value >= 0.9995 * UNITS[prefix]), "")
     return f"{value / UNITS[unit]:.3g}{unit}"
 
 
@@ -55,14 +55,14 @@ def add_options(parser: Parser) -> None:
     about = "in place of CONFIG: show whether such a model fits, and what a step costs; 1e9, 7B or 350M"
     parser.add_argument("--model-parameters", type=amount, metavar="P", help=about)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
-    for option, one in ASSUMED.items():
-        default: Any = one.default
-        about = f"assumed for it: {one.metadata['about']} (default {short(default)})"
+    for option, field in ASSUMED.items():
+        default: Any = field.default
+        about = f"assumed for it: {field.metadata['about']} (default {short(default)})"
         parser.add_argument(option, type=amount, default=default, metavar="X", help=about)
 
 
 def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
-    assumed = {one.name: getattr(arguments, one.name) for one in ASSUMED.values()}
+    assumed = {field.name: getattr(arguments, field.name) for field in ASSUMED.values()}
     job = Job(
         model_parameters=arguments.model_parameters,
         workers=workers,
@@ -76,16 +76,16 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         "sharded": {"FSDP2": fsdp(job), "nccl": sharded(job, nccl=True), "links": sharded(job, nccl=False)},
     }
     if arguments.json:
-        costs = {model: {by: asdict(cost) for by, cost in found.items()} for model, found in ways.items()}
+        costs = {model: {by: asdict(cost) for by, cost in costs_by_way.items()} for model, costs_by_way in ways.items()}
         print(json.dumps({"advice": advice(job), "job": asdict(job), **costs}))
         return 0
     rows = []
-    for model, found in ways.items():
-        plain, *_ = found.values()
-        rows += [(model, NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in found.items()]
-    told = "Assumed: " + " ".join(f"{option} {short(assumed[one.name])}" for option, one in ASSUMED.items())
-    first, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in (advice(job), told))
-    print(first, f"{ABOVE}\n\n{table(HEAD, rows, left=(0, 1))}", BELOW, last, sep="\n\n")
+    for model, costs_by_way in ways.items():
+        plain, *_ = costs_by_way.values()
+        rows += [(model, NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
+    assumptions = "Assumed: " + " ".join(f"{option} {short(assumed[field.name])}" for option, field in ASSUMED.items())
+    first, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in (advice(job), assumptions))
+    print(first, f"{ABOVE}\n\n{text_table(HEAD, rows, left=(0, 1))}", BELOW, last, sep="\n\n")
     return 0
 
 
@@ -104,15 +104,15 @@ def _gb(size: float) -> str:
 
 
 def advice(job: Job) -> str:
-    one = whole(job, nccl=False)
-    part = sharded(after_loss(job), nccl=False)
+    unsharded = whole(job, nccl=False)
+    shard = sharded(after_loss(job), nccl=False)
     fast = replace(job, is_exact=False)
     fewer = replace(job, copies=1)
-    needs = _gb(one.device_bytes)
+    needs = _gb(unsharded.device_bytes)
     room = f"of {_gb(job.device_memory)} GB"
-    if fits(job, one):
+    if fits(job, unsharded):
         return f"It fits: the whole model takes {needs} {room} on each device, without activations."
-    if fits(job, part):
+    if fits(job, shard):
         also = ", or use --training.numerics=fast" if fits(job, whole(fast, nccl=False)) else ""
         return f"It fits if you shard it by fully_shard{also}: whole, it takes {needs} {room} on a device."
     remedy = "devices with more memory"
@@ -120,7 +120,7 @@ def advice(job: Job) -> str:
         remedy = "--snapshot.copies=1"
     elif wanted := workers_needed(job):
         remedy = f"at least {wanted} workers"
-    device = f"{_gb(part.device_bytes)} {room}"
-    host = f"{_gb(part.host_bytes)} of {_gb(job.host_memory)} GB"
+    device = f"{_gb(shard.device_bytes)} {room}"
+    host = f"{_gb(shard.host_bytes)} of {_gb(job.host_memory)} GB"
     why = f"after a loss, a worker would need {device} on its device, and {host} on its host"
     return f"It doesn't fit, even sharded. Use {remedy}: {why}."

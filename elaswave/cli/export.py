@@ -46,16 +46,16 @@ def _export(arguments: argparse.Namespace) -> int:
         why = f"remove it: {folder.name} is of a loop; its optimizers are in {checkpoints.FILE}, for torch.load"
         raise ConfigError(option, str(value), why)
     if arguments.universal:
-        found = export.export_universal(folder, target)
-        print(f"{len(found.shapes)} parameters of step {found.step} with their state: {target}")
+        manifest = export.export_universal(folder, target)
+        print(f"{len(manifest.shapes)} parameters of step {manifest.step} with their state: {target}")
         return 0
     if is_loop:
-        found = folders.read_manifest(folder)
+        manifest = folders.read_manifest(folder)
         tensors = checkpoints.weights_in(folder)
-        export.write(target, tensors, found)
+        export.write(target, tensors, manifest)
         number = len(tensors)
     else:
-        found = export.export(folder, target, arguments.state)
-        number = len(found.shapes)
-    print(f"{number} tensors of step {found.step}, {target.stat().st_size:,} bytes: {target}")
+        manifest = export.export(folder, target, arguments.state)
+        number = len(manifest.shapes)
+    print(f"{number} tensors of step {manifest.step}, {target.stat().st_size:,} bytes: {target}")
     return 0

@@ -12,14 +12,14 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import find_router
 from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.scenario import Scenario, claim, fit, give, limits_of
+from elaswave.faults.scenario import Scenario, check_limits, claim, limits_of, send_order
 from elaswave.run.event_fields import Raw
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RunState
 from elaswave.run.run_folder import find_run, read_config
 
-LOOK_S = 0.05
+POLL_S = 0.05
 EPILOG = """\
 Steps count from the job's current one: step = 12 is the twelfth from now.
 Lasting faults end with this command, also after Ctrl-C.
@@ -36,40 +36,40 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--run", default="latest", metavar="RUN", help="run folder, or its name in --runs")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS)
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of random victims, times and bits")
-    given = parser.parse_args(argv)
-    folder = find_run(given.run, given.runs)
+    arguments = parser.parse_args(argv)
+    folder = find_run(arguments.run, arguments.runs)
     follower = Follower(folder)
-    job = RunState()
-    job.take(follower.stream())
-    if not (agents := _agents(job)):
-        raise ConfigError("--run", given.run, "has ended; name a live run")
-    scenario = read_scenario(given.scenario, "SCENARIO").moved(steps=job.step, seed=given.seed)
+    run_state = RunState()
+    run_state.observe_all(follower.stream())
+    if not (agents := _count_live_agents(run_state)):
+        raise ConfigError("--run", arguments.run, "has ended; name a live run")
+    scenario = read_scenario(arguments.scenario, "SCENARIO").moved(steps=run_state.step, seed=arguments.seed)
     router = find_router(folder)
     config = from_mapping(read_config(folder))
-    workers = max((member.rank for member in job.members), default=0) + 1
+    workers = max((member.rank for member in run_state.members), default=0) + 1
     limits = limits_of(config, folder, workers, agents, hosts=0 if router is None else router.hosts)
-    fit(given.scenario, scenario.fault, limits)
-    return Injection(folder, follower, job, scenario).run()
+    check_limits(arguments.scenario, scenario.fault, limits)
+    return Injection(folder, follower, run_state, scenario).run()
 
 
-def _agents(job: RunState) -> int:
-    return sum(processes.started_ticks(agent.pid) == agent.ticks for agent in job.agents.values())
+def _count_live_agents(run_state: RunState) -> int:
+    return sum(processes.started_ticks(agent.pid) == agent.ticks for agent in run_state.agents.values())
 
 
 class Injection:
     """The injection of a scenario, whose step numbers are absolute, into a live job."""
 
-    def __init__(self, folder: Path, follower: Follower, job: RunState, scenario: Scenario) -> None:
+    def __init__(self, folder: Path, follower: Follower, run_state: RunState, scenario: Scenario) -> None:
         number = next(number for number in range(1, 10**6) if claim(folder, f"inject-{number}", 0))
         self._follower = follower
         self._name = f"inject-{number}"
         self._recorder = Recorder((JsonlSink(folder, node_id=f"nemesis-{number}"),), {"pid": os.getpid()})
-        self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=job)
-        own = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
-        self._own = f"{self._name}-own"
-        self._expected = sum(fault.random or len(fault.ranks) or 1 for fault in own)
-        if own:
-            give(folder, self._own, Scenario(fault=own))
+        self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=run_state)
+        self_inflicted = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
+        self._order_name = f"{self._name}-own"
+        self._expected = sum(fault.random or len(fault.ranks) or 1 for fault in self_inflicted)
+        if self_inflicted:
+            send_order(folder, self._order_name, Scenario(fault=self_inflicted))
 
     def run(self) -> int:
         try:
@@ -77,10 +77,10 @@ class Injection:
                 events = self._follower.poll()
                 self._show(events)
                 self._nemesis.observe(events)
-                if not _agents(self._nemesis.run):
+                if not _count_live_agents(self._nemesis.run):
                     print("elaswave: the job has ended before all faults could be injected", flush=True)
                     return 1
-                time.sleep(LOOK_S)
+                time.sleep(POLL_S)
             self._show(self._follower.poll())
             return 0
         finally:
@@ -91,7 +91,7 @@ class Injection:
         for event in events:
             if event["kind"] != Kind.FAULT:
                 continue
-            self._expected -= str(event.get("name", "")).startswith(f"{self._own}.")
+            self._expected -= str(event.get("name", "")).startswith(f"{self._order_name}.")
             whom = "" if event["target_rank"] is None else f" rank {event['target_rank']}"
             where = f" in {event['phase']}" if event["phase"] else ""
             print(f"elaswave: step {event['step']}{where}: {event['what']}{whom}", flush=True)

@@ -63,7 +63,7 @@ On several machines, or with a scheduler, start torchrun on each machine:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command; returns the exit status: 0 done, 1 failed, 2 wrong use, 130 interrupted."""
     if argv is None:
-        _speak_utf8()
+        _ensure_utf8()
     try:
         status = _dispatch(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
@@ -82,7 +82,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     return status
 
 
-def _speak_utf8() -> None:
+def _ensure_utf8() -> None:
     """If the locale isn't UTF-8, restart in Python's UTF-8 mode, which child processes inherit."""
     if not sys.flags.utf8_mode and codecs.lookup(locale.getencoding()).name != "utf-8":
         words = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]

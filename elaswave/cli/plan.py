@@ -41,7 +41,7 @@ class Forecast:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Travel:
+class DataToMove:
     state_bytes: int  # of master weights and moments
     weight_bytes: int  # of layers for their new holders
     lost: tuple[int, ...]  # ranks whose state no survivor has: nothing is moved, the job resumes from a checkpoint
@@ -85,7 +85,7 @@ def forecast(config: Config, profile: Profile, view: View, previous: View | None
     return Forecast(view=view, plan=plan, step=step, counts=counts, busy=busy, clocks=clocks)
 
 
-def travel(config: Config, profile: Profile, before: Forecast, after: Forecast) -> Travel:
+def data_to_move(config: Config, profile: Profile, before: Forecast, after: Forecast) -> DataToMove:
     """The data that survivors must exchange for the new plan, without new snapshots of shards."""
     old = _layout(config, profile, before.plan)
     new = _layout(config, profile, after.plan)
@@ -97,10 +97,10 @@ def travel(config: Config, profile: Profile, before: Forecast, after: Forecast) 
         if shard and not held_by
     )
     if lost:
-        return Travel(state_bytes=0, weight_bytes=0, lost=lost)
+        return DataToMove(state_bytes=0, weight_bytes=0, lost=lost)
     moved = sum(part.stop - part.start for part in diff(old, new, holders, after.plan.worker_ids))
     weights = _new_elements(profile, before.plan, after.plan)
-    return Travel(state_bytes=moved * STATE_BYTES, weight_bytes=weights * WEIGHT_BYTES, lost=())
+    return DataToMove(state_bytes=moved * STATE_BYTES, weight_bytes=weights * WEIGHT_BYTES, lost=())
 
 
 def _layout(config: Config, profile: Profile, plan: Plan) -> Layout:
@@ -163,12 +163,12 @@ def run(argv: Sequence[str]) -> int:
     per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
     profile = profile_of(config)
     before = forecast(config, profile, view_of(range(workers), per_node, 1))
-    shown = [LEGEND, *_side("before" if lost else "plan", before, workers, frozenset())]
+    shown = [LEGEND, *_plan_table("before" if lost else "plan", before, workers, frozenset())]
     if lost:
         left = view_of(sorted(set(range(workers)) - lost), per_node, 2)
         after = forecast(config, profile, left, before.view)
-        shown += _side("after", after, workers, lost)
-        shown += _facts(config, before, after, travel(config, profile, before, after))
+        shown += _plan_table("after", after, workers, lost)
+        shown += _facts(config, before, after, data_to_move(config, profile, before, after))
     console = Console()
     for part in shown:
         console.print(part, highlight=False)
@@ -193,9 +193,9 @@ def _checked(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[
     return count, frozenset(lose)
 
 
-def _side(title: str, side: Forecast, workers: int, lost: frozenset[int]) -> list[RenderableType]:
-    plan = side.plan
-    num_stages = len(side.plan.stages)
+def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[int]) -> list[RenderableType]:
+    plan = forecast.plan
+    num_stages = len(forecast.plan.stages)
     replicas = math.ceil(workers / num_stages)
     table = Table(title=f"{title}: {len(plan.worker_ids)} workers", title_justify="left", show_lines=True)
     table.add_column("stage", justify="right")
@@ -203,50 +203,49 @@ def _side(title: str, side: Forecast, workers: int, lost: frozenset[int]) -> lis
     summed = replicas > REPLICAS_SHOWN
     for replica in range(1 if summed else replicas):
         table.add_column("workers" if summed else f"pipeline {replica}")
-    index = {member.rank: number for number, member in enumerate(side.view.members)}
+    index = {member.rank: number for number, member in enumerate(forecast.view.members)}
     for stage, members in enumerate(plan.stages):
         ranks = range(stage, workers, num_stages)
         usual = Counter(plan.layers[member] for member in members).most_common(1)
         layers = usual[0][0] if usual else ()
         if summed:
-            cells = [_sum(side, members, len(lost.intersection(ranks)))]
+            cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
         else:
             gone = {rank: Text(f"{rank}: lost", style="red") for rank in lost}
-            cells = [gone.get(rank) or _cell(side, rank, index[rank], layers) for rank in ranks]
+            cells = [gone.get(rank) or _cell(forecast, rank, index[rank], layers) for rank in ranks]
         table.add_row(str(stage), number_ranges(layers), *cells, *[Text()] * (len(table.columns) - 2 - len(cells)))
-    clocks = [] if side.clocks is None else [Text(f"clocks of simulated devices: {side.clocks.reason}")]
+    clocks = [] if forecast.clocks is None else [Text(f"clocks of simulated devices: {forecast.clocks.reason}")]
     return [table, Text(plan.reason), *clocks, Text()]
 
 
-def _cell(side: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Text:
+def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Text:
     """The cell of a worker; names its layers if they differ from those of most workers in its stage."""
-    busy = side.busy[member]
+    busy = forecast.busy[member]
     level = LEVELS[min(int(busy * len(LEVELS)), len(LEVELS) - 1)]
-    layers = side.plan.layers[member]
-    own = "" if layers == usual else f"\nlayers {number_ranges(layers)}"
-    clock = "" if side.clocks is None else f"\n{side.clocks.mhz[member]} MHz"
-    return Text(f"{rank}: {side.counts[member]} {level} {100 * busy:.0f} %{own}{clock}")
+    layers = forecast.plan.layers[member]
+    own_layers = "" if layers == usual else f"\nlayers {number_ranges(layers)}"
+    clock = "" if forecast.clocks is None else f"\n{forecast.clocks.mhz[member]} MHz"
+    return Text(f"{rank}: {forecast.counts[member]} {level} {100 * busy:.0f} %{own_layers}{clock}")
 
 
-def _sum(side: Forecast, members: Sequence[int], lost: int) -> Text:
+def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Text:
     if not members:
         return Text(f"none ({lost} lost)", style="red")
-    busy = [round(100 * side.busy[member]) for member in members]
-    summary = (
-        f"{len(members)} workers: {min_to_max([side.counts[member] for member in members])} each, {min_to_max(busy)} %"
-    )
-    if side.clocks is not None:
-        summary += f", {min_to_max([side.clocks.mhz[member] for member in members])} MHz"
+    busy = [round(100 * forecast.busy[member]) for member in members]
+    counts = [forecast.counts[member] for member in members]
+    summary = f"{len(members)} workers: {min_to_max(counts)} each, {min_to_max(busy)} %"
+    if forecast.clocks is not None:
+        summary += f", {min_to_max([forecast.clocks.mhz[member] for member in members])} MHz"
     return Text(summary + (f" ({lost} lost)" if lost else ""))
 
 
-def _facts(config: Config, before: Forecast, after: Forecast, moved: Travel) -> list[Text]:
+def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove) -> list[Text]:
     left = len(after.view.members)
-    all_of_them = len(before.view.members)
+    total = len(before.view.members)
     speed = before.step / after.step
-    bound = left / all_of_them
+    bound = left / total
     lines = [
-        f"throughput: {100 * speed:.1f} % of before; {left} of {all_of_them} workers could reach {100 * bound:.1f} %: "
+        f"throughput: {100 * speed:.1f} % of before; {left} of {total} workers could reach {100 * bound:.1f} %: "
         f"{100 * speed / bound:.1f} % of the bound"
     ]
     if moved.lost:

@@ -49,13 +49,13 @@ def check_config(config: Config) -> None:
             _check_source(config, key, source, name)
     check_device(config)
     check_model(config)
-    sinks.check(config)
+    sinks.check_packages(config)
 
 
 def _sources(config: Config) -> list[tuple[str, str, str]]:
     """For all data of a config: the setting's key, the source and the path."""
-    switches = ((f"data.switches.{number}.path", one) for number, one in enumerate(config.data.switches))
-    return [(key, one.source, one.path) for key, one in (("data.path", config.data), *switches)]
+    switches = ((f"data.switches.{number}.path", task) for number, task in enumerate(config.data.switches))
+    return [(key, task.source, task.path) for key, task in (("data.path", config.data), *switches)]
 
 
 def _check_source(config: Config, key: str, source: str, name: str) -> None:
@@ -72,11 +72,11 @@ def _check_source(config: Config, key: str, source: str, name: str) -> None:
         if not (tokens.is_text(path) or tokens.wrapped_as(path) or config.data.encoding):
             print(f"{key} = {name!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
     elif source == "text" and path.is_dir():
-        found = tokens.find_texts(path)
-        if not found.texts:
+        search = tokens.find_texts(path)
+        if not search.texts:
             raise ConfigError(key, name, "this folder holds no texts")
-        if found.skipped:
-            print(f"{key} = {name!r}: {found.summary(path)}", file=sys.stderr)
+        if search.skipped:
+            print(f"{key} = {name!r}: {search.summary(path)}", file=sys.stderr)
     elif path.is_dir() and not any(child.is_file() for child in path.rglob("*")):
         raise ConfigError(key, name, "this folder holds no files")
 
@@ -109,7 +109,7 @@ def check_model(config: Config) -> None:
 
 def check_faults(path: str, config: Config, workers: int, agents: int, hosts: int) -> None:
     limits = scenario.limits_of(config, Path(config.run.folder), workers, agents, hosts)
-    scenario.fit(path, read_scenario(path, "--faults").fault, limits)
+    scenario.check_limits(path, read_scenario(path, "--faults").fault, limits)
 
 
 def read_scenario(path: str, option: str) -> scenario.Scenario:
@@ -137,8 +137,8 @@ def usable_port(port: int) -> int:
             probe.bind(("127.0.0.1", port))
         except OSError as error:
             holder = port_holder(port)
-            told = f"{error.strerror}{f': {holder} listens there' if holder else ''}; choose another one"
-            raise ConfigError("--port", port, told[:1].lower() + told[1:]) from None
+            problem = f"{error.strerror}{f': {holder} listens there' if holder else ''}; choose another one"
+            raise ConfigError("--port", port, problem[:1].lower() + problem[1:]) from None
     return port
 
 
@@ -153,15 +153,15 @@ AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORL
 
 def rehearse(config: Config, say: Callable[[str], None]) -> None:
     """Raise ConfigError for an error with data and classes that every worker would have; `say` prints a line."""
-    texts = [one for one in _sources(config) if one[1] in ("text", "tokens", "datasets")]
+    texts = [entry for entry in _sources(config) if entry[1] in ("text", "tokens", "datasets")]
     for key, source, path in texts:
         if not _is_slow(config, source):
             tokens.try_out(config, key, source, path)
     names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in _sources(config))]
-    own = any(":" in name for name in names)
-    if own or any(_is_slow(config, source) for _, source, _ in texts):
-        _in_a_process(config, OWN_CODE_S if own else None, say)
+    has_user_code = any(":" in name for name in names)
+    if has_user_code or any(_is_slow(config, source) for _, source, _ in texts):
+        _in_a_process(config, OWN_CODE_S if has_user_code else None, say)
 
 
 def _is_slow(config: Config, source: str) -> bool:
@@ -171,23 +171,23 @@ def _is_slow(config: Config, source: str) -> bool:
 
 def _in_a_process(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
     context = multiprocessing.get_context("spawn")
-    here, there = context.Pipe(duplex=False)
-    process = context.Process(target=_try_all, args=(config, os.getcwd(), there))
+    receiver, sender = context.Pipe(duplex=False)
+    process = context.Process(target=_try_all, args=(config, os.getcwd(), sender))
     process.start()
-    there.close()
-    found = None
+    sender.close()
+    error = None
     try:
-        if not here.poll(QUIET_S):
+        if not receiver.poll(QUIET_S):
             say("testing the data and classes of the config once, before the workers start")
         with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
-            found = here.recv() if here.poll(patience_s) else None
+            error = receiver.recv() if receiver.poll(patience_s) else None
         process.join(ENDING_S)
     finally:
         process.kill()
         process.join()
-        here.close()
-    if found is not None:
-        raise found
+        receiver.close()
+    if error is not None:
+        raise error
 
 
 def _try_all(config: Config, folder: str, answer: Connection) -> None:
@@ -195,14 +195,14 @@ def _try_all(config: Config, folder: str, answer: Connection) -> None:
     bootstrap.die_with_parent(os.getppid())
     sys.path.insert(0, folder)  # as in workers, which are started with `python -m`
     os.environ.update(AS_IN_A_WORKER | {"HF_DATASETS_DISABLE_PROGRESS_BARS": "1"})
-    found = None
+    config_error = None
     try:
         try_out(config)
     except ConfigError as error:
-        found = error
+        config_error = error
     except Exception:  # the code may only work inside a job
-        found = None
-    answer.send(found)
+        config_error = None
+    answer.send(config_error)
 
 
 def try_out(config: Config) -> None:

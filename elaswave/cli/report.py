@@ -49,7 +49,7 @@ def show(report: Report, folder: Path) -> None:
     width = shutil.get_terminal_size().columns
     print(recovery_table(report.recoveries, width))
     print()
-    state = _lines("state", report.history.run.told(report.state), width)
+    state = _lines("state", report.history.run.describe(report.state), width)
     Console().print(Text(state, style=STATE_STYLES[report.state]), soft_wrap=True)
     for name, value in facts(report):
         print(_lines(name, value, width))
@@ -65,35 +65,38 @@ def _lines(name: str, value: str, width: int) -> str:
 
 
 def facts(report: Report) -> list[tuple[str, str]]:
-    accounts = report.ledger
+    ledger = report.ledger
     mttrs_s = report.mttrs_s
-    last = accounts.steps[-1] if accounts.steps else None
-    trained = f"{accounts.samples} trained, {accounts.samples_lost} lost, {accounts.duplicate_samples} twice"
-    found = [
+    last = ledger.steps[-1] if ledger.steps else None
+    trained = f"{ledger.samples} trained, {ledger.samples_lost} lost, {ledger.duplicate_samples} twice"
+    rows = [
         ("steps", f"{report.last_step} of {report.target_steps or '?'}"),
         ("final loss", "-" if last is None or last.loss is None else f"{last.loss:.6g}"),
-        (accounts.unit, trained),
+        (ledger.unit, trained),
     ]
-    if accounts.unconfirmed_samples:
-        found.append(("", f"{accounts.unconfirmed_samples} of them confirmed only by the step's vote"))
+    if ledger.unconfirmed_samples:
+        rows.append(("", f"{ledger.unconfirmed_samples} of them confirmed only by the step's vote"))
     if mttrs_s:
         text = f"{duration(median(mttrs_s))} median, {duration(max(mttrs_s))} worst of {len(mttrs_s)}"
-        found.append(("MTTR", f"{text}, from the fault to the next committed step"))
-    found.extend(
-        ("repaired", f"step {one.step + 1}, in {duration(one.stall_s)}: {'; '.join(one.found) or one.cause}")
-        for one in report.healings
+        rows.append(("MTTR", f"{text}, from the fault to the next committed step"))
+    rows.extend(
+        (
+            "repaired",
+            f"step {healing.step + 1}, in {duration(healing.stall_s)}: {'; '.join(healing.found) or healing.cause}",
+        )
+        for healing in report.healings
     )
     if report.devices:
-        found.append(("devices", devices_text(report.devices)))
+        rows.append(("devices", devices_text(report.devices)))
     if by := carriers_text(report.history):
-        found.append(("sums by", by))
+        rows.append(("sums by", by))
     if report.energy is not None:
-        found.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
+        rows.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
     if last is not None and last.digest is not None:
-        found.append(("state digest", last.digest))
+        rows.append(("state digest", last.digest))
     if report.comparison is not None:
-        found.append(("reference", report.comparison.reason))
-    shown = report.history.run.told(report.state)  # is already shown as the state
+        rows.append(("reference", report.comparison.reason))
+    shown = report.history.run.describe(report.state)  # is already shown as the state
     failures = [str(report.state) if failure == shown else failure for failure in report.failures]
-    found.append(("verdict", "; ".join(failures) or ("good so far" if report.state.goes_on else "good")))
-    return found
+    rows.append(("verdict", "; ".join(failures) or ("good so far" if report.state.goes_on else "good")))
+    return rows

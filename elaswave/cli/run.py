@@ -56,7 +56,7 @@ def run(argv: Sequence[str]) -> int:
     if faults is not None:
         limits = scenario.limits_of(SILENT, given.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)
-        scenario.fit(faults, preflight.read_scenario(faults, "--faults").fault, limits)
+        scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
     checkpoints = _checkpoint_variables(given)
     port = preflight.usable_port(given.port)
     folder = run_folder.create(given.runs, given.name or Path(given.script).stem, option="--runs")

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError, LaunchError
-from elaswave.run.monitor.live_page import LiveServer, Window
+from elaswave.run.monitor.live_page import LiveServer, RunPages
 from elaswave.run.run_folder import find_run
 
 DEFAULT_LISTEN = "127.0.0.1:8080"
@@ -21,7 +21,7 @@ def run(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     host, port = address_of(arguments.listen)
     folder = Path(arguments.run) if arguments.patient else find_run(arguments.run)
-    server = _open(Window(folder), (host, port), patient=arguments.patient)
+    server = _open(RunPages(folder), (host, port), patient=arguments.patient)
     with server:
         shown = f"[{host}]" if ":" in host else host
         print(f"http://{shown}:{server.server_address[1]}/  (metrics at /metrics; Ctrl-C ends it)", flush=True)
@@ -36,13 +36,13 @@ def address_of(text: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def _open(window: Window, address: tuple[str, int], *, patient: bool) -> LiveServer:
+def _open(pages: RunPages, address: tuple[str, int], *, patient: bool) -> LiveServer:
     pause = threading.Event()
     while True:
         try:
-            return LiveServer(window, address)
+            return LiveServer(pages, address)
         except LaunchError as error:
             if not patient:
-                told = f"{error}; choose another one, such as {address[0]}:0 for a free port"
-                raise ConfigError("--listen", f"{address[0]}:{address[1]}", told) from None
+                remedy = f"{error}; choose another one, such as {address[0]}:0 for a free port"
+                raise ConfigError("--listen", f"{address[0]}:{address[1]}", remedy) from None
         pause.wait(TRY_AGAIN_S)

@@ -29,7 +29,7 @@ def run(argv: Sequence[str]) -> int:
     arguments = parser.parse_args(argv)
     folder = find_run(arguments.run)
     follower = Follower(folder)
-    job = LiveRun()
+    live_run = LiveRun()
     out = Console()
 
     def display(height: int) -> Group:
@@ -37,9 +37,9 @@ def run(argv: Sequence[str]) -> int:
         more = [Text(trainings)] if trainings else []
         height -= TRAININGS * len(more)
         name = folder.resolve().name
-        return Group(screen(job, name, SYSTEM.wall(), height, out.width, over=is_over(job)), *more)
+        return Group(screen(live_run, name, SYSTEM.wall(), height, out.width, over=is_over(live_run)), *more)
 
-    job.take(follower.stream())
+    live_run.observe_all(follower.stream())
     if arguments.once or not sys.stdout.isatty():
         out.print(display(LINES))
     else:
@@ -47,8 +47,8 @@ def run(argv: Sequence[str]) -> int:
         with Live(console=out, screen=True, auto_refresh=False) as live:
             try:
                 while not pause.wait(EVERY_S):
-                    job.take(follower.poll())
+                    live_run.observe_all(follower.poll())
                     live.update(display(out.height), refresh=True)
             except KeyboardInterrupt:
                 pass
-    return int(job.state(over=is_over(job)).is_bad)
+    return int(live_run.state(over=is_over(live_run)).is_bad)

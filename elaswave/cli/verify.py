@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from elaswave.cli.arguments import RUNS, Parser
-from elaswave.run.monitor.recoveries import table
+from elaswave.run.monitor.recoveries import text_table
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.steps import Verdict, compare
 from elaswave.run.run_folder import find_run
@@ -22,15 +22,15 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     args = parser.parse_args(list(argv))
     folders = [find_run(name, args.runs) for name in (args.run_a, args.run_b)]
-    found = compare(*(read_history(folder) for folder in folders))
+    comparison = compare(*(read_history(folder) for folder in folders))
     if args.json:
-        print(json.dumps(asdict(found)))
-        return EXIT_STATUS[found.verdict]
-    print(f"{found.verdict}: {found.reason}")
-    if found.verdict is not Verdict.INCOMPARABLE:
-        print(f"equal steps: {found.equal_steps} of {found.common_steps}")
-    if found.differences:
-        first = "" if found.first_mismatch_step is None else f"step {found.first_mismatch_step}"
-        rows = [(one.what, one.a, one.b) for one in found.differences]
-        print(f"\n{table((first, args.run_a, args.run_b), rows, left=(0, 1, 2))}")
-    return EXIT_STATUS[found.verdict]
+        print(json.dumps(asdict(comparison)))
+        return EXIT_STATUS[comparison.verdict]
+    print(f"{comparison.verdict}: {comparison.reason}")
+    if comparison.verdict is not Verdict.INCOMPARABLE:
+        print(f"equal steps: {comparison.equal_steps} of {comparison.common_steps}")
+    if comparison.differences:
+        first = "" if comparison.first_mismatch_step is None else f"step {comparison.first_mismatch_step}"
+        rows = [(difference.what, difference.a, difference.b) for difference in comparison.differences]
+        print(f"\n{text_table((first, args.run_a, args.run_b), rows, left=(0, 1, 2))}")
+    return EXIT_STATUS[comparison.verdict]

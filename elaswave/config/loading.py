@@ -27,18 +27,18 @@ def check_file(key: str, path: str | Path, *, like: str = "", once: bool = True)
 
     If it is missing, files of the package with the suffix `like` are suggested; only a file read `once` may be a pipe.
     """
-    place = path_or_bundled(path)
-    if place.is_dir():
+    file = path_or_bundled(path)
+    if file.is_dir():
         problem = "is a folder; name a file in it"
-    elif not place.exists():
-        known = {Path(name).stem: name for name in bundled_files(like)} if like else {}
-        name = closest_name(Path(path).stem, known)
-        problem = f"no such file; did you mean {known[name]}?" if name else "no such file; check the path"
-    elif not os.access(place, os.R_OK):
+    elif not file.exists():
+        bundled = {Path(name).stem: name for name in bundled_files(like)} if like else {}
+        name = closest_name(Path(path).stem, bundled)
+        problem = f"no such file; did you mean {bundled[name]}?" if name else "no such file; check the path"
+    elif not os.access(file, os.R_OK):
         problem = "cannot be read by this user; change its permissions"
-    elif not once and not place.is_file():
+    elif not once and not file.is_file():
         problem = "must be a regular file; a pipe can be read only once"
-    elif place.is_file() and not place.stat().st_size:
+    elif file.is_file() and not file.stat().st_size:
         problem = "is empty; check how it was saved"
     else:
         return
@@ -75,11 +75,11 @@ def load_command(argv: Sequence[str], program: str) -> Config:
 def check_paths(config: Config) -> None:
     """Raise ConfigError for a path that the data source would ignore; scripts may have a use of their own for it."""
     data = config.data
-    places = [("data", data), *((f"data.switches.{number}", switch) for number, switch in enumerate(data.switches))]
-    for place, one in places:
-        if one.path and one.source in SOURCES and one.source not in FILE_SOURCES:
-            told = f"{place}.source = {one.source!r} reads no files; for texts, add {place}.source = 'text'"
-            raise ConfigError(f"{place}.path", one.path, told)
+    sources = [("data", data), *((f"data.switches.{number}", switch) for number, switch in enumerate(data.switches))]
+    for key, task in sources:
+        if task.path and task.source in SOURCES and task.source not in FILE_SOURCES:
+            remedy = f"{key}.source = {task.source!r} reads no files; for texts, add {key}.source = 'text'"
+            raise ConfigError(f"{key}.path", task.path, remedy)
 
 
 def read_toml(path: Path, option: str) -> dict[str, Any]:
@@ -89,23 +89,23 @@ def read_toml(path: Path, option: str) -> dict[str, Any]:
         return tomllib.loads(text)
     except (OSError, ValueError, RecursionError) as error:
         check_file(option, path, like=".toml")
-        told = f"cannot be read as TOML: {error}{_line_of(text, str(error))}"
-        raise ConfigError(option, str(path), told) from error
+        problem = f"cannot be read as TOML: {error}{_line_of(text, str(error))}"
+        raise ConfigError(option, str(path), problem) from error
 
 
 def _line_of(text: str, error: str) -> str:
     """The line that a TOML error names, with a hint if a typographic character stands there."""
-    place = re.search(r"at line (\d+), column (\d+)", error)
-    if place is None:
+    position = re.search(r"at line (\d+), column (\d+)", error)
+    if position is None:
         return ""
-    line = text.split("\n")[int(place[1]) - 1]
-    character = line[int(place[2]) - 1 : int(place[2])]
+    line = text.split("\n")[int(position[1]) - 1]
+    character = line[int(position[2]) - 1 : int(position[2])]
     name = "" if character.isascii() else f"; {unicodedata.name(character, 'a strange character')} stands there"
     remedy = "; write it in single quotes" if "Unescaped" in error else name
     return f": {line.strip()[:80]}{remedy}"
 
 
-def names() -> list[str]:
+def setting_names() -> list[str]:
     """All settings as `section.key`, and the sections."""
     sections = Config.model_fields
     return [*sections, *(f"{name}.{key}" for name, field in sections.items() for key in field.default.model_fields)]
@@ -120,8 +120,8 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
         name, has_value, value = word.partition("=")
         section, dot, key = name.removeprefix("--").partition(".")
         if not name.startswith("--") or not dot:
-            told = f"{did_you_mean(name.removeprefix('--'), names())}write overrides as --section.key value"
-            raise ConfigError("command line", word, told)
+            remedy = f"{did_you_mean(name.removeprefix('--'), setting_names())}write overrides as --section.key value"
+            raise ConfigError("command line", word, remedy)
         if not has_value:
             if not words:
                 raise ConfigError(name, "", "needs a value")
@@ -131,18 +131,18 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
         for depth, part in enumerate(path[:-1], start=1):
             target = target.setdefault(part, {})
             if not isinstance(target, dict):
-                place = ".".join(path[:depth])
-                raise ConfigError(place, target, f"must be a section, [{place}]")
+                table = ".".join(path[:depth])
+                raise ConfigError(table, target, f"must be a section, [{table}]")
         target[path[-1]] = value if len(path) == 2 else _parsed(value)
         if _is_list(section, path[1]) and len(path) == 2:
-            target[path[-1]] = _parsed(value) if value.startswith("[") else [one for one in value.split(",") if one]
+            target[path[-1]] = _parsed(value) if value.startswith("[") else [item for item in value.split(",") if item]
     return merged
 
 
 def _is_list(section: str, key: str) -> bool:
     """Whether a setting is a list, which the command line takes as `a,b` or as a TOML list."""
-    known = Config.model_fields.get(section)
-    field = known.default.__class__.model_fields.get(key) if known else None
+    section_field = Config.model_fields.get(section)
+    field = section_field.default.__class__.model_fields.get(key) if section_field else None
     return field is not None and get_origin(field.annotation) is tuple
 
 
@@ -160,11 +160,13 @@ def _explain(error: ValidationError) -> ConfigError:
         return cause
     key = ".".join(str(part) for part in problem["loc"])
     if problem["type"] == "extra_forbidden":
-        return ConfigError(key, problem["input"], f"unknown key; {did_you_mean(key, names())}{_known(problem['loc'])}")
+        return ConfigError(
+            key, problem["input"], f"unknown key; {did_you_mean(key, setting_names())}{_known_keys(problem['loc'])}"
+        )
     return ConfigError(key, problem["input"], problem["msg"][:1].lower() + problem["msg"][1:])
 
 
-def _known(location: tuple[int | str, ...]) -> str:
+def _known_keys(location: tuple[int | str, ...]) -> str:
     section: Any = Config
     for part in location[:-1]:
         section = get_args(section)[0] if isinstance(part, int) else section.model_fields[part].annotation

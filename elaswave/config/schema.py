@@ -129,14 +129,14 @@ class Data(Section):
 
     @model_validator(mode="after")
     def _check_sources(self) -> Self:
-        places = [("data", self.source, self.path)]
-        places += [(f"data.switches.{n}", switch.source, switch.path) for n, switch in enumerate(self.switches)]
-        for place, source, path in places:
+        sources = [("data", self.source, self.path)]
+        sources += [(f"data.switches.{n}", switch.source, switch.path) for n, switch in enumerate(self.switches)]
+        for key, source, path in sources:
             if source not in SOURCES and ":" not in source:
-                told = f"{did_you_mean(source, SOURCES)}use one of {', '.join(SOURCES)}, or package.module:Class"
-                raise ConfigError(f"{place}.source", source, told)
+                remedy = f"{did_you_mean(source, SOURCES)}use one of {', '.join(SOURCES)}, or package.module:Class"
+                raise ConfigError(f"{key}.source", source, remedy)
             if source in FILE_SOURCES and not path:
-                raise ConfigError(f"{place}.path", "", f"{place}.source = '{source}' needs a path")
+                raise ConfigError(f"{key}.path", "", f"{key}.source = '{source}' needs a path")
         steps = [switch.step for switch in self.switches]
         if steps != sorted(set(steps)):
             raise ConfigError("data.switches", steps, "give the first steps of the tasks in ascending order")
@@ -200,8 +200,8 @@ class Training(Section):
     @model_validator(mode="after")
     def _check_batch(self) -> Self:
         if self.train_batch_size % self.micro_batch_size:
-            told = f"must be a multiple of training.micro_batch_size = {self.micro_batch_size}"
-            raise ConfigError("training.train_batch_size", self.train_batch_size, told)
+            remedy = f"must be a multiple of training.micro_batch_size = {self.micro_batch_size}"
+            raise ConfigError("training.train_batch_size", self.train_batch_size, remedy)
         return self
 
 
@@ -299,11 +299,11 @@ class Parallelism(Section):
     @model_validator(mode="after")
     def _check_single_stage(self) -> Self:
         if self.virtual_stages > 1 and self.stages == 1:
-            told = "needs parallelism.stages > 1; one stage computes all layers at once"
-            raise ConfigError("parallelism.virtual_stages", self.virtual_stages, told)
+            remedy = "needs parallelism.stages > 1; one stage computes all layers at once"
+            raise ConfigError("parallelism.virtual_stages", self.virtual_stages, remedy)
         if self.fluid and self.stages == 1:
-            told = "needs parallelism.stages > 1; with one stage there is nothing to cut"
-            raise ConfigError("parallelism.fluid", True, told)
+            remedy = "needs parallelism.stages > 1; with one stage there is nothing to cut"
+            raise ConfigError("parallelism.fluid", True, remedy)
         return self
 
 
@@ -338,8 +338,8 @@ class Planner(Section):
     @model_validator(mode="after")
     def _check_factors(self) -> Self:
         if self.cleared_factor > self.slow_factor:
-            told = f"must not exceed planner.slow_factor = {self.slow_factor}"
-            raise ConfigError("planner.cleared_factor", self.cleared_factor, told)
+            remedy = f"must not exceed planner.slow_factor = {self.slow_factor}"
+            raise ConfigError("planner.cleared_factor", self.cleared_factor, remedy)
         return self
 
 
@@ -444,11 +444,11 @@ class Elasticity(Section):
     @model_validator(mode="after")
     def _check_timeouts(self) -> Self:
         if self.heartbeat_s * 2 > self.suspicion_s:
-            told = f"must be at most half of elasticity.suspicion_s = {self.suspicion_s}"
-            raise ConfigError("elasticity.heartbeat_s", self.heartbeat_s, told)
+            remedy = f"must be at most half of elasticity.suspicion_s = {self.suspicion_s}"
+            raise ConfigError("elasticity.heartbeat_s", self.heartbeat_s, remedy)
         if self.suspicion_s >= self.collective_timeout_s:
-            told = f"must be below elasticity.collective_timeout_s = {self.collective_timeout_s}"
-            raise ConfigError("elasticity.suspicion_s", self.suspicion_s, told)
+            remedy = f"must be below elasticity.collective_timeout_s = {self.collective_timeout_s}"
+            raise ConfigError("elasticity.suspicion_s", self.suspicion_s, remedy)
         if self.tls_certificate and not self.tls_key:
             raise ConfigError("elasticity.tls_key", "", "name the key that goes with elasticity.tls_certificate")
         for key in ("tls_key", "tls_authority"):
@@ -536,8 +536,8 @@ class Dvfs(Section):
     @model_validator(mode="after")
     def _check_order(self) -> Self:
         """Clocks in ascending order; those that are 0 are known only once the device is."""
-        named = [(key, getattr(self, key)) for key in ("min_mhz", "nominal_mhz", "max_mhz")]
-        for (key, mhz), (above, limit) in pairwise([(key, mhz) for key, mhz in named if mhz]):
+        clocks = [(key, getattr(self, key)) for key in ("min_mhz", "nominal_mhz", "max_mhz")]
+        for (key, mhz), (above, limit) in pairwise([(key, mhz) for key, mhz in clocks if mhz]):
             if mhz > limit:
                 raise ConfigError(f"dvfs.{key}", mhz, f"must not exceed dvfs.{above} = {limit}")
         return self
@@ -589,32 +589,34 @@ class Config(Section):
     def _check_sections(self) -> Self:
         steps = self.training.steps  # nothing may begin or end after the last one
         if self.data.switches and self.data.switches[-1].step > steps:
-            told = f"begins after the last step; raise training.steps = {steps}"
-            raise ConfigError("data.switches", self.data.switches[-1].step, told)
+            remedy = f"begins after the last step; raise training.steps = {steps}"
+            raise ConfigError("data.switches", self.data.switches[-1].step, remedy)
         ends = self.optimizer.options.get("task_ends", ())
         if isinstance(ends, tuple) and any(end > steps for end in ends):
-            told = f"a task would end after the last step; training.steps = {steps}"
-            raise ConfigError("optimizer.options.task_ends", list(ends), told)
+            remedy = f"a task would end after the last step; training.steps = {steps}"
+            raise ConfigError("optimizer.options.task_ends", list(ends), remedy)
         if self.optimizer.warmup_steps > steps and "warmup_steps" not in self.optimizer.model_fields_set:
             shorter = self.optimizer.model_copy()
             shorter.__dict__["warmup_steps"] = steps  # remains a default: not added to the fields that were set
             self.__dict__["optimizer"] = shorter
         if self.optimizer.warmup_steps > steps:
-            told = f"must not exceed training.steps = {steps}"
-            raise ConfigError("optimizer.warmup_steps", self.optimizer.warmup_steps, told)
+            remedy = f"must not exceed training.steps = {steps}"
+            raise ConfigError("optimizer.warmup_steps", self.optimizer.warmup_steps, remedy)
         # the optimizer of binary weights needs their temperature
-        given = self.optimizer.options.get("anneal_steps", 0)
-        wanted = self.model.anneal_steps
-        if self.optimizer.name == "fields" and given != wanted:
-            raise ConfigError("optimizer.options.anneal_steps", given, f"must be model.anneal_steps = {wanted}")
+        of_optimizer = self.optimizer.options.get("anneal_steps", 0)
+        of_model = self.model.anneal_steps
+        if self.optimizer.name == "fields" and of_optimizer != of_model:
+            raise ConfigError(
+                "optimizer.options.anneal_steps", of_optimizer, f"must be model.anneal_steps = {of_model}"
+            )
         # a step must have work for the fewest workers, in pieces that the policy can plan
         stages = self.parallelism.stages
         virtual_stages = self.parallelism.virtual_stages
         if self.micro_batches * stages < self.elasticity.min_workers:
-            told = f"a step has only {self.micro_batches} micro-batches for each of {stages} stages; "
-            told += "raise training.train_batch_size"
-            raise ConfigError("elasticity.min_workers", self.elasticity.min_workers, told)
+            remedy = f"a step has only {self.micro_batches} micro-batches for each of {stages} stages; "
+            remedy += "raise training.train_batch_size"
+            raise ConfigError("elasticity.min_workers", self.elasticity.min_workers, remedy)
         if virtual_stages > 1 and self.planner.policy is not PolicyName.ELASWAVE:
-            told = f"plans whole stages: use parallelism.virtual_stages = 1 in place of {virtual_stages}"
-            raise ConfigError("planner.policy", str(self.planner.policy), told)
+            remedy = f"plans whole stages: use parallelism.virtual_stages = 1 in place of {virtual_stages}"
+            raise ConfigError("planner.policy", str(self.planner.policy), remedy)
         return self

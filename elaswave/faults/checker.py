@@ -25,15 +25,17 @@ from elaswave.run.events import Kind, StepPart
 
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 Layer = Annotated[int, Field(ge=0, le=1 << 14)]  # bounded, as the checker goes through layers one by one
-Part = Annotated[tuple[Number, Layer, Layer], Strict(False)]  # a micro-batch, and a range of layers; JSON has no tuples
+GradientPart = Annotated[
+    tuple[Number, Layer, Layer], Strict(False)
+]  # a micro-batch, and a range of layers; JSON has no tuples
 Seconds = Annotated[float, Field(allow_inf_nan=False)]
 
 
-class _Told(BaseModel):
+class _Strict(BaseModel):
     model_config = ConfigDict(strict=True)
 
 
-class Statement(_Told):
+class Statement(_Strict):
     kind: str
     t: Seconds
     pid: Number = 0
@@ -57,7 +59,9 @@ def _bounded(hint: Any) -> Any:
     return reduce(or_, parts) if parts else {int: Number, float: Seconds}.get(hint, hint)
 
 
-def _needed(kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]) -> tuple[str, type[Statement]]:
+def _event_model(
+    kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]
+) -> tuple[str, type[Statement]]:
     """A kind of event with the fields that the checker needs; `others` have a type and a default of their own."""
     hints = get_type_hints(FIELDS[kind])
     fields: Any = {name: (_bounded(hints[name]), ...) for name in names} | others
@@ -66,37 +70,37 @@ def _needed(kind: Kind, base: type[Statement], *names: str, **others: tuple[Any,
 
 _KINDS = dict(
     (
-        _needed(Kind.BALLOT, _ByWorker, "step", "losses", gradients=(list[Part], ...)),
-        _needed(Kind.ERROR, Statement, "message"),
-        _needed(Kind.FAULT, Statement, "what", "target_pid", ahead_s=(Seconds, 0.0)),
-        _needed(Kind.JOINED, _ByWorker, "started_ticks", "listeners", "memory"),
-        _needed(Kind.LEFT, Statement, "reason"),
-        _needed(Kind.NODE, Statement, "started_ticks", "listeners", pid=(Number, ...)),
-        _needed(Kind.RECOVERY, _ByWorker, "step", "memory"),
-        _needed(Kind.STEP_COMMITTED, _ByWorker, "step", "voted", "digest", "loss"),
-        _needed(Kind.VIEW, Statement, "epoch", "follows", "term", "node_id", "members"),
+        _event_model(Kind.BALLOT, _ByWorker, "step", "losses", gradients=(list[GradientPart], ...)),
+        _event_model(Kind.ERROR, Statement, "message"),
+        _event_model(Kind.FAULT, Statement, "what", "target_pid", ahead_s=(Seconds, 0.0)),
+        _event_model(Kind.JOINED, _ByWorker, "started_ticks", "listeners", "memory"),
+        _event_model(Kind.LEFT, Statement, "reason"),
+        _event_model(Kind.NODE, Statement, "started_ticks", "listeners", pid=(Number, ...)),
+        _event_model(Kind.RECOVERY, _ByWorker, "step", "memory"),
+        _event_model(Kind.STEP_COMMITTED, _ByWorker, "step", "voted", "digest", "loss"),
+        _event_model(Kind.VIEW, Statement, "epoch", "follows", "term", "node_id", "members"),
     )
 )
 
 
-class _Training(_Told):
+class _Training(_Strict):
     train_batch_size: Number = 0
     micro_batch_size: Annotated[int, Field(ge=1)] = 1
     steps: Number = 0
     numerics: str = "exact"
 
 
-class _Elasticity(_Told):
+class _Elasticity(_Strict):
     collective_timeout_s: Seconds = 60.0
     wait_for_workers_s: Seconds = 120.0
     start_timeout_s: Seconds = 300.0
 
 
-class _Checkpoint(_Told):
+class _Checkpoint(_Strict):
     resume: str = ""
 
 
-class Settings(_Told):
+class Settings(_Strict):
     training: _Training = _Training()
     elasticity: _Elasticity = _Elasticity()
     checkpoint: _Checkpoint = _Checkpoint()
@@ -126,19 +130,19 @@ class Record:
 
     @cached_property
     def workers(self) -> Mapping[str, Sequence[Event]]:
-        found = {}
+        by_worker = {}
         for events in self.files.values():
             joined = next((event for event in events if event["kind"] == Kind.JOINED), None)
             if joined is not None:
-                found[str(joined["worker_id"])] = events
-        return found
+                by_worker[str(joined["worker_id"])] = events
+        return by_worker
 
     @cached_property
     def views(self) -> Mapping[int, Sequence[Event]]:
-        found: dict[int, list[Event]] = {}
+        by_epoch: dict[int, list[Event]] = {}
         for event in self.all(Kind.VIEW):
-            found.setdefault(event["epoch"], []).append(event)
-        return dict(sorted(found.items()))
+            by_epoch.setdefault(event["epoch"], []).append(event)
+        return dict(sorted(by_epoch.items()))
 
     @property
     def processes(self) -> list[Event]:
@@ -149,8 +153,8 @@ class Record:
         return replace(self, files=files)
 
     def all(self, kind: str) -> list[Event]:
-        found = [event for events in self.files.values() for event in events if event["kind"] == kind]
-        return sorted(found, key=lambda event: event["t"])
+        of_kind = [event for events in self.files.values() for event in events if event["kind"] == kind]
+        return sorted(of_kind, key=lambda event: event["t"])
 
 
 def read(folder: Path) -> Record:
@@ -178,8 +182,8 @@ def _events(path: Path) -> Iterator[Event]:
         if not isinstance(event, dict):
             continue
         if (wrong := wrong_with(event)) is not None:
-            told = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {wrong}"
-            raise ConfigError("run", str(path), f"{told}; it is damaged, or of another version")
+            problem = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {wrong}"
+            raise ConfigError("run", str(path), f"{problem}; it is damaged, or of another version")
         yield event
 
 
@@ -195,13 +199,13 @@ def _parsed(line: bytes) -> object:
 
 def _in_true_time(events: Sequence[Event]) -> list[Event]:
     """The events of a process with correct times, also after a fault has set its clock."""
-    found = []
+    corrected = []
     ahead_s = 0.0
     for event in events:
-        found.append({**event, "t": event["t"] - ahead_s} if ahead_s else event)
+        corrected.append({**event, "t": event["t"] - ahead_s} if ahead_s else event)
         if event["kind"] == Kind.FAULT and "ahead_s" in event:
             ahead_s = event["ahead_s"]
-    return found
+    return corrected
 
 
 # -- processes, sockets and shared memory that have outlived a run on this machine ---------------------------------
@@ -238,7 +242,7 @@ def _command(path: str) -> str:
 
 def _open_files(path: str) -> set[str]:
     """Sockets and shared memory that a process has open; inodes are unique among each."""
-    found = set()
+    names = set()
     links = list[str]()
     with suppress(OSError):
         links = os.listdir(f"{path}/fd")
@@ -246,10 +250,10 @@ def _open_files(path: str) -> set[str]:
         with suppress(OSError):
             target = os.readlink(f"{path}/fd/{link}")
             if target.startswith("socket:"):
-                found.add(_SOCKET.format(target[8:-1]))
+                names.add(_SOCKET.format(target[8:-1]))
             elif target.startswith("/memfd:elaswave"):
-                found.add(_MEMORY.format(os.stat(f"{path}/fd/{link}").st_ino))
-    return found
+                names.add(_MEMORY.format(os.stat(f"{path}/fd/{link}").st_ino))
+    return names
 
 
 def _read(path: str) -> bytes:
@@ -294,7 +298,7 @@ def _judge(record: Record, reference: Mapping[int, str] | None, over: bool) -> I
     steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
     workers = _count(record.workers, "worker")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "primary", "primaries")
-    found = {
+    results = {
         Rule.LEDGER: (steps, _ledger(record)),
         Rule.DIGESTS: (steps + (" and a reference" if reference is not None else ""), _digests(record, reference)),
         Rule.SURVIVORS: (workers, _survivors(record)),
@@ -303,13 +307,13 @@ def _judge(record: Record, reference: Mapping[int, str] | None, over: bool) -> I
         Rule.DEADLINES: (workers, _deadlines(record)),
     }
     if over:
-        found[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), left_over(record))
-    for rule, (looked_at, broken) in found.items():
+        results[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), left_over(record))
+    for rule, (looked_at, broken) in results.items():
         yield Verdict(rule=rule, looked_at=looked_at, violations=tuple(broken))
 
 
-def _count(things: Sized, noun: str, plural: str = "") -> str:
-    number = len(things)
+def _count(items: Sized, noun: str, plural: str = "") -> str:
+    number = len(items)
     return "" if not number else f"{number} {noun if number == 1 else plural or noun + 's'}"
 
 
@@ -356,7 +360,7 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
         for micro_batch, start, stop in ballot["gradients"]
         for layer in range(start, stop)
     )
-    for micro_batch in sorted({*range(num_micro_batches), *losses, *(one for one, _ in gradients)}):
+    for micro_batch in sorted({*range(num_micro_batches), *losses, *(counted for counted, _ in gradients)}):
         wanted = int(micro_batch < num_micro_batches)
         if losses[micro_batch] != wanted:
             yield f"the loss of micro-batch {micro_batch} counts {losses[micro_batch]} times"
@@ -371,28 +375,29 @@ def _lost_commits(record: Record) -> Iterator[str]:
     for event in record.all(Kind.STEP_COMMITTED):
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
     for worker_id, events in record.workers.items():
-        at = None
+        last_step = None
         for event in events:
             if event["kind"] == Kind.STEP_COMMITTED:
-                if at is not None and event["step"] != at + 1:
-                    yield f"worker {worker_id} commits step {event['step']} after step {at}"
-                at = event["step"]
+                if last_step is not None and event["step"] != last_step + 1:
+                    yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
+                last_step = event["step"]
             elif event["kind"] == Kind.RECOVERY:
-                at = event["step"]
+                last_step = event["step"]
                 epoch = event["epoch"]
-                before = max((step for known, step in newest.items() if known < epoch), default=0)
-                if at < before - 1:
-                    yield f"step {before} was committed, epoch {epoch} begins from step {at} on worker {worker_id}"
+                before = max((step for its_epoch, step in newest.items() if its_epoch < epoch), default=0)
+                if last_step < before - 1:
+                    problem = f"step {before} was committed, epoch {epoch} begins from step {last_step}"
+                    yield f"{problem} on worker {worker_id}"
 
 
 def _digests(record: Record, reference: Mapping[int, str] | None) -> Iterator[str]:
     """With exact numerics, every execution of a step has the same bits on every worker."""
     exact = record.settings.training.numerics != "fast"
-    told: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
+    workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
     for event in record.all(Kind.STEP_COMMITTED):
         key = event["step"], 0 if exact else event["voted"]
-        told.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
-    for (step, _), kinds in sorted(told.items()):
+        workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
+    for (step, _), kinds in sorted(workers_by_bits.items()):
         if len(kinds) > 1:
             yield f"step {step}: workers {', '.join(kinds.values())} have different bits"
         for (digest, _), worker_id in kinds.items():
@@ -424,14 +429,16 @@ def _survivors(record: Record) -> Iterator[str]:
 def _views(record: Record) -> Iterator[str]:
     """Workers continue together only in views that follow from one another."""
     follows = {epoch: published[0]["follows"] for epoch, published in record.views.items()}
-    members = {epoch: {one[1] for one in published[0]["members"]} for epoch, published in record.views.items()}
+    members = {epoch: _worker_ids(published[0]) for epoch, published in record.views.items()}
     for epoch, published in record.views.items():
         ranks = [rank for rank, _, _ in published[0]["members"]]
         if ranks != sorted(set(ranks)) or len(members[epoch]) != len(ranks):
             yield f"view {epoch} has a rank or a worker twice, or not in order: {published[0]['members']}"
         if follows[epoch] >= epoch or (follows[epoch] and follows[epoch] not in follows):
             yield f"view {epoch} follows view {follows[epoch]}"
-    for worker_id, events in record.workers.items() if follows else ():
+    if not follows:
+        return
+    for worker_id, events in record.workers.items():
         entered = [event["epoch"] for event in events if event["kind"] in ENTERED]
         if any(later < earlier for earlier, later in pairwise(entered)):
             yield f"worker {worker_id} goes back to an earlier view: {entered}"
@@ -439,6 +446,10 @@ def _views(record: Record) -> Iterator[str]:
             if worker_id not in members.get(epoch, ()):
                 yield f"worker {worker_id} is in epoch {epoch}, in which no view has it"
     yield from _branches(sorted({event["epoch"] for event in record.all(Kind.STEP_COMMITTED)}), follows)
+
+
+def _worker_ids(view: Event) -> set[str]:
+    return {worker_id for _, worker_id, _ in view["members"]}
 
 
 def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]:
@@ -475,7 +486,7 @@ def _deadlines(record: Record) -> Iterator[str]:
     frozen = {event["target_pid"] for event in record.all(Kind.FAULT) if event["what"] in ("stop", "hold")}
     end = max((event["t"] for events in record.files.values() for event in events), default=0.0)
     last = next(reversed(list(record.views.values())), None)
-    remaining = {one[1] for one in last[0]["members"]} if last else set()
+    remaining = _worker_ids(last[0]) if last else set()
     for worker_id, events in record.workers.items():
         since = next(number for number, event in enumerate(events) if event["kind"] == Kind.JOINED)
         heard = events[since:]
@@ -484,8 +495,8 @@ def _deadlines(record: Record) -> Iterator[str]:
         for before, after in pairwise(heard):
             waited_s = after["t"] - before["t"]
             if waited_s > (allowed_s := limit_s(after)) + PATIENCE_S:
-                what = after.get("name", after["kind"])
-                yield f"worker {worker_id} was silent for {waited_s:.1f} s before {what}, {allowed_s:g} s are allowed"
+                name = after.get("name", after["kind"])
+                yield f"worker {worker_id} was silent for {waited_s:.1f} s before {name}, {allowed_s:g} s are allowed"
         ended = heard[-1]["kind"] in (Kind.LEFT, Kind.ERROR)
         if worker_id in remaining and not ended and end - heard[-1]["t"] > limit_s(heard[-1]) + PATIENCE_S:
             yield f"worker {worker_id} was not heard of in the last {end - heard[-1]['t']:.1f} s of the run"

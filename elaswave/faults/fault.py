@@ -69,7 +69,7 @@ class Limits:
     checked: bool = True  # every step's vote detects damaged memory
 
 
-def _known(what: str) -> str:
+def _known_kind(what: str) -> str:
     if what not in KINDS:
         remedy = f"{did_you_mean(what, KINDS)}use one of {', '.join(KINDS)}"
         raise PydanticCustomError("unknown_kind", "{remedy}", {"remedy": remedy})
@@ -88,7 +88,7 @@ class Fault(Section):
 
     model_config = ConfigDict(defer_build=True)  # every worker imports all kinds, and few jobs use any
 
-    what: Annotated[str, AfterValidator(_known)] = "kill"
+    what: Annotated[str, AfterValidator(_known_kind)] = "kill"
     """Kind of the fault."""
 
     # -- whom --------------------------------------------------------------------------------------------------
@@ -173,9 +173,9 @@ class Fault(Section):
 
     def refusals(self) -> Iterator[Refusal]:
         """Keys that make no sense in any job, each with the remedy."""
-        yield from self._whom()
-        yield from self._where()
-        yield from self._when()
+        yield from self._victim_refusals()
+        yield from self._point_refusals()
+        yield from self._timing_refusals()
 
     def refusals_for(self, job: Limits) -> Iterator[Refusal]:
         """Keys that this job cannot satisfy, each with the remedy."""
@@ -238,12 +238,12 @@ class Fault(Section):
         **more: Unpack[HarmFields],
     ) -> None:
         """Write the event that tells whom it hits, and where."""
-        told = {"what": self.what, "name": name, "target_rank": rank, "target_pid": pid, "more": self.told()}
-        recorder.emit(event_fields.Fault, step=step, phase=phase, **told, **more)
+        fields = {"what": self.what, "name": name, "target_rank": rank, "target_pid": pid, "more": self.extra_fields()}
+        recorder.emit(event_fields.Fault, step=step, phase=phase, **fields, **more)
 
-    def told(self) -> dict[str, object]:
+    def extra_fields(self) -> dict[str, object]:
         """Fields of the scenario that the event has in `more`: all but who was meant, and when."""
-        return self.model_dump(mode="json", exclude_defaults=True, exclude=_TOLD_APART)
+        return self.model_dump(mode="json", exclude_defaults=True, exclude=_NOT_IN_EXTRA_FIELDS)
 
     @classmethod
     def own_keys(cls) -> list[str]:
@@ -259,7 +259,7 @@ class Fault(Section):
 
     # -- checks ------------------------------------------------------------------------------------------------
 
-    def _whom(self) -> Iterator[Refusal]:
+    def _victim_refusals(self) -> Iterator[Refusal]:
         given = [key for key in ("ranks", "stage", "node", "holder") if getattr(self, key) not in (None, ())]
         chosen = [*given, *(["random"] if self.random is not None else [])]
         if self.victim is not Victim.WORKER and not self.hits_agents:
@@ -272,7 +272,7 @@ class Fault(Section):
         if len(given) > 1:
             yield given[1], f"the victims are chosen by {given[0]} already"
 
-    def _where(self) -> Iterator[Refusal]:
+    def _point_refusals(self) -> Iterator[Refusal]:
         if self.phase is None:
             if self.inside and self._defines("in_worker") and self.default_phase is None:
                 yield "phase", f"what = '{self.what}' happens inside a worker: name a phase"
@@ -292,7 +292,7 @@ class Fault(Section):
         if self.newcomer and self.phase not in list(Phase):
             yield "phase", "a newcomer is in its first recovery: name a phase of one"
 
-    def _when(self) -> Iterator[Refusal]:
+    def _timing_refusals(self) -> Iterator[Refusal]:
         if self.after is not None and self.repeated:
             yield "after", "goes without every_steps and every_s"
         if self.every_s is not None and self.every_steps is not None:
@@ -329,15 +329,15 @@ class Fault(Section):
         schema = super().model_json_schema(*arguments, **options)
         if cls is Fault:
             for kind in KINDS.values():
-                one = kind.model_json_schema(*arguments, **options)
-                schema["properties"] = one["properties"] | schema["properties"]
-                schema["$defs"] = one["$defs"] | schema["$defs"]
+                of_kind = kind.model_json_schema(*arguments, **options)
+                schema["properties"] = of_kind["properties"] | schema["properties"]
+                schema["$defs"] = of_kind["$defs"] | schema["$defs"]
             schema["properties"]["what"]["enum"] = list(KINDS)
         return schema
 
 
-_TOLD_APART = {"what", "ranks", "stage", "node", "holder", "random", "step", "phase", "spare_by"}
-_TOLD_APART |= {"after", "delay_s", "every_steps", "every_s", "times"}
+_NOT_IN_EXTRA_FIELDS = {"what", "ranks", "stage", "node", "holder", "random", "step", "phase", "spare_by"}
+_NOT_IN_EXTRA_FIELDS |= {"after", "delay_s", "every_steps", "every_s", "times"}
 
 
 def beyond(key: str, value: int | None, size: int, noun: str) -> Iterator[Refusal]:

@@ -61,7 +61,10 @@ class Router:
             for sender in side
             for receiver in other
         ]
-        _ip(self.path, (f"rule {how} from {address(one)} to {address(to)} blackhole" for one, to in pairs))
+        _ip(
+            self.path,
+            (f"rule {how} from {address(sender)} to {address(receiver)} blackhole" for sender, receiver in pairs),
+        )
 
     def keep(self, run_folder: Path) -> None:
         (run_folder / FILE).write_text(json.dumps({"path": self.path, "hosts": self.hosts}))
@@ -70,8 +73,8 @@ class Router:
 def find_router(run_folder: Path) -> Router | None:
     """The router of a running job; None if the job uses this machine's network, or has ended."""
     try:
-        found = json.loads((run_folder / FILE).read_text())
-        router = Router(path=str(found["path"]), hosts=int(found["hosts"]))
+        stored = json.loads((run_folder / FILE).read_text())
+        router = Router(path=str(stored["path"]), hosts=int(stored["hosts"]))
     except (OSError, ValueError, KeyError, TypeError):
         return None
     return router if os.path.exists(router.path) else None
@@ -102,8 +105,8 @@ class Hosts:
             port = f"host{host}"
             peer = f"link add {port} type veth peer name eth0 netns {self._path(host)}"
             _ip(self.router.path, [peer, f"addr add {gate}/24 dev {port}", f"link set {port} up"])
-            own = [f"addr add {address(host)}/24 dev eth0", "link set eth0 up", f"route add default via {gate}"]
-            _ip(self._path(host), ["link set lo up", *own])
+            on_host = [f"addr add {address(host)}/24 dev eth0", "link set eth0 up", f"route add default via {gate}"]
+            _ip(self._path(host), ["link set lo up", *on_host])
 
     def command(self, host: int, command: Sequence[str]) -> list[str]:
         return ["nsenter", f"--net={self._path(host)}", "--", *command]

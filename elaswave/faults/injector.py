@@ -13,11 +13,11 @@ from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member
 from elaswave.faults.fault import Fault, Harm, Worker
 from elaswave.faults.kinds import Flip, Target
-from elaswave.faults.nemesis import choose
-from elaswave.faults.scenario import Orders, Scenario, claim, is_claimed, is_let_go, settle
+from elaswave.faults.nemesis import choose_victims
+from elaswave.faults.scenario import Orders, Scenario, agree_on_victims, claim, is_claimed, is_released
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Recorder
-from elaswave.run.monitor.state import Slot
+from elaswave.run.monitor.state import RankState
 from elaswave.state.zero import ring
 
 if TYPE_CHECKING:
@@ -39,74 +39,75 @@ class Injector:
         self._recorder = recorder
         self._orders = Orders(run_folder)
         self._faults: list[tuple[str, Fault]] = []
-        self._here: list[tuple[str, Fault]] = []  # of these, what may happen at a point of this step
-        self._due: list[tuple[str, Fault]] = []  # and what lasts for this whole step
-        self._step, self._reached = 0, Counter[str]()  # how often each point of this step was reached
+        self._acting_in_step: list[tuple[str, Fault]] = []  # of these, what may happen at a point of this step
+        self._lasting_in_step: list[tuple[str, Fault]] = []  # and what lasts for this whole step
+        self._step = 0
+        self._reached = Counter[str]()  # how often each point of this step was reached
         self._victims: dict[str, tuple[int, ...]] = {}
         self._begun: set[str] = set()
         self._lasting: list[Fault] = []
-        self._take((str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ()))
+        self._add_faults((str(number), fault) for number, fault in enumerate(scenario.fault if scenario else ()))
 
-    def _take(self, faults: Iterable[tuple[str, Fault]]) -> None:
+    def _add_faults(self, faults: Iterable[tuple[str, Fault]]) -> None:
         self._faults += [(name, fault) for name, fault in faults if fault.inside and not fault.timed]
-        self._find_due()
+        self._select_for_step()
 
-    def _find_due(self) -> None:
+    def _select_for_step(self) -> None:
         """Find the faults of this step, as a step has many points, and a scenario may have many faults."""
-        self._here = [(name, fault) for name, fault in self._faults if fault.acts_in(self._step)]
-        self._due = [(name, fault) for name, fault in self._faults if fault.lasts_in(self._step)]
+        self._acting_in_step = [(name, fault) for name, fault in self._faults if fault.acts_in(self._step)]
+        self._lasting_in_step = [(name, fault) for name, fault in self._faults if fault.lasts_in(self._step)]
 
     def __call__(self, step: int, point: str, job: Member) -> None:
         if fresh := self._orders.new():
-            self._take(fresh)
+            self._add_faults(fresh)
         if not self._faults:
             return
         if step != self._step:
             self._step = step
             self._reached.clear()
-            self._find_due()
+            self._select_for_step()
         self._reached[point] += 1
         self._apply_lasting(job)
-        for name, fault in self._here:
+        for name, fault in self._acting_in_step:
             if fault.micro_batch is not None and job.operation.get("micro_batch") != fault.micro_batch:
                 continue
-            here = fault.own_point(step, point, self._reached[point], newcomer=job.began)
-            if here and self._meant(name, fault, job):
-                self._strike(name, fault, step, point, job)
+            is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.began)
+            if is_at_point and self._is_victim(name, fault, job):
+                self._inject(name, fault, step, point, job)
 
-    def _meant(self, name: str, fault: Fault, job: Member) -> bool:
+    def _is_victim(self, name: str, fault: Fault, job: Member) -> bool:
         """This worker is a victim. If the scenario does not name them, the first worker that gets here chooses."""
         if fault.ranks and fault.random is None:
             return self._rank() in fault.ranks
         if name not in self._victims:
-            found = choose(fault, roles(job), name)
-            if not found:
+            ranks = choose_victims(fault, roles(job), name)
+            if not ranks:
                 return False
-            self._victims[name] = settle(self._run_folder, name, found)
+            self._victims[name] = agree_on_victims(self._run_folder, name, ranks)
         return self._rank() in self._victims[name]
 
-    def _strike(self, name: str, fault: Fault, step: int, point: str, job: Member) -> None:
+    def _inject(self, name: str, fault: Fault, step: int, point: str, job: Member) -> None:
         if is_claimed(self._run_folder, name, self._rank()):
             return
-        released = lambda: is_let_go(self._run_folder, name)  # noqa: E731
+        released = lambda: is_released(self._run_folder, name)  # noqa: E731
         harm = fault.in_worker(Worker(job=job, name=f"{name} {self._rank()}", released=released))
         if harm is not None and claim(self._run_folder, name, self._rank()):
             fault.record(self._recorder, name, step, self._rank(), os.getpid(), point, **harm.fields)
             harm.do()
 
     def _apply_lasting(self, job: Member) -> None:
-        for name, fault in self._due:
-            meant = name not in self._begun and self._meant(name, fault, job)
-            if meant and claim(self._run_folder, name, self._rank()):
+        for name, fault in self._lasting_in_step:
+            is_victim = name not in self._begun and self._is_victim(name, fault, job)
+            if is_victim and claim(self._run_folder, name, self._rank()):
                 self._begun.add(name)
                 fault.record(self._recorder, name, self._step, self._rank(), os.getpid())
         before = self._lasting
-        self._lasting = [fault for name, fault in self._due if name in self._begun]
+        self._lasting = [fault for name, fault in self._lasting_in_step if name in self._begun]
         for kind in {type(fault) for fault in (*before, *self._lasting)}:
             kind.in_steps(job, [fault for fault in self._lasting if isinstance(fault, kind)])
 
 
-def roles(job: Member) -> list[Slot]:
+def roles(job: Member) -> list[RankState]:
     """What every member does; empty while that is being decided."""
     from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
     from elaswave.engines.layers.holding import holders_of
@@ -123,7 +124,7 @@ def roles(job: Member) -> list[Slot]:
     else:
         return []
     return [
-        Slot(
+        RankState(
             rank=member.rank,
             node_id=member.node_id,
             stage=stage_of.get(index),
@@ -146,11 +147,11 @@ def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
 
     if not isinstance(member.engine, LayersEngine):
         return None
-    found = [region for region in _regions(member.engine, fault) if any(t.numel() for t in region.tensors.values())]
-    if not found:
+    regions = [region for region in _regions(member.engine, fault) if any(t.numel() for t in region.tensors.values())]
+    if not regions:
         return None
     random = Random(f"{fault.seed} {salt}")
-    region = random.choice(found)
+    region = random.choice(regions)
     name = random.choice([name for name, tensor in region.tensors.items() if tensor.numel()])
     tensor = region.tensors[name]
     element = random.randrange(tensor.numel())
@@ -203,11 +204,11 @@ def _copies(job: "LayersEngine") -> list[Region]:
     for held in job.state.holdings():
         if not job.migration.pending:
             held.pool.finish()
-        found = [
+        regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)
             for shard, copy in held.pool.copies.items()
             if (newest := max(copy.versions, default=None)) is not None
         ]
-        if found:
-            return found
+        if regions:
+            return regions
     return []

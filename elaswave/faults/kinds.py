@@ -154,8 +154,8 @@ class Flip(Fault):
         if self.target is Target.COPY and not (job.copies and job.workers > 1):
             yield "target", "nobody holds copies: see snapshot.copies"
         if not job.checked:
-            told = "nobody would notice: DeepSpeed's engine has no digests of its memory; flip bits in other jobs"
-            yield "what", told
+            problem = "nobody would notice: DeepSpeed's engine has no digests of its memory; flip bits in other jobs"
+            yield "what", problem
 
 
 class Slow(Fault):
@@ -222,13 +222,13 @@ class Hold(Fault):
         def wait() -> None:
             deadline = Deadline(self.for_s or HOLD_S)
             while not worker.released() and not deadline.passed():
-                time.sleep(LOOK_S)
+                time.sleep(HOLD_POLL_S)
 
         return Harm(do=wait)
 
 
 HOLD_S = 60.0
-LOOK_S = 0.01
+HOLD_POLL_S = 0.01
 
 
 class Reset(Fault):
@@ -342,8 +342,8 @@ class Fill(Outage):
         yield from super().refusals_for(job)
         if job.free_bytes > FILL_MAX_BYTES:
             free, most = (size >> 20 for size in (job.free_bytes, FILL_MAX_BYTES))
-            told = f"{free} MiB are free on the disk of the run folder, which others may need; "
-            yield "what", f"{told}use one with at most {most} MiB, such as: mount -t tmpfs -o size=128m tmpfs runs"
+            problem = f"{free} MiB are free on the disk of the run folder, which others may need; "
+            yield "what", f"{problem}use one with at most {most} MiB, such as: mount -t tmpfs -o size=128m tmpfs runs"
 
 
 BLOCK_BYTES = 1 << 20

@@ -7,17 +7,17 @@ from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
-from elaswave.faults.scenario import Scenario, claim, give
+from elaswave.faults.scenario import Scenario, claim, send_order
 from elaswave.run import event_fields
 from elaswave.run.event_fields import Raw
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.state import RunState, Slot
+from elaswave.run.monitor.state import RankState, RunState
 
 
-def choose(fault: Fault, members: Sequence[Slot], salt: str) -> tuple[int, ...]:
+def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tuple[int, ...]:
     """Ranks of the victims, ascending; none if too few members match. The salt tells faults of one seed apart."""
     nodes = list(dict.fromkeys(member.node_id for member in members))
-    found = [
+    candidates = [
         member.rank
         for member in members
         if (not fault.ranks or member.rank in fault.ranks)
@@ -26,10 +26,10 @@ def choose(fault: Fault, members: Sequence[Slot], salt: str) -> tuple[int, ...]:
         and (fault.holder is None or fault.holder in member.keeps)
     ]
     if fault.random is None:
-        return tuple(found)
-    if len(found) < fault.random:
+        return tuple(candidates)
+    if len(candidates) < fault.random:
         return ()
-    return tuple(sorted(Random(f"{fault.seed} {salt}").sample(found, fault.random)))
+    return tuple(sorted(Random(f"{fault.seed} {salt}").sample(candidates, fault.random)))
 
 
 @dataclass(slots=True)
@@ -38,8 +38,8 @@ class Timing:
 
     name: str  # unique in the run
     fault: Fault
-    chance: Random
-    struck: int = 0  # how often it has happened
+    random: Random
+    times_injected: int = 0  # how often it has happened
     seen: int | None = None  # number of events of the kind that it waits for, at the first check
     at_s: float | None = None  # when it is due next; None: not known yet
     at_step: float | None = None  # the same as a step
@@ -50,7 +50,7 @@ class Timing:
             return False
         if fault.repeated:
             if self.at_s is None or self.at_step is None:
-                self._draw(run, now)
+                self._draw_next_time(run, now)
             return now >= (self.at_s or 0.0) and run.step >= (self.at_step or 0.0)
         if fault.after is not None:
             happened = run.seen[str(fault.after)]
@@ -62,27 +62,27 @@ class Timing:
             self.at_s = now + fault.delay_s
         return self.at_s is not None and now >= self.at_s
 
-    def _draw(self, run: RunState, now: float) -> None:
+    def _draw_next_time(self, run: RunState, now: float) -> None:
         """Choose the next time: intervals of a Poisson process are exponentially distributed."""
-        gap = self.chance.expovariate(1.0)
+        gap = self.random.expovariate(1.0)
         self.at_s = (self.at_s or now) + gap * (self.fault.every_s or 0.0)
         self.at_step = (self.at_step or run.step) + gap * (self.fault.every_steps or 0.0)
 
-    def done(self, run: RunState, now: float) -> bool:
+    def count_injection(self, run: RunState, now: float) -> bool:
         """Record that it has happened; returns whether that was the last time."""
-        self.struck += 1
+        self.times_injected += 1
         if not self.fault.repeated:
             return True
-        self._draw(run, now)
+        self._draw_next_time(run, now)
         return self.over(run)
 
     def over(self, run: RunState) -> bool:
         late = self.fault.until is not None and run.step >= self.fault.until
-        return self.fault.repeated and (late or self.struck == self.fault.times)
+        return self.fault.repeated and (late or self.times_injected == self.fault.times)
 
 
 @dataclass(slots=True, kw_only=True)
-class _Wound:
+class _ActiveFault:
     at_s: float
     undo: Undo
     fault: Fault
@@ -98,44 +98,44 @@ class Nemesis:
     name: str = ""  # distinguishes this scenario from others of the same run
     clock: Clock = SYSTEM
     run: RunState = field(default_factory=RunState)  # its state so far
-    _plans: list[Timing] = field(default_factory=list)
-    _wounds: list[_Wound] = field(default_factory=list)
+    _timings: list[Timing] = field(default_factory=list)
+    _active: list[_ActiveFault] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         for number, fault in enumerate(self.scenario.fault):
             if fault.timed or not fault.inside:
                 name = f"{self.name}{number}"
-                self._plans.append(Timing(name, fault, Random(f"{fault.seed} {name} when")))
+                self._timings.append(Timing(name, fault, Random(f"{fault.seed} {name} when")))
 
     @property
     def done(self) -> bool:
-        return not self._plans and not self._wounds
+        return not self._timings and not self._active
 
     def observe(self, events: Iterable[Raw]) -> None:
         """Read new events of the run, and do what is due; call it a few times per second, with or without events."""
         now = self.clock.monotonic()
         for event in events:
             self.run.observe(event)
-            self._wake_later(event, now)
-        for plan in list(self._plans):
-            if plan.over(self.run) or (plan.due(self.run, now) and self._strike(plan, now)):
-                self._plans.remove(plan)
-        for wound in [wound for wound in self._wounds if now >= wound.at_s]:
-            self._heal(wound)
+            self._undo_later(event, now)
+        for timing in list(self._timings):
+            if timing.over(self.run) or (timing.due(self.run, now) and self._inject(timing, now)):
+                self._timings.remove(timing)
+        for active in [active for active in self._active if now >= active.at_s]:
+            self._undo(active)
 
     def close(self) -> None:
-        self._plans.clear()
-        for wound in list(self._wounds):
-            self._heal(wound)
+        self._timings.clear()
+        for active in list(self._active):
+            self._undo(active)
 
-    def _heal(self, wound: _Wound) -> None:
-        self._wounds.remove(wound)
-        wound.undo()
-        more = {"what": wound.fault.what, **wound.fault.told()}
+    def _undo(self, active: _ActiveFault) -> None:
+        self._active.remove(active)
+        active.undo()
+        more = {"what": active.fault.what, **active.fault.extra_fields()}
         step = self.run.step + 1
         self.recorder.emit(event_fields.Fault, what="heal", target_rank=None, target_pid=None, step=step, more=more)
 
-    def _wake_later(self, event: Raw, now: float) -> None:
+    def _undo_later(self, event: Raw, now: float) -> None:
         """Remember to undo what a worker has done to itself and cannot undo, as it has stopped."""
         if event.get("kind") != Kind.FAULT or not event.get("phase") or event["what"] not in KINDS:
             return
@@ -144,27 +144,27 @@ class Nemesis:
         fault = kind(**{key: more[key] for key in kind.own_keys() if key in more})
         undo = fault.undo_for([Process(event["target_pid"])])
         if undo is not None and fault.lasts_s is not None:
-            self._wounds.append(_Wound(at_s=now + fault.lasts_s, undo=undo, fault=fault))
+            self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault))
 
-    def _strike(self, plan: Timing, now: float) -> bool:
+    def _inject(self, timing: Timing, now: float) -> bool:
         """Inject a fault, if its victims are there; returns whether that was the last time."""
-        fault = plan.fault
-        name = f"{plan.name}.{plan.struck}" if fault.repeated else plan.name
+        fault = timing.fault
+        name = f"{timing.name}.{timing.times_injected}" if fault.repeated else timing.name
         ranks = self._victims(fault, name)
         if ranks is None:
             return False
         if fault.inside:
             self._hand_over(fault, name, ranks)
         else:
-            for claimed, told, victims in self._targets(fault, ranks):
-                if claim(self.run_folder, name, claimed):
-                    for rank in told:
+            for claiming_rank, hit_ranks, victims in self._targets(fault, ranks):
+                if claim(self.run_folder, name, claiming_rank):
+                    for rank in hit_ranks:
                         pid = None if rank is None else self.run.slots[rank].pid
                         fault.record(self.recorder, name, self.run.step + 1, rank, pid)
                     undo = fault.from_outside(self.run_folder, victims)
                     if fault.lasts_s is not None:
-                        self._wounds.append(_Wound(at_s=now + fault.lasts_s, undo=undo, fault=fault))
-        return plan.done(self.run, now)
+                        self._active.append(_ActiveFault(at_s=now + fault.lasts_s, undo=undo, fault=fault))
+        return timing.count_injection(self.run, now)
 
     def _victims(self, fault: Fault, name: str) -> tuple[int, ...] | None:
         """Ranks of the victims; None as long as they are not all there."""
@@ -172,16 +172,16 @@ class Nemesis:
             return ()
         if fault.victim is Victim.COORDINATOR:
             return tuple(self._ranks_on(self.run.leader)) if self.run.leader in self.run.agents else None
-        found = choose(fault, self.run.members, name)
+        ranks = choose_victims(fault, self.run.members, name)
         wanted = len(fault.ranks) if fault.random is None else fault.random
-        return found if found and len(found) >= wanted else None
+        return ranks if ranks and len(ranks) >= wanted else None
 
     def _hand_over(self, fault: Fault, name: str, ranks: tuple[int, ...]) -> None:
         """Have the victims do it to themselves, as soon as they read the order."""
         here_and_now = {"ranks": ranks, "step": self.run.step + 1, "nth": 1 if fault.after else fault.nth}
-        nothing = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
-        order = fault.model_copy(update=here_and_now | dict.fromkeys(nothing) | {"delay_s": 0.0})
-        give(self.run_folder, name, Scenario(fault=(order,)))
+        cleared = ("stage", "node", "holder", "random", "after", "every_s", "every_steps", "times", "until")
+        order = fault.model_copy(update=here_and_now | dict.fromkeys(cleared) | {"delay_s": 0.0})
+        send_order(self.run_folder, name, Scenario(fault=(order,)))
 
     def _targets(
         self, fault: Fault, ranks: tuple[int, ...]

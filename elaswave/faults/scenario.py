@@ -20,7 +20,18 @@ from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
 from elaswave.faults.kinds import Target
 
-__all__ = ["Fault", "Scenario", "Target", "Victim", "What", "check", "fit", "limits_of", "load", "scenario_toml"]
+__all__ = [
+    "Fault",
+    "Scenario",
+    "Target",
+    "Victim",
+    "What",
+    "check",
+    "check_limits",
+    "limits_of",
+    "load",
+    "scenario_toml",
+]
 
 _names: Any = {name.upper(): name for name in KINDS}
 What: Any = StrEnum("What", _names)  # names of the kinds, such as `What.KILL`
@@ -37,8 +48,8 @@ class Scenario(Section):
         """The same, this many steps later, and with other random choices."""
 
         def later(fault: Fault) -> Fault:
-            places = {key: getattr(fault, key) for key in ("step", "until", "spare_by")}
-            moved = {key: step + steps for key, step in places.items() if step is not None}
+            step_keys = {key: getattr(fault, key) for key in ("step", "until", "spare_by")}
+            moved = {key: step + steps for key, step in step_keys.items() if step is not None}
             return fault.model_copy(update={**moved, "seed": fault.seed + seed})
 
         return Scenario(fault=tuple(map(later, self.fault)))
@@ -50,8 +61,8 @@ def load(path: str | Path) -> Scenario:
     except ValidationError as error:
         problem = error.errors()[0]
         key = ".".join(str(part) for part in problem["loc"])
-        told = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
-        raise ConfigError(f"{path}: {key}", problem["input"], told) from error
+        remedy = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
+        raise ConfigError(f"{path}: {key}", problem["input"], remedy) from error
     check(str(path), scenario.fault)
     return scenario
 
@@ -79,20 +90,20 @@ def check(path: str, faults: Sequence[Fault]) -> None:
     _refuse(path, faults, (fault.refusals() for fault in faults))
 
 
-def fit(path: str, faults: Sequence[Fault], limits: Limits) -> None:
+def check_limits(path: str, faults: Sequence[Fault], limits: Limits) -> None:
     """Raise ConfigError for the first fault that this job cannot have."""
     _refuse(path, faults, (fault.refusals_for(limits) for fault in faults))
 
 
-def _refuse(path: str, faults: Sequence[Fault], found: Iterable[Iterator[Refusal]]) -> None:
-    for number, (fault, refusals) in enumerate(zip(faults, found, strict=True)):
+def _refuse(path: str, faults: Sequence[Fault], refusals_by_fault: Iterable[Iterator[Refusal]]) -> None:
+    for number, (fault, refusals) in enumerate(zip(faults, refusals_by_fault, strict=True)):
         for key, remedy in refusals:
             raise ConfigError(f"{path}: fault.{number}.{key}", getattr(fault, key), remedy)
 
 
 def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts: int) -> Limits:
     """What a job of this config and size offers; the run folder, or its parent, need not exist yet."""
-    there = next(folder for folder in (run_folder.absolute(), *run_folder.absolute().parents) if folder.exists())
+    existing = next(folder for folder in (run_folder.absolute(), *run_folder.absolute().parents) if folder.exists())
     return Limits(
         workers=workers,
         agents=agents,
@@ -101,7 +112,7 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
         micro_batches=config.micro_batches,
         steps=config.training.steps,
         copies=config.snapshot.copies,
-        free_bytes=shutil.disk_usage(there).free,
+        free_bytes=shutil.disk_usage(existing).free,
         checked=config.model.name not in (ENGINE, LOOP),
     )
 
@@ -110,10 +121,10 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
 
 FAULTS = "ELASWAVE_FAULTS"  # path of the scenario whose faults workers inject into themselves
 FOLDER = "faults"
-LOOK_S = 0.2  # how often a worker looks for new scenarios
+POLL_S = 0.2  # how often a worker looks for new scenarios
 
 
-def _place(run_folder: Path, name: str) -> Path:
+def _path_of(run_folder: Path, name: str) -> Path:
     (run_folder / FOLDER).mkdir(parents=True, exist_ok=True)
     return run_folder / FOLDER / name
 
@@ -121,7 +132,7 @@ def _place(run_folder: Path, name: str) -> Path:
 def claim(run_folder: Path, name: int | str, rank: int) -> bool:
     """True for the first caller of the run only, so that a fault hits a rank once, whatever process holds it."""
     try:
-        _place(run_folder, f"{name}-rank-{rank}").touch(exist_ok=False)
+        _path_of(run_folder, f"{name}-rank-{rank}").touch(exist_ok=False)
     except FileExistsError:
         return False
     return True
@@ -131,25 +142,25 @@ def is_claimed(run_folder: Path, name: int | str, rank: int) -> bool:
     return (run_folder / FOLDER / f"{name}-rank-{rank}").exists()
 
 
-def settle(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
+def agree_on_victims(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
     """The victims of a fault that are chosen at run time: those that the first caller names."""
-    path = _place(run_folder, f"{name}-victims")
+    path = _path_of(run_folder, f"{name}-victims")
     write_file(path, json.dumps(list(ranks)), overwrites=False)
     return tuple(json.loads(path.read_text()))
 
 
-def let_go(run_folder: Path, name: int | str) -> None:
+def release(run_folder: Path, name: int | str) -> None:
     """Release the workers that a fault holds, or will hold; in the job's own scenario, its name is its position."""
-    _place(run_folder, f"{name}-go").touch()
+    _path_of(run_folder, f"{name}-go").touch()
 
 
-def is_let_go(run_folder: Path, name: str) -> bool:
+def is_released(run_folder: Path, name: str) -> bool:
     return (run_folder / FOLDER / f"{name}-go").exists()
 
 
-def give(run_folder: Path, name: str, scenario: Scenario) -> None:
+def send_order(run_folder: Path, name: str, scenario: Scenario) -> None:
     """Have the workers of a running job inject a scenario into themselves; its name must be unique in the run."""
-    folder = _place(run_folder, "orders")
+    folder = _path_of(run_folder, "orders")
     folder.mkdir(exist_ok=True)
     write_file(folder / f"{name}.toml", scenario_toml(scenario.fault))
 
@@ -158,24 +169,28 @@ class Orders:
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
         self._folder = run_folder / FOLDER / "orders"
         self._clock = clock
-        self._known: set[str] = set()
-        self._look_at = 0.0
+        self._seen_files: set[str] = set()
+        self._next_poll_s = 0.0
 
     def new(self) -> list[tuple[str, Fault]]:
-        """Faults that were given since the last call, by name; looks at most every `LOOK_S`."""
+        """Faults that were given since the last call, by name; looks at most every `POLL_S`."""
         now = self._clock.monotonic()
-        if now < self._look_at:
+        if now < self._next_poll_s:
             return []
-        self._look_at = now + LOOK_S
+        self._next_poll_s = now + POLL_S
         try:
             names = {name for name in os.listdir(self._folder) if name.endswith(".toml")}
         except OSError:
             return []
-        fresh = sorted(names - self._known)
-        self._known = names
-        found = []
+        fresh = sorted(names - self._seen_files)
+        self._seen_files = names
+        named_faults = []
         for name in fresh:
-            with contextlib.suppress(ConfigError):  # written by somebody else: `give` writes only what has been checked
+            with contextlib.suppress(
+                ConfigError
+            ):  # written by somebody else: `send_order` writes only what has been checked
                 faults = load(self._folder / name).fault
-                found += [(f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)]
-        return found
+                named_faults += [
+                    (f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)
+                ]
+        return named_faults

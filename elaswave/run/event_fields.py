@@ -53,12 +53,12 @@ def event(kind: Kind) -> Callable[[type[T]], type[T]]:
     """Makes a frozen dataclass of the fields of a kind of event."""
 
     def make(plain: type[T]) -> type[T]:
-        made: Any = common(plain)
-        optional = {one.name for one in fields(made) if one.default is not MISSING}
-        made.__required_keys__ = frozenset(plain.__annotations__) - optional
-        made.kind = kind
-        FIELDS[kind] = made
-        return made
+        event_class: Any = common(plain)
+        optional = {item.name for item in fields(event_class) if item.default is not MISSING}
+        event_class.__required_keys__ = frozenset(plain.__annotations__) - optional
+        event_class.kind = kind
+        FIELDS[kind] = event_class
+        return event_class
 
     return make
 
@@ -537,6 +537,6 @@ def _reader(kind: type) -> tuple[Any, dict[str, Any]]:
     from pydantic import TypeAdapter
 
     hints = get_type_hints(kind)
-    needed = {one.name: hints[one.name] for one in fields(kind) if one.default is MISSING}
-    free = {name: hint for name, hint in needed.items() if hint is str or NoneType in get_args(hint)}
-    return TypeAdapter(kind), {name: "" if hint is str else None for name, hint in free.items()}
+    required = {item.name: hints[item.name] for item in fields(kind) if item.default is MISSING}
+    may_be_absent = {name: hint for name, hint in required.items() if hint is str or NoneType in get_args(hint)}
+    return TypeAdapter(kind), {name: "" if hint is str else None for name, hint in may_be_absent.items()}

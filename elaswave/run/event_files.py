@@ -51,7 +51,10 @@ class JsonlSink:
         self._worker_id = worker_id
         self._node_id = node_id
         self._fd: int | None = None
-        self._named = self._torn = self._closed = self._complained = False
+        self._has_final_name = False
+        self._torn = False  # the file ends with an incomplete line
+        self._closed = False
+        self._complained = False
         self._waiting: deque[bytes] = deque()
         self._lock = threading.Lock()
         self.path: Path | None = None
@@ -60,11 +63,12 @@ class JsonlSink:
     def open(self, run_folder: Path, node_id: str) -> None:
         """Write the waiting events and all later ones to the file of a node; it may be another one than before."""
         with self._lock:
-            self._end_file()
+            self._close_file()
             self._folder = run_folder / EVENTS_FOLDER
             self._node_id = node_id
-            self._named = self._torn = False
-            self._try()
+            self._has_final_name = False
+            self._torn = False
+            self._write_waiting()
 
     def emit(self, event: Raw) -> None:
         try:
@@ -80,23 +84,23 @@ class JsonlSink:
                 self.dropped += 1
             if self._worker_id is not None and self._fd is None:  # the fork of a spare has an id of its own
                 self._worker_id = event.get("worker_id", self._worker_id)
-            self._try(event.get("rank"))
+            self._write_waiting(event.get("rank"))
 
     def close(self) -> None:
         with self._lock:
             if self._fd is not None:
-                self._try()
+                self._write_waiting()
             self._closed = True
-            self._drop()
-            self._end_file()
+            self._drop_waiting()
+            self._close_file()
 
-    def _try(self, rank: object = None) -> None:
+    def _write_waiting(self, rank: object = None) -> None:
         try:
             if self._closed:
-                self._drop()
+                self._drop_waiting()
             elif self._folder is not None:
-                if not self._named:
-                    self._name(self._folder, rank)
+                if not self._has_final_name:
+                    self._open_or_rename(self._folder, rank)
                 while self._waiting:
                     self._write(self._waiting[0])
                     self._waiting.popleft()
@@ -113,7 +117,7 @@ class JsonlSink:
         if self._torn:
             raise OSError(f"only {written} of {len(line)} bytes were written")
 
-    def _name(self, folder: Path, rank: object) -> None:
+    def _open_or_rename(self, folder: Path, rank: object) -> None:
         if self._node_id is not None:
             path = folder / f"node-{self._node_id}.jsonl"
         else:
@@ -125,13 +129,13 @@ class JsonlSink:
         elif self.path is not None and path != self.path:
             self.path.rename(path)
         self.path = path
-        self._named = self._node_id is not None or isinstance(rank, int)
+        self._has_final_name = self._node_id is not None or isinstance(rank, int)
 
-    def _drop(self) -> None:
+    def _drop_waiting(self) -> None:
         self.dropped += len(self._waiting)
         self._waiting.clear()
 
-    def _end_file(self) -> None:
+    def _close_file(self) -> None:
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
@@ -165,12 +169,12 @@ class Follower:
 
     def stream(self) -> Iterator[dict[str, Any]]:
         """All events so far, in order of time; holds only a part of each file in memory."""
-        return heapq.merge(*map(self._all_of, self._files()), key=time_of)
+        return heapq.merge(*map(self._events_of, self._files()), key=time_of)
 
     def drain(self) -> list[dict[str, Any]]:
         return sorted(self.stream(), key=time_of)
 
-    def _all_of(self, path: Path) -> Iterator[dict[str, Any]]:
+    def _events_of(self, path: Path) -> Iterator[dict[str, Any]]:
         """All events of a file. Sorts each part, as events are out of order after a clock was set back."""
         while (more := self._read(path)) is not None:
             yield from sorted(more, key=time_of)
@@ -206,9 +210,9 @@ class Follower:
 
     def _parse(self, data: bytes) -> list[dict[str, Any]]:
         events = []
-        quick = LONG.search(data) is None
+        has_no_long_integers = LONG.search(data) is None
         for line in filter(None, data.splitlines()):
-            event = _parsed(line, quick)
+            event = _parsed(line, has_no_long_integers)
             if isinstance(event, dict):
                 events.append(event)
             else:
@@ -216,9 +220,9 @@ class Follower:
         return events
 
 
-def _parsed(line: bytes, quick: bool) -> Any:
+def _parsed(line: bytes, may_use_fast_parser: bool) -> Any:
     """The value in a line, None if it is not JSON; the fast parser refuses some text, such as half surrogate pairs."""
-    if quick:
+    if may_use_fast_parser:
         try:
             return from_json(line)
         except ValueError:

@@ -98,7 +98,7 @@ class Recorder:
         """Have something recorded before all later events, except spans: what it tells isn't known yet."""
         self._deferred.append(record)
 
-    def settle(self) -> None:
+    def flush_deferred(self) -> None:
         while self._deferred:
             self._deferred.pop(0)()
 
@@ -106,12 +106,12 @@ class Recorder:
         """Record an event; `kind` is its class in `event_fields`, so that the type checker can check `fields`."""
         name = cast(type[Described], kind).kind
         if name is not Kind.SPAN:
-            self.settle()
+            self.flush_deferred()
         event = {"t": self.clock.wall(), "kind": str(name), **self.identity, **fields}
         for sink in self._sinks:
             sink.emit(event)
 
     def close(self) -> None:
-        self.settle()
+        self.flush_deferred()
         for sink in self._sinks:
             sink.close()

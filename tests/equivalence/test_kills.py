@@ -11,7 +11,7 @@ from support.combinations import every_second
 from support.training import MiniJob, Starter, as_soon_as, digests, fault
 
 from elaswave.config import SnapshotMode
-from elaswave.faults.scenario import let_go
+from elaswave.faults.scenario import release
 from elaswave.run.events import Phase, StepPart
 from elaswave.run.monitor.history import History
 
@@ -96,7 +96,7 @@ def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict
         def all_are_back() -> bool:
             return len(job.statuses) == held and len(job.running) == WORKERS and job.settled
 
-        with as_soon_as(all_are_back, lambda: let_go(folder, held)):
+        with as_soon_as(all_are_back, lambda: release(folder, held)):
             history = job.wait()
     assert [found.what for found in history.faults] == ["kill", "kill", "kill", "hold", "kill"]
     check(history, reference)

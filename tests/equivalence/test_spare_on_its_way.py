@@ -25,7 +25,7 @@ def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, fo
         job.await_loss(Kind.RECOVERY)
         job.spawn(1)
         wait_until(lambda: job.settled)
-        scenario.let_go(folder, HOLD)
+        scenario.release(folder, HOLD)
         job.await_loss(Kind.SPAN)
         job.spawn(1)
         assert digests(job.wait()) == reference

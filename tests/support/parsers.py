@@ -29,10 +29,10 @@ from elaswave.faults import checker, scenario
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import Kind, Link, pack
-from elaswave.run.monitor.live_page import Window
+from elaswave.run.monitor.live_page import RunPages
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.summary import as_json, report_build
+from elaswave.run.monitor.summary import as_json, build_report
 from elaswave.run.run_folder import CONFIG_FILE, EVENTS_FOLDER, known_before_start, of_torchrun
 from elaswave.state.checkpoint import folders
 
@@ -193,10 +193,10 @@ def events(data: bytes) -> None:
     _file(f"run/{CONFIG_FILE}", settings)
     folder = _folder() / "run"
     _file(f"run/{EVENTS_FOLDER}/rank-0.jsonl", lines + b"\n")
-    report = report_build(read_history(folder), None)
+    report = build_report(read_history(folder), None)
     json.dumps(as_json(report), allow_nan=False)
     page(report)
-    window = Window(folder)
+    window = RunPages(folder)
     assert all(window.answer(path) for path in ("/live", "/status.json"))
 
 

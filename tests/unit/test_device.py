@@ -157,7 +157,7 @@ def test_memory_of_the_dead_is_waited_for_as_long_as_it_comes_back():
 def test_workers_compare_the_kinds_of_their_own_devices(eight, monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(device, "kind", str)
     config = ew.load_config(None, ["--training.device=auto"])
-    clients = [SimpleNamespace(place=partial(tuple, (rank, False))) for rank in (0, 5)]
+    clients = [SimpleNamespace(wait_for_local_rank=partial(tuple, (rank, False))) for rank in (0, 5)]
     kinds = [Member.device_kind.func(SimpleNamespace(config=config, client=client)) for client in clients]
     assert kinds == ["cuda:0", "cuda:5"]
 

@@ -41,9 +41,9 @@ def add_all(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[
 
 def _add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int]) -> torch.Tensor:
     largest = list[torch.Tensor]()
-    for one, old, place, exponent in zip(values, before, sums, exponents, strict=True):
-        fixed = _fixed(wide := one.float(), magic(exponent))
-        place.copy_(fixed if old is None else fixed.add_(old))
+    for tensor, old, target, exponent in zip(values, before, sums, exponents, strict=True):
+        fixed = _fixed(wide := tensor.float(), magic(exponent))
+        target.copy_(fixed if old is None else fixed.add_(old))
         low, high = torch.aminmax(wide) if len(wide) else (wide.new_zeros(()),) * 2
         largest.append(torch.maximum(-low, high))
     return torch.stack(largest)
@@ -64,29 +64,29 @@ def convert_all(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
 
 
 def _to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
-    for one, place, exponent in zip(sums, out, exponents, strict=True):
-        place.copy_(to_float(one, exponent))
+    for tensor, target, exponent in zip(sums, out, exponents, strict=True):
+        target.copy_(to_float(tensor, exponent))
 
 
 def mean(pieces: np.ndarray, weight: float) -> None:
     divisor = torch.tensor(weight, dtype=torch.float32)
     scales = pieces[:, 1:3].copy().view(np.float64).tolist()
-    for (size, _, _, place, *sources), (shift, unit) in zip(pieces.tolist(), scales, strict=True):
+    for (size, _, _, target, *sources), (shift, unit) in zip(pieces.tolist(), scales, strict=True):
         pairs = zip(sources[::2], sources[1::2], strict=True)
-        parts = [_there(address, width, size) for address, width in pairs if address]
+        parts = [_tensor_at(address, width, size) for address, width in pairs if address]
         if shift:
             total = torch.zeros(size, dtype=torch.int64)
             for part in parts:
                 total += part if part.dtype is torch.int64 else _fixed(part, shift)
-            found = (total.double() * unit).float() / divisor
+            result = (total.double() * unit).float() / divisor
         else:
-            found = torch.zeros(size, dtype=torch.float32)
+            result = torch.zeros(size, dtype=torch.float32)
             for part in parts:
-                found += part * (1 / divisor)
-        _there(place, 4, size).copy_(found)
+                result += part * (1 / divisor)
+        _tensor_at(target, 4, size).copy_(result)
 
 
-def _there(address: int, width: int, size: int) -> torch.Tensor:
+def _tensor_at(address: int, width: int, size: int) -> torch.Tensor:
     dtype = torch.int64 if width == torch.int64.itemsize else torch.float32
     return torch.frombuffer((ctypes.c_char * (width * size)).from_address(address), dtype=dtype)
 
@@ -94,11 +94,11 @@ def _there(address: int, width: int, size: int) -> torch.Tensor:
 def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Sequence[float]) -> None:
     """See `loops.adamw`; `factors` are in its order. Computes no digests."""
     # as tensors: some devices divide by a number by multiplying with its reciprocal
-    near = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
-    there = near.to(before[0].device, non_blocking=True)
-    scale, decay, first_weight, second_decay, second_weight, root, eps, rate = there.unbind()
+    on_host = torch.tensor(factors, dtype=torch.float32, pin_memory=not before[0].is_cpu)
+    on_device = on_host.to(before[0].device, non_blocking=True)
+    scale, decay, first_weight, second_decay, second_weight, root, eps, rate = on_device.unbind()
     for start, stop in stretches.tolist():
-        weights, first, second, gradient = (one[start:stop] for one in before)
+        weights, first, second, gradient = (tensor[start:stop] for tensor in before)
         if gradient.dtype is torch.int64:
             gradient = to_float(gradient)
         gradient = gradient * scale
@@ -106,8 +106,10 @@ def adamw(before: Tensors, after: Tensors, stretches: torch.Tensor, factors: Seq
         second = second * second_decay + (gradient * gradient) * second_weight
         deviation = second.double().sqrt().float()  # some libraries don't round float32 roots correctly
         new = weights * decay - first * rate / (deviation / root + eps)
-        for one, value in zip(after, (new, first, second, gradient), strict=False):  # the gradient may have no output
-            one[start:stop].copy_(value)
+        for tensor, value in zip(
+            after, (new, first, second, gradient), strict=False
+        ):  # the gradient may have no output
+            tensor[start:stop].copy_(value)
 
 
 def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
@@ -120,14 +122,21 @@ def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: T
 
 
 def _weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
-    return torch.stack([_weigh_one(one, at, table, own) for one, at, own in zip(values, starts, blocks, strict=True)])
+    return torch.stack(
+        [
+            _weigh_one(tensor, start, table, its_blocks)
+            for tensor, start, its_blocks in zip(values, starts, blocks, strict=True)
+        ]
+    )
 
 
 def _weigh_one(values: torch.Tensor, start: int, table: torch.Tensor, blocks: torch.Tensor) -> torch.Tensor:
-    low, size, whole = start % len(table), values.numel(), 8  # elements that fill words, whatever their dtype
+    low = start % len(table)
+    size = values.numel()
+    whole = 8  # elements that fill words, whatever their dtype
     skipped = low // whole * whole if len(blocks) == 1 else 0
-    behind = -(low + size) % (whole if len(blocks) == 1 else len(table))
-    words = torch.nn.functional.pad(values, (low - skipped, behind)).view(torch.int64).view(len(blocks), -1)
+    padding = -(low + size) % (whole if len(blocks) == 1 else len(table))
+    words = torch.nn.functional.pad(values, (low - skipped, padding)).view(torch.int64).view(len(blocks), -1)
     at = skipped * values.itemsize // 8
     return ((words * table[at : at + words.shape[1]]).sum(1) * blocks).sum()
 
@@ -137,17 +146,17 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
     if values.dtype is torch.int64:
         values = to_float(values)
     lengths = np.diff(starts.numpy(), append=len(values))
-    found = [torch.empty(0, dtype=torch.float64, device=values.device)]
+    sums = [torch.empty(0, dtype=torch.float64, device=values.device)]
     at = 0
     edges = np.flatnonzero(np.diff(lengths, prepend=-1))
     for first, last in zip(edges.tolist(), [*edges[1:].tolist(), len(lengths)], strict=True):
         size = int(lengths[first])  # neighbouring chunks of the same length
-        found.append(_rows(values[at : at + size * (last - first)].view(last - first, size)))
+        sums.append(_square_sums_of_rows(values[at : at + size * (last - first)].view(last - first, size)))
         at += size * (last - first)
-    return torch.cat(found)
+    return torch.cat(sums)
 
 
-def _rows(values: torch.Tensor) -> torch.Tensor:
+def _square_sums_of_rows(values: torch.Tensor) -> torch.Tensor:
     padded = torch.nn.functional.pad(values, (0, -values.shape[1] % LANES))
     squares = padded.view(len(values), -1, LANES).double().square()
     lanes = torch.zeros_like(squares[:, 0])
@@ -178,11 +187,11 @@ def _in_triton() -> ModuleType:
 def why_not(device: torch.device) -> str:
     """The reason why a device doesn't use Triton's kernels; empty if it does."""
     try:
-        found = _in_triton()
+        kernels = _in_triton()
     except ImportError as error:
         return f"there is no Triton ({error})"
     try:
-        return differs(found, device)
+        return differs(kernels, device)
     except Exception as error:  # a compiler can raise anything
         return f"Triton fails: {type(error).__name__}: {error}"
 
@@ -198,24 +207,31 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
     tried = [values, values[3:], values[:0], values[::2], values[:1].expand(TRIED // 2)]
     exponents = [-5, 0, 1, 3, 0]
 
-    def added(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        found = list[torch.Tensor]()
+    def added(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        results = list[torch.Tensor]()
         for dtype, coarser in ((torch.int64, 0), (torch.int32, 30)):
             scales = [exponent - coarser for exponent in exponents]
-            sums = [torch.zeros(len(one), dtype=dtype, device=device) for one in tried]
-            found += [by.add_fixed(tried, [None] * len(tried), sums, scales), *(one.clone() for one in sums)]
-            found += [by.add_fixed(tried, [*sums[:-1], None], sums, scales), *sums]
-        return found
+            sums = [torch.zeros(len(tensor), dtype=dtype, device=device) for tensor in tried]
+            results += [
+                implementation.add_fixed(tried, [None] * len(tried), sums, scales),
+                *(tensor.clone() for tensor in sums),
+            ]
+            results += [implementation.add_fixed(tried, [*sums[:-1], None], sums, scales), *sums]
+        return results
 
-    def converted(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        out = [torch.zeros(len(one), dtype=torch.float32, device=device) for one in (table, blocks, table)]
-        by.to_float([table, blocks], out[:2], exponents[:2])
-        by.to_float([table.int()], out[2:], exponents[:1])
+    def converted(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        out = [torch.zeros(len(tensor), dtype=torch.float32, device=device) for tensor in (table, blocks, table)]
+        implementation.to_float([table, blocks], out[:2], exponents[:2])
+        implementation.to_float([table.int()], out[2:], exponents[:1])
         return out
 
-    def weighed(by: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
-        some = [values, values.bfloat16(), values[::2], values[:0]]
-        return [by.weigh(some, [4099] * 4, table, [blocks[: -(-(3 + one.numel()) // 4096)] for one in some])]
+    def weighed(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        tensors = [values, values.bfloat16(), values[::2], values[:0]]
+        return [
+            implementation.weigh(
+                tensors, [4099] * 4, table, [blocks[: -(-(3 + tensor.numel()) // 4096)] for tensor in tensors]
+            )
+        ]
 
     for name, trial in (("sums", added), ("means", converted), ("digests", weighed)):
         if not all(map(torch.equal, trial(kernels), trial(PLAIN))):

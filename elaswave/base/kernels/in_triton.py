@@ -41,7 +41,7 @@ def _run(kernel: Any, rows: Sequence[tuple[int, ...]], counts: Sequence[int], *o
         )
 
 
-def _known(before: torch.Tensor | None) -> tuple[int, int]:
+def _address_and_size(before: torch.Tensor | None) -> tuple[int, int]:
     return (0, 0) if before is None else (before.data_ptr(), before.numel())
 
 
@@ -67,13 +67,13 @@ def _add_fixed(rows, owners, largest, KIND: tl.constexpr, SUM: tl.constexpr, SIZ
 
 def add_fixed(values: Tensors, before: Before, sums: Tensors, exponents: Sequence[int]) -> torch.Tensor:
     largest = torch.zeros(len(values), dtype=torch.int32, device=values[0].device)
-    values = [one.contiguous() for one in values]
+    values = [tensor.contiguous() for tensor in values]
     rows = [
-        (one.numel(), one.data_ptr(), _bits(magic(exponent)), *_known(old), place.data_ptr())
-        for one, old, place, exponent in zip(values, before, sums, exponents, strict=True)
+        (tensor.numel(), tensor.data_ptr(), _bits(magic(exponent)), *_address_and_size(old), target.data_ptr())
+        for tensor, old, target, exponent in zip(values, before, sums, exponents, strict=True)
     ]
     kinds = {"KIND": KINDS[values[0].dtype], "SUM": WORDS[sums[0].itemsize]}
-    _run(_add_fixed, rows, [triton.cdiv(one.numel(), SIZE) for one in values], largest, **kinds)
+    _run(_add_fixed, rows, [triton.cdiv(tensor.numel(), SIZE) for tensor in values], largest, **kinds)
     return largest.view(torch.float32)
 
 
@@ -83,16 +83,16 @@ def _to_float(rows, owners, _, SUM: tl.constexpr, SIZE: tl.constexpr):
     row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
     inside = at < tl.load(row)
     value = tl.load(tl.load(row + 1).to(tl.pointer_type(SUM)) + at, mask=inside, other=0).to(tl.float64)
-    found = (value * tl.load(row + 3).to(tl.float64, bitcast=True)).to(tl.float32)
-    tl.store(tl.load(row + 2).to(tl.pointer_type(tl.float32)) + at, found, mask=inside)
+    converted = (value * tl.load(row + 3).to(tl.float64, bitcast=True)).to(tl.float32)
+    tl.store(tl.load(row + 2).to(tl.pointer_type(tl.float32)) + at, converted, mask=inside)
 
 
 def to_float(sums: Tensors, out: Tensors, exponents: Sequence[int]) -> None:
     rows = [
-        (one.numel(), one.data_ptr(), place.data_ptr(), _bits(resolution(exponent)))
-        for one, place, exponent in zip(sums, out, exponents, strict=True)
+        (tensor.numel(), tensor.data_ptr(), target.data_ptr(), _bits(resolution(exponent)))
+        for tensor, target, exponent in zip(sums, out, exponents, strict=True)
     ]
-    _run(_to_float, rows, [triton.cdiv(one.numel(), SIZE) for one in sums], sums[0], SUM=WORDS[sums[0].itemsize])
+    _run(_to_float, rows, [triton.cdiv(tensor.numel(), SIZE) for tensor in sums], sums[0], SUM=WORDS[sums[0].itemsize])
 
 
 @triton.jit
@@ -115,10 +115,10 @@ def _weigh(
 
 def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: Tensors) -> torch.Tensor:
     totals = torch.zeros(len(values), dtype=torch.int64, device=table.device)
-    values = [one.contiguous() for one in values]
-    for width in {one.itemsize for one in values}:
-        some = [number for number, one in enumerate(values) if one.itemsize == width]
-        rows = [(values[i].numel(), values[i].data_ptr(), starts[i], blocks[i].data_ptr(), i) for i in some]
+    values = [tensor.contiguous() for tensor in values]
+    for width in {tensor.itemsize for tensor in values}:
+        of_this_width = [number for number, tensor in enumerate(values) if tensor.itemsize == width]
+        rows = [(values[i].numel(), values[i].data_ptr(), starts[i], blocks[i].data_ptr(), i) for i in of_this_width]
         counts = [triton.cdiv(start % SIZE + size, SIZE) if size else 0 for size, _, start, *_ in rows]
         sizes = {"WORD": WORDS[width], "PER_WORD": 8 // width, "BLOCK": len(table)}
         _run(_weigh, rows, counts, totals, table, **sizes)

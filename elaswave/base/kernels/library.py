@@ -20,19 +20,19 @@ _FLAG = ctypes.c_int32
 class Library:
     """Compiled functions in a module beside this one, which is never imported: it has no Python interface.
 
-    `version` is that of arguments and results, which `tells_version` returns; others aren't used.
+    `version` is that of arguments and results, which `version_function` returns; others aren't used.
     """
 
     name: str
     version: int
-    tells_version: str
+    version_function: str
     signatures: Mapping[str, tuple[Any, list[Any]]]
 
 
 LOOPS = Library(
     name="elaswave.base.kernels._loops",
     version=8,
-    tells_version="elaswave_version",
+    version_function="elaswave_version",
     signatures={
         "elaswave_add_fixed": (ctypes.c_uint32, [_POINTER, _POINTER, _SIZE, ctypes.c_double]),
         "elaswave_begin_fixed": (ctypes.c_uint32, [_POINTER, _POINTER, _SIZE, ctypes.c_double]),
@@ -48,7 +48,7 @@ LOOPS = Library(
 SCHEDULING = Library(
     name="elaswave.base.kernels._scheduling",
     version=2,
-    tells_version="elaswave_scheduling_version",
+    version_function="elaswave_scheduling_version",
     signatures={"elaswave_simulate": (_SIZE, [_SIZE, _SIZE, *7 * [_POINTER], _FLAG, _FLAG, _POINTER, _POINTER])},
 )
 
@@ -63,12 +63,12 @@ def path(library: Library) -> Path | None:
 @cache
 def load(library: Library) -> ctypes.CDLL | None:
     """The compiled functions; None if there are none, or only those of another version."""
-    found = path(library)
-    if found is None:
+    file = path(library)
+    if file is None:
         return None
     try:
-        loaded = ctypes.CDLL(str(found))
-        if getattr(loaded, library.tells_version)() != library.version:
+        loaded = ctypes.CDLL(str(file))
+        if getattr(loaded, library.version_function)() != library.version:
             return None
         for name, (result, arguments) in library.signatures.items():
             function = getattr(loaded, name)
@@ -102,6 +102,6 @@ def simulate(
     addresses = [None if row is None else row.buffer_info()[0] for row in rows]
     began = array("q", bytes(24 * len(member)))
     num_began = ctypes.c_int64()
-    found = began.buffer_info()[0], ctypes.byref(num_began)
-    end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *found)
+    outputs = began.buffer_info()[0], ctypes.byref(num_began)
+    end = compiled.elaswave_simulate(len(member), num_members, *addresses, split, in_order, *outputs)
     return None if end < 0 else (end, began[: num_began.value].tolist())

@@ -25,8 +25,8 @@ CHUNKS = 128  # the same for sums of squares, as a number of chunks
 def _address(tensor: torch.Tensor, dtype: torch.dtype, length: int) -> int:
     """The address of a tensor, for C to read or write. Raises ValueError: it has another type, length or layout."""
     if tensor.dtype is not dtype or tensor.numel() != length or not tensor.is_cpu or not tensor.is_contiguous():
-        found = f"{tuple(tensor.shape)} {tensor.dtype} on {tensor.device}, strides {tensor.stride()}"
-        raise ValueError(f"needs {length} elements of {dtype} on CPU without gaps, not {found}")
+        actual = f"{tuple(tensor.shape)} {tensor.dtype} on {tensor.device}, strides {tensor.stride()}"
+        raise ValueError(f"needs {length} elements of {dtype} on CPU without gaps, not {actual}")
     return tensor.data_ptr()
 
 
@@ -60,8 +60,8 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
     n = len(sums)
     compiled = load(LOOPS)
     if compiled is None:
-        for part, place in zip(sums.split(BLOCK), out.split(BLOCK), strict=True):
-            place.copy_(in_torch.to_float(part, exponent))
+        for part, target in zip(sums.split(BLOCK), out.split(BLOCK), strict=True):
+            target.copy_(in_torch.to_float(part, exponent))
     else:
         addresses = _address(sums, torch.int64, n), _address(out, torch.float32, n)
         compiled.elaswave_to_float(*addresses, n, in_torch.resolution(exponent))
@@ -69,14 +69,14 @@ def to_float(sums: torch.Tensor, out: torch.Tensor, exponent: int = 0) -> None:
 
 def largest(tensors: Sequence[torch.Tensor]) -> list[float]:
     """The largest magnitude in each of some float32 tensors; nan if it contains NaN."""
-    found = np.zeros(len(tensors), np.float32)
+    magnitudes = np.zeros(len(tensors), np.float32)
     compiled = load(LOOPS)
     if compiled is None:
         return [float(tensor.abs().max()) if tensor.numel() else 0.0 for tensor in tensors]
     sizes = np.array([tensor.numel() for tensor in tensors], np.int64)
     addresses = np.array([_address(tensor, torch.float32, tensor.numel()) for tensor in tensors], np.int64)
-    compiled.elaswave_largest(addresses.ctypes.data, sizes.ctypes.data, len(tensors), found.ctypes.data)
-    return found.tolist()
+    compiled.elaswave_largest(addresses.ctypes.data, sizes.ctypes.data, len(tensors), magnitudes.ctypes.data)
+    return magnitudes.tolist()
 
 
 def mean(pieces: np.ndarray, weight: float) -> None:
@@ -106,15 +106,15 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> np.ndarray:
     if compiled is None:
         firsts = [*starts[::CHUNKS].tolist(), len(values)]
         parts = zip(starts.split(CHUNKS), pairwise(firsts), strict=False)  # none if there are no chunks
-        found = [in_torch.square_sums(values[first:last], part - first) for part, (first, last) in parts]
-        return np.concatenate([np.empty(0), *found])
+        by_part = [in_torch.square_sums(values[first:last], part - first) for part, (first, last) in parts]
+        return np.concatenate([np.empty(0), *by_part])
     n = len(values)
     chunks = len(starts)
-    found = torch.empty(len(starts), dtype=torch.float64)
+    sums = torch.empty(len(starts), dtype=torch.float64)
     compiled.elaswave_square_sums(
-        *_numbers(values, n), n, _address(starts, torch.int64, chunks), chunks, found.data_ptr()
+        *_numbers(values, n), n, _address(starts, torch.int64, chunks), chunks, sums.data_ptr()
     )
-    return found.numpy()
+    return sums.numpy()
 
 
 def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> int:
@@ -131,13 +131,13 @@ def weigh(values: torch.Tensor, pieces: torch.Tensor, weights: torch.Tensor) -> 
 
 def _weigh_in_c(first: int, num_bytes: int, pieces: np.ndarray, weights: torch.Tensor) -> int:
     compiled = load(LOOPS)
-    found = ctypes.c_uint64()
+    total = ctypes.c_uint64()
     pieces = np.ascontiguousarray(pieces)
     assert compiled is not None
     words = _address(weights, torch.int64, weights.numel()), weights.numel()
-    if not compiled.elaswave_weigh(first, num_bytes, *words, pieces.ctypes.data, len(pieces), ctypes.byref(found)):
+    if not compiled.elaswave_weigh(first, num_bytes, *words, pieces.ctypes.data, len(pieces), ctypes.byref(total)):
         raise _outside(num_bytes, weights)
-    return found.value
+    return total.value
 
 
 def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> int:
@@ -155,12 +155,17 @@ def _weigh(values: np.ndarray, pieces: torch.Tensor, weights: torch.Tensor) -> i
 def weigh_all(tensors: Sequence[torch.Tensor], pieces: np.ndarray, owners: np.ndarray, weights: torch.Tensor) -> int:
     """The result of `weigh` for many tensors, summed modulo 2**64; `owners` has the index of each piece's tensor."""
     if load(LOOPS) is None:
-        some = (torch.from_numpy(pieces[owners == number]) for number in range(len(tensors)))
-        return sum(weigh(one, own, weights) for one, own in zip(tensors, some, strict=True)) & MASK
-    places = np.array([_address(one, one.dtype, one.numel()) for one in tensors], np.int64)
+        pieces_by_tensor = (torch.from_numpy(pieces[owners == number]) for number in range(len(tensors)))
+        return (
+            sum(
+                weigh(tensor, its_pieces, weights) for tensor, its_pieces in zip(tensors, pieces_by_tensor, strict=True)
+            )
+            & MASK
+        )
+    addresses = np.array([_address(tensor, tensor.dtype, tensor.numel()) for tensor in tensors], np.int64)
     moved = pieces.copy()
-    moved[:, 2:] += (places - places.min())[owners, None]
-    return _weigh_in_c(int(places.min()), int(moved[:, 3].max(initial=0)), moved, weights)
+    moved[:, 2:] += (addresses - addresses.min())[owners, None]
+    return _weigh_in_c(int(addresses.min()), int(moved[:, 3].max(initial=0)), moved, weights)
 
 
 def _outside(num_bytes: int, weights: torch.Tensor) -> ValueError:
@@ -205,15 +210,15 @@ def adamw(
         bounds = stretches.tolist()
         if any(not 0 <= first <= last <= n for first, last in bounds):
             raise _outside_of(n)
-        old, new = ([one.detach().view(-1) for one in tensors] for tensors in (before, after))
+        old, new = ([tensor.detach().view(-1) for tensor in tensors] for tensors in (before, after))
         blocks = [(at, min(at + BLOCK, last)) for first, last in bounds for at in range(first, last, BLOCK)]
         in_torch.adamw(old, new, torch.tensor(blocks), factors)
         return
     gradient, are_sums = _numbers(before[STATE], n)
     sources = _Four(*(_address(x, torch.float32, n) for x in before[:STATE]), gradient)
     targets = _Four(*(_address(x, torch.float32, n) for x in after))
-    places = _address(stretches, torch.int64, 2 * len(stretches)), len(stretches)
-    if not compiled.elaswave_adamw(sources, targets, are_sums, n, *places, _Factors(*factors)):
+    stretch_table = _address(stretches, torch.int64, 2 * len(stretches)), len(stretches)
+    if not compiled.elaswave_adamw(sources, targets, are_sums, n, *stretch_table, _Factors(*factors)):
         raise _outside_of(n)
 
 

@@ -92,7 +92,7 @@ class Reports:
 
         member.recorder.defer(tell)
         if not exact or weighed.are_known:
-            member.recorder.settle()
+            member.recorder.flush_deferred()
 
     def _size(self, step: "Step") -> SizeFields:
         """The number of batches in a step, if the config says something else."""

@@ -128,7 +128,7 @@ class Step(Shared):
             number = loop.shares.current
             sums.prepare_batch()
             if loop.weighed.are_known:
-                loop.member.recorder.settle()
+                loop.member.recorder.flush_deferred()
             loop.member.mesh.poll()
             loop.member.keep_pace()
             loop.member.liveness.loads(self.number - 1)

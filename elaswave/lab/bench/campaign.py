@@ -15,7 +15,7 @@ from elaswave.errors import BenchError
 from elaswave.faults import kinds
 from elaswave.faults.checker import check, violations
 from elaswave.faults.fault import Fault
-from elaswave.faults.scenario import What, let_go, scenario_toml
+from elaswave.faults.scenario import What, release, scenario_toml
 from elaswave.lab.bench import train
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.launch.bootstrap import EXIT_FENCED
@@ -315,7 +315,7 @@ class Conductor:
             first = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
             for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < first]:
                 del self._holds[number]
-                let_go(self._job.folder, number)
+                release(self._job.folder, number)
 
 
 STEPS = 24

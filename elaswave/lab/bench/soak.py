@@ -31,7 +31,7 @@ from elaswave.run import run_folder
 from elaswave.run.event_fields import Fault
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Phase, Recorder
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import Recovery, recoveries
 from elaswave.run.monitor.state import RunState
 
@@ -214,7 +214,7 @@ class SoakJob:
 
         def look() -> bool | None:
             events = self._follower.poll()
-            self._state.take(events)
+            self._state.observe_all(events)
             for event in events:
                 self._take(event)
             if (now := SYSTEM.wall()) >= self._sample_at:
@@ -303,7 +303,7 @@ class SoakJob:
 def _result(
     arguments: argparse.Namespace, job: SoakJob, spared: int, counts: Mapping[str, int], left: int, wrong: set[int]
 ) -> Result:
-    history = history_build(job.events)
+    history = build_history(job.events)
     found = recoveries(history)
     unplanned = [one for one in found if not {*one.cause.split(", ")} & HAVOC.keys()]
     seconds = history.commits[-1].t - history.commits[0].t

@@ -13,7 +13,7 @@ from elaswave.run.monitor.recoveries import Recovery
 from elaswave.run.monitor.state import thin
 from elaswave.run.monitor.steps import Step
 from elaswave.run.monitor.summary import Report
-from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, Part, Window
+from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, RankPlan, Window
 
 MOST_BARS = 24  # recoveries drawn as bars; the slowest, when there are more
 SEGMENTS = (*(str(phase) for phase in Phase), "redo")
@@ -23,11 +23,11 @@ MOST_TREADS = 400  # steps up to which throughput is drawn as a staircase, each 
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A part of a row, from `start` to `stop` on its axis; `look` is its class, `inset` what the row is higher."""
+    """A part of a row, from `start` to `stop` on its axis; `css_class` is its class, `inset` what the row is higher."""
 
     start: float
     stop: float
-    look: str
+    css_class: str
     title: str
     inset: float = 3.0
     text: str = ""  # inside, if there is room
@@ -45,7 +45,9 @@ def _row(
         stop = x(box.stop)
         size = {"width": max(0.5, stop - start - 0.5), "height": height - 2 * box.inset}
         title = el("title", box.title)
-        pieces.append(el("rect", title, x=start, y=top + box.inset, **size, rx=min(2.0, height / 4), class_=box.look))
+        pieces.append(
+            el("rect", title, x=start, y=top + box.inset, **size, rx=min(2.0, height / 4), class_=box.css_class)
+        )
         if box.text and height >= 20 and stop - start > 130:
             pieces.append(el("text", box.text, x=start + 8, y=middle + 4, class_="worker"))
         end = max(end, stop)
@@ -55,38 +57,40 @@ def _row(
 
 
 def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
-    shown = [one for one in recoveries if one.mttr_s is not None]
+    shown = [recovery for recovery in recoveries if recovery.mttr_s is not None]
     if len(shown) > MOST_BARS:
-        shown = sorted(sorted(shown, key=lambda one: -(one.mttr_s or 0))[:MOST_BARS], key=lambda one: one.epoch)
+        shown = sorted(
+            sorted(shown, key=lambda recovery: -(recovery.mttr_s or 0))[:MOST_BARS], key=lambda recovery: recovery.epoch
+        )
     if not shown:
         return empty("no recovery has completed")
     row = 34.0
     top = 8.0
     bottom = 34.0
     height = top + row * len(shown) + bottom
-    x = Axis(0.0, max(one.mttr_s or 0.0 for one in shown), 150.0, WIDTH - 84.0)
+    x = Axis(0.0, max(recovery.mttr_s or 0.0 for recovery in shown), 150.0, WIDTH - 84.0)
     lines = [
         el("line", x1=x(v), x2=x(v), y1=top, y2=height - bottom, class_="grid") for v in markup.nice_ticks(0, x.high, 6)
     ]
     bars = []
-    for number, one in enumerate(shown):
+    for number, recovery in enumerate(shown):
         boxes = []
         at = 0.0
-        for name, seconds in {**one.phases_s, "redo": one.redo_s or 0.0}.items():
+        for name, seconds in {**recovery.phases_s, "redo": recovery.redo_s or 0.0}.items():
             title = f"{name}: {duration(seconds)}"
             boxes += [Box(at, at + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
             at += seconds
-        name = f"{_ranks(one)}, view {one.epoch}"
-        bars.append(_row(name, boxes, x, top + row * number, row, note=duration(one.mttr_s)))
+        name = f"{_ranks(recovery)}, view {recovery.epoch}"
+        bars.append(_row(name, boxes, x, top + row * number, row, note=duration(recovery.mttr_s)))
     return figure(height, *lines, x_labels(x, height - bottom, _time, 6), *bars)
 
 
-def _ranks(one: Recovery) -> str:
-    return f"rank{'s' * (len(one.lost_ranks) > 1)} {', '.join(map(str, one.lost_ranks))}"
+def _ranks(recovery: Recovery) -> str:
+    return f"rank{'s' * (len(recovery.lost_ranks) > 1)} {', '.join(map(str, recovery.lost_ranks))}"
 
 
-def _whom(one: Recovery) -> str:
-    return f"{_ranks(one)}: {one.cause}"
+def _whom(recovery: Recovery) -> str:
+    return f"{_ranks(recovery)}: {recovery.cause}"
 
 
 def _time(seconds: float) -> str:
@@ -95,20 +99,20 @@ def _time(seconds: float) -> str:
 
 def loss_chart(report: Report) -> Markup:
     """Loss by step, faults marked; the reference run lies under it as a broad pale line."""
-    own = _losses(report.ledger.steps)
-    other = _losses(report.reference.steps) if report.reference else []
-    if not own:
+    losses = _losses(report.ledger.steps)
+    reference = _losses(report.reference.steps) if report.reference else []
+    if not losses:
         return empty("no step was committed")
     height = 300.0
     top = 34.0
     bottom = 34.0
-    values = [loss for _, loss in own + other]
+    values = [loss for _, loss in losses + reference]
     pad = 0.06 * (max(values) - min(values)) or 0.5
-    x = Axis(own[0][0], max(own[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
+    x = Axis(losses[0][0], max(losses[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
     y = Axis(min(values) - pad, max(values) + pad, height - bottom, top)
     lines = [
         el("path", d=path([(x(s), y(v)) for s, v in thin(points)]), class_=name, fill="none")
-        for name, points in (("reference", other), ("loss", own))
+        for name, points in (("reference", reference), ("loss", losses))
         if points
     ]
     labels = x_labels(x, height - bottom, lambda v: f"{v:g}", 8, first="step ", whole=True)
@@ -128,10 +132,10 @@ def members_chart(report: Report) -> Markup:
     height = top + row * len(ranks) + bottom
     x = _time_axis(report)
     start = history.started_t
-    windows = [_window(x, one, start, top, height - bottom) for one in report.recoveries]
+    windows = [_window(x, recovery, start, top, height - bottom) for recovery in report.recoveries]
     views = [
-        el("line", x1=x(v.t - start), x2=x(v.t - start), y1=top - 4, y2=height - bottom, class_="view")
-        for v in history.views
+        el("line", x1=x(view.t - start), x2=x(view.t - start), y1=top - 4, y2=height - bottom, class_="view")
+        for view in history.views
     ]
     named = {rank: f"rank {rank}" for i, rank in enumerate(ranks) if row >= 12 or i % math.ceil(12 / row) == 0}
     seen: set[int] = set()
@@ -140,10 +144,10 @@ def members_chart(report: Report) -> Markup:
         until = f"lost at step {member.left_step}: {member.reason}" if member.lost else member.reason or "to the end"
         title = f"worker {member.worker_id} (pid {member.pid}), from step {member.joined_step}, {until}"
         end = (history.ended_t if member.left_t is None else member.left_t) - start
-        look = "life later" if member.rank in seen else "life first"
-        box = Box(member.joined_t - start, end, look, title, inset=min(4.0, row / 5), text=member.worker_id)
-        place = top + row * ranks.index(member.rank)
-        lanes.append(_row(named.pop(member.rank, ""), [box], x, place, row, lost=end if member.lost else None))
+        css_class = "life later" if member.rank in seen else "life first"
+        box = Box(member.joined_t - start, end, css_class, title, inset=min(4.0, row / 5), text=member.worker_id)
+        lane_top = top + row * ranks.index(member.rank)
+        lanes.append(_row(named.pop(member.rank, ""), [box], x, lane_top, row, lost=end if member.lost else None))
         seen.add(member.rank)
     return figure(height, *windows, *views, _view_labels(report, x, top), *lanes, _time_ticks(x, height - bottom))
 
@@ -166,7 +170,7 @@ def throughput_chart(report: Report) -> Markup:
     area = f"{path(drawn)}L{drawn[-1][0]:.1f},{y(0):.1f}L{drawn[0][0]:.1f},{y(0):.1f}Z"
     return figure(
         height,
-        *(_window(x, one, start, top, height - bottom) for one in report.recoveries),
+        *(_window(x, recovery, start, top, height - bottom) for recovery in report.recoveries),
         markup.y_grid(x, y, _short),
         el("path", d=area, class_="area"),
         el("path", d=path(drawn), class_="rate", fill="none"),
@@ -177,32 +181,34 @@ def throughput_chart(report: Report) -> Markup:
 def _marks(recoveries: Sequence[Recovery], x: Axis, top: float, bottom: float) -> Markup:
     """Faults in a chart over steps: one mark for all of a step, named where there is room."""
     by_step: dict[int, list[Recovery]] = {}
-    for one in recoveries:
-        by_step.setdefault(one.step + 1, []).append(one)
+    for recovery in recoveries:
+        by_step.setdefault(recovery.step + 1, []).append(recovery)
     marks = []
     taken_to = x.start
-    places = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
-    for (at, group), (after, _) in pairwise(places):
+    positions = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
+    for (at, group), (after, _) in pairwise(positions):
         label = "; ".join(map(_whom, group))
         width = 7.5 * len(label) + 20
         room = after - 6 - at
         left = width > room and at - width >= taken_to
         shown = left or width <= room
-        told = "; ".join(f"{_whom(one)} at step {one.step + 1}, back in {duration(one.mttr_s)}" for one in group)
+        title = "; ".join(
+            f"{_whom(recovery)} at step {recovery.step + 1}, back in {duration(recovery.mttr_s)}" for recovery in group
+        )
         line = el("line", x1=at, x2=at, y1=top, y2=bottom, class_="fault")
-        place = {"x": at - 9 if left else at + 9, "y": top - 6, "class_": "tick bad end" if left else "tick bad"}
-        name = el("text", label if shown else "", **place)
-        marks.append(el("g", el("title", told), line, markup.cross(at, top - 10, 4.0), name))
+        attributes = {"x": at - 9 if left else at + 9, "y": top - 6, "class_": "tick bad end" if left else "tick bad"}
+        name = el("text", label if shown else "", **attributes)
+        marks.append(el("g", el("title", title), line, markup.cross(at, top - 10, 4.0), name))
         taken_to = at + (width if shown and not left else 6)
     return join(marks)
 
 
-def _window(x: Axis, one: Recovery, start_t: float, top: float, bottom: float) -> Markup:
-    if one.fault_t is None:
+def _window(x: Axis, recovery: Recovery, start_t: float, top: float, bottom: float) -> Markup:
+    if recovery.fault_t is None:
         return Markup("")
-    x0 = x(one.fault_t - start_t)
-    x1 = x(one.committed_t - start_t) if one.committed_t is not None else x.end
-    title = el("title", f"{_whom(one)}, back in {duration(one.mttr_s)}")
+    x0 = x(recovery.fault_t - start_t)
+    x1 = x(recovery.committed_t - start_t) if recovery.committed_t is not None else x.end
+    title = el("title", f"{_whom(recovery)}, back in {duration(recovery.mttr_s)}")
     return el("rect", title, x=x0, y=top, width=max(2.0, x1 - x0), height=bottom - top, class_="window")
 
 
@@ -269,17 +275,17 @@ def window_chart(window: Window) -> Markup:
         boxes = [Box(0.0, window.seconds, "t-bubble", "waits")]
         for block in lane.blocks:
             if (seconds := block.stop_s - block.start_s) >= shortest:
-                told = f"rank {lane.rank}: {block.name}, {duration(seconds)}"
-                boxes.append(Box(block.start_s, block.stop_s, f"t-{block.kind}", told))
+                text = f"rank {lane.rank}: {block.name}, {duration(seconds)}"
+                boxes.append(Box(block.start_s, block.stop_s, f"t-{block.kind}", text))
         lost = None if lane.lost_s is None else min(lane.lost_s, x.high)
         rows.append(_row(f"rank {lane.rank}", boxes, x, TOP + ROW * number, ROW, lost=lost))
     more = f", {len(lanes)} of {len(window.lanes)} ranks" if len(lanes) < len(window.lanes) else ""
-    told = f"step {window.step}, {TITLES[window.name]}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
-    title = el("text", told, x=LEFT, y=TOP - 10, class_="value")
+    text = f"step {window.step}, {TITLES[window.name]}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
+    title = el("text", text, x=LEFT, y=TOP - 10, class_="value")
     return figure(height, title, *rows, x_labels(x, height - BOTTOM, _time, 8))
 
 
-def plan_chart(parts: Sequence[Part]) -> Markup:
+def plan_chart(parts: Sequence[RankPlan]) -> Markup:
     """A row per rank over the layers: what it holds, what it held before, its micro-batches and its clock."""
     shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:MOST_LANES]
     shown.sort(key=lambda part: (part.stage is None, part.stage or 0, part.rank))
@@ -290,7 +296,7 @@ def plan_chart(parts: Sequence[Part]) -> Markup:
     rows = []
     for number, part in enumerate(shown):
         stage = "lost" if part.lost else "idle" if part.stage is None else f"stage {part.stage}"
-        boxes = [Box(*one, "p-before", "held before", inset=2) for one in part.before]
+        boxes = [Box(*layer_range, "p-before", "held before", inset=2) for layer_range in part.before]
         look = f"p-stage{(part.stage or 0) % STAGE_COLOURS}"
         boxes += [Box(a, b, look, f"rank {part.rank}, {stage}: layers {a} to {b - 1}", inset=4) for a, b in part.layers]
         clock = f", {part.mhz} MHz" if part.mhz is not None else ""

@@ -19,7 +19,7 @@ from elaswave.run.events import Kind
 from elaswave.run.monitor.recoveries import LiveRun, recoveries, recovery_line, recovery_table
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.sinks import Speaker
-from elaswave.run.monitor.state import Line, RunState, Slot, State, Tone
+from elaswave.run.monitor.state import Line, RankState, RunState, State, Tone
 
 STYLES = {Tone.CALM: "dim", Tone.GOOD: "green", Tone.BAD: "yellow"}
 STATE_STYLES = {
@@ -90,9 +90,9 @@ class Console:
         """Process and show new events, and return them; call this a few times a second."""
         events = self._follower.poll()
         for event in events:
-            self._take(event)
-        now = self.run
-        state = now.step, now.loss, now.ranks, now.epoch, now.paused, len(now.mttrs_s)
+            self._show_event(event)
+        run = self.run
+        state = run.step, run.loss, run.ranks, run.epoch, run.paused, len(run.mttrs_s)
         if self._live is not None and state != self._shown:
             self._live.start()  # hides the cursor: only from the first look on, as `finish` follows in any case
             self._shown = state
@@ -110,19 +110,19 @@ class Console:
         self.close()
         self._out.write(f"{self.run.summary()}\n")
         if table:
-            found = recoveries(read_history(self._follower.run_folder))
-            self._out.write(f"\n{recovery_table(found, self._width())}\n")
+            all_recoveries = recoveries(read_history(self._follower.run_folder))
+            self._out.write(f"\n{recovery_table(all_recoveries, self._width())}\n")
         self._out.flush()
 
     def _width(self) -> int:
         return Terminal(file=self._out).width
 
-    def _take(self, event: Raw) -> None:
+    def _show_event(self, event: Raw) -> None:
         line = self.run.observe(event)
         if line is not None and not (self._live and event.get("kind") == Kind.STEP_COMMITTED):
             self._say(line)
-        for one in self.run.measure(event):
-            text = textwrap.fill(recovery_line(one), self._width() - INDENT, subsequent_indent=" " * INDENT)
+        for recovery in self.run.measure(event):
+            text = textwrap.fill(recovery_line(recovery), self._width() - INDENT, subsequent_indent=" " * INDENT)
             self._say(Line(t=self.run.elapsed_s, text=text, tone=Tone.GOOD))
 
     def _say(self, line: Line) -> None:
@@ -133,17 +133,17 @@ class Console:
         self._out.flush()
 
     def _display(self) -> Group:
-        now = self.run
-        if now.epoch == 0:
+        run = self.run
+        if run.epoch == 0:
             return Group(Text("starting: the workers import torch and find each other ...", style="dim"))
-        state = Text(f"{len(now.ranks)} workers  view {now.epoch}", style="dim")
-        if now.paused:
+        state = Text(f"{len(run.ranks)} workers  view {run.epoch}", style="dim")
+        if run.paused:
             state.append("  paused: waiting for workers", style="yellow")
-        if now.recoveries:
-            last = now.recoveries[-1]
+        if run.recoveries:
+            last = run.recoveries[-1]
             ranks = ", ".join(str(rank) for rank in last.lost_ranks)
             state.append(f"  last recovery: rank {ranks} ({last.cause}), {duration(last.mttr_s)}", style="green")
-        return Group(_headline(now, 40), state)
+        return Group(_headline(run, 40), state)
 
 
 def _headline(run: RunState, bar_width: int) -> Table:
@@ -159,12 +159,12 @@ def _headline(run: RunState, bar_width: int) -> Table:
 
 # -- the display of `elaswave top`: a row per rank, with unusual ones preferred when space is short ----------------
 
-AROUND = 12  # lines of the screen that don't show ranks
+OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4
 NEWS = 5  # number of shown messages
 COLUMNS = ("rank", "state", "step", "time", "stage", "layers", "parts", "device", "clock", "pid", "last news")
 LEFT = ("state", "layers", "device", "last news")  # left-aligned columns
-SPARED = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
+OMITTED_FIRST = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
 NO_CLOCK = "-"  # shown for a worker whose clock isn't set; the column is omitted if there are no others
 NEWS_WIDTH = 16  # minimum width of the last column
 GAP = 2
@@ -173,10 +173,10 @@ GAP = 2
 def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120, *, over: bool = False) -> Group:
     """The display of a run, for a screen of this size; `over`: all agents of the run have ended."""
     state = run.state(over=over)
-    room = max(RANKS_MIN, height - AROUND - min(NEWS, len(run.lines)))
+    room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS, len(run.lines)))
     news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
     last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
-    title = Text(f"{name}  ", style="bold").append(run.told(state), style=STATE_STYLES[state])
+    title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
     rows = [(slot, run.state_of(slot, now_t, ended=not state.goes_on)) for _, slot in sorted(run.slots.items())]
     facts = Text("   ".join(_facts(run, over)), style="dim")
     return Group(title, _headline(run, 30), facts, Text(), _grid(rows, room, width), Text(), *last, *news[-NEWS:])
@@ -196,14 +196,14 @@ def _facts(run: LiveRun, over: bool) -> list[str]:
     return facts
 
 
-def _grid(rows: Sequence[tuple[Slot, str]], room: int, width: int) -> Group:
+def _grid(rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
     """As many ranks as fit, in order of rank; prefers those that are not training normally."""
     shown = rows
     if len(rows) > room:
         shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
     cells = [_cells(slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
     table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
-    columns = _fitting(cells, width)
+    columns = _columns_that_fit(cells, width)
     for column, needed in columns.items():
         side = "left" if column in LEFT else "right"
         table.add_column(column, justify=side, no_wrap=True, overflow="ellipsis", width=needed)
@@ -213,7 +213,7 @@ def _grid(rows: Sequence[tuple[Slot, str]], room: int, width: int) -> Group:
     return Group(table, *([Text(f"and {hidden} more that train", style="dim")] if hidden else []))
 
 
-def _fitting(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
+def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
     """The columns that fit on the screen, with their widths; the last one gets the remaining space."""
     *others, last = COLUMNS
     needed = {column: max([len(column), *(len(row[column]) for row in rows)]) for column in others}
@@ -223,13 +223,13 @@ def _fitting(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
     def left() -> int:
         return width - sum(needed.values()) - GAP * (len(needed) + 1)
 
-    for column in SPARED:
+    for column in OMITTED_FIRST:
         if left() < NEWS_WIDTH:
             needed.pop(column, None)
     return {**needed, last: max(NEWS_WIDTH, left())}
 
 
-def _cells(slot: Slot, state: str) -> dict[str, Text]:
+def _cells(slot: RankState, state: str) -> dict[str, Text]:
     busy = "" if slot.device_busy is None else f" {slot.device_busy}%"
     values = (
         f"{slot.rank}",

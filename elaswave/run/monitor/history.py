@@ -82,12 +82,12 @@ class History:
         return next((view for view in self.views if view.epoch == epoch), None)
 
 
-def history_build(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
+def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
     """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
     kinds = (Commit, Clock, ViewChange, Recovered, Fault, Death, Span, Note)
-    found: dict[type, list[Any]] = {kind: [] for kind in kinds}
-    first: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
-    start = {}
+    facts: dict[type, list[Any]] = {kind: [] for kind in kinds}
+    joins_and_leaves: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
+    run_event = {}
     ended_t = 0.0
     skipped = 0
     run = RunState()
@@ -98,47 +98,51 @@ def history_build(events: Iterable[Raw], config: Mapping[str, Any] | None = None
         ended_t = float(t)
         kind = str(event.get("kind"))
         if kind == Kind.RUN:
-            start = start or event
+            run_event = run_event or event
         elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
-            first.setdefault((kind, str(event["worker_id"])), event)
+            joins_and_leaves.setdefault((kind, str(event["worker_id"])), event)
         if reader := _READERS.get(kind):
             try:
                 fact = reader(event)
             except (KeyError, TypeError, ValueError, OverflowError):
                 skipped += 1
             else:
-                found[type(fact)].append(fact)
+                facts[type(fact)].append(fact)
     by_epoch: dict[int, ViewChange] = {}
-    for view in found[ViewChange]:
+    for view in facts[ViewChange]:
         by_epoch.setdefault(view.epoch, view)
     views = [view for _, view in sorted(by_epoch.items())]
-    settings = config or mapping(start.get("config"))
+    settings = config or mapping(run_event.get("config"))
     last_step = integer(mapping(settings.get("training")).get("steps"))
     return History(
         run=run,
         config=settings,
-        name=str(start.get("name") or mapping(settings.get("run")).get("name") or ""),
-        command=str(start.get("command", "")),
+        name=str(run_event.get("name") or mapping(settings.get("run")).get("name") or ""),
+        command=str(run_event.get("command", "")),
         started_t=run.started_t,
         ended_t=ended_t,
-        members=_memberships(first, views, found[Commit], found[Death], last_step),
+        members=_memberships(joins_and_leaves, views, facts[Commit], facts[Death], last_step),
         views=tuple(views),
-        commits=tuple(found[Commit]),
-        recovered=tuple(found[Recovered]),
-        clocks=tuple(found[Clock]),
-        faults=tuple(found[Fault]),
-        deaths=tuple(found[Death]),
-        spans=tuple(sorted(found[Span], key=lambda span: span.t0)),
-        notes=tuple(found[Note]),
+        commits=tuple(facts[Commit]),
+        recovered=tuple(facts[Recovered]),
+        clocks=tuple(facts[Clock]),
+        faults=tuple(facts[Fault]),
+        deaths=tuple(facts[Death]),
+        spans=tuple(sorted(facts[Span], key=lambda span: span.t0)),
+        notes=tuple(facts[Note]),
         skipped=skipped,
     )
 
 
-First = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and left
+JoinsAndLeaves = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and left
 
 
 def _memberships(
-    first: First, views: Sequence[ViewChange], commits: Sequence[Commit], deaths: Sequence[Death], last_step: int | None
+    joins_and_leaves: JoinsAndLeaves,
+    views: Sequence[ViewChange],
+    commits: Sequence[Commit],
+    deaths: Sequence[Death],
+    last_step: int | None,
 ) -> tuple[Membership, ...]:
     times = [commit.t for commit in commits]
     newest = list(accumulate((commit.step for commit in commits), max))
@@ -147,15 +151,17 @@ def _memberships(
     death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
 
     def step_at(t: float) -> int:
-        place = bisect_right(times, t)
-        return newest[place - 1] if place else 0
+        index = bisect_right(times, t)
+        return newest[index - 1] if index else 0
 
-    found = []
-    for worker_id, (rank, pid, seen_t) in _ranks(first, views).items():
-        start = first.get((Kind.JOINED, worker_id), {})
+    memberships = []
+    for worker_id, (rank, pid, seen_t) in _ranks(joins_and_leaves, views).items():
+        start = joins_and_leaves.get((Kind.JOINED, worker_id), {})
         joined_t = min(seen_t, float(start.get("t", seen_t)))
-        left_t, reason, lost = _end_of(worker_id, first.get((Kind.LEFT, worker_id)), death_of.get(worker_id), views)
-        found.append(
+        left_t, reason, lost = _end_of(
+            worker_id, joins_and_leaves.get((Kind.LEFT, worker_id)), death_of.get(worker_id), views
+        )
+        memberships.append(
             Membership(
                 rank=rank,
                 worker_id=worker_id,
@@ -168,19 +174,19 @@ def _memberships(
                 lost=lost,
             )
         )
-    return tuple(sorted(found, key=lambda member: (member.rank, member.joined_t)))
+    return tuple(sorted(memberships, key=lambda member: (member.rank, member.joined_t)))
 
 
-def _ranks(first: First, views: Sequence[ViewChange]) -> dict[str, tuple[int, int | None, float]]:
+def _ranks(joins_and_leaves: JoinsAndLeaves, views: Sequence[ViewChange]) -> dict[str, tuple[int, int | None, float]]:
     """Worker id -> (rank, pid, first seen): from the views, or from its own event if it died before the first view."""
-    found: dict[str, tuple[int, int | None, float]] = {}
+    ranks: dict[str, tuple[int, int | None, float]] = {}
     for view in views:
         for rank, worker_id, pid in view.members:
-            found.setdefault(worker_id, (rank, pid, view.t))
-    for (kind, worker_id), event in first.items():
+            ranks.setdefault(worker_id, (rank, pid, view.t))
+    for (kind, worker_id), event in joins_and_leaves.items():
         if kind == Kind.JOINED and (rank := integer(event.get("rank"))) is not None:
-            found.setdefault(worker_id, (rank, integer(event.get("pid")), float(event["t"])))
-    return found
+            ranks.setdefault(worker_id, (rank, integer(event.get("pid")), float(event["t"])))
+    return ranks
 
 
 def _end_of(
@@ -191,24 +197,31 @@ def _end_of(
         return float(left["t"]), str(left.get("reason") or "left"), False
     if death is not None:
         return death.t, death.evidence, True
-    held = [view.epoch for view in views if worker_id in view.worker_ids()]
-    gone = next((view for view in views if held and view.epoch > held[-1]), None)
-    return (gone.t, gone.reason, True) if gone else (None, "", False)
+    epochs_as_member = [view.epoch for view in views if worker_id in view.worker_ids()]
+    first_without = next((view for view in views if epochs_as_member and view.epoch > epochs_as_member[-1]), None)
+    return (first_without.t, first_without.reason, True) if first_without else (None, "", False)
 
 
 def _recovered(event: Raw) -> Recovered:
     plan = event.get("plan")
     stage = integer(event.get("stage"))
-    told = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
-    return read(Recovered, {**event, "plan": told, "stage": None if stage is None or stage < 0 else stage})
+    reason = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
+    return read(Recovered, {**event, "plan": reason, "stage": None if stage is None or stage < 0 else stage})
 
 
 def _fault(event: Raw) -> Fault:
-    e = read(event_fields.Fault, event)
-    more = mapping(e.more)
-    where = e.where or ""
+    fault = read(event_fields.Fault, event)
+    more = mapping(fault.more)
+    where = fault.where or ""
     return Fault(
-        t=e.t, what=e.what, rank=e.target_rank, pid=e.target_pid, step=e.step, phase=e.phase, more=more, where=where
+        t=fault.t,
+        what=fault.what,
+        rank=fault.target_rank,
+        pid=fault.target_pid,
+        step=fault.step,
+        phase=fault.phase,
+        more=more,
+        where=where,
     )
 
 
@@ -287,17 +300,18 @@ def trace(history: History) -> dict[str, Any]:
     """Chrome trace events, times in microseconds from the start of the run."""
     lanes: dict[str, tuple[int, Membership]] = {}  # by worker id, its lane within its rank
     for member in history.members:
-        lanes[member.worker_id] = 1 + sum(other.rank == member.rank for _, other in lanes.values()), member
+        predecessors = sum(other.rank == member.rank for _, other in lanes.values())
+        lanes[member.worker_id] = predecessors + 1, member
     return {"displayTimeUnit": "ms", "traceEvents": [*_names(lanes), *_spans(history, lanes), *_instants(history)]}
 
 
-def _group(rank: int | None) -> int:
+def _trace_pid(rank: int | None) -> int:
     return 0 if rank is None else rank + 1
 
 
 def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
-    def name(what: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
-        return {"ph": "M", "name": what, "pid": pid, "tid": tid, "args": arguments}
+    def name(kind: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
+        return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": arguments}
 
     yield name("process_name", 0, 0, name="job")
     for rank in sorted({member.rank for _, member in lanes.values()}):
@@ -326,13 +340,13 @@ def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Ite
 
 def _instants(history: History) -> Iterator[dict[str, Any]]:
     """Faults, deaths, views and notes; `s` is the scope of the mark: the whole trace, or one process."""
-    found: list[tuple[float, str, str, int | None, str]] = []
+    instants: list[tuple[float, str, str, int | None, str]] = []
     for fault in history.faults:
         whom = "" if fault.rank is None else f" rank {fault.rank}"
-        found.append((fault.t, f"{fault.what}{whom}", "fault", fault.rank, "g"))
-    found += [(death.t, f"death seen: {death.evidence}", "fault", death.rank, "p") for death in history.deaths]
-    found += [(view.t, f"view {view.epoch}: {view.reason}", "view", None, "g") for view in history.views]
-    found += [(note.t, f"{note.kind}: {note.text}", note.kind, note.rank, "p") for note in history.notes]
-    for t, name, category, rank, scope in found:
+        instants.append((fault.t, f"{fault.what}{whom}", "fault", fault.rank, "g"))
+    instants += [(death.t, f"death seen: {death.evidence}", "fault", death.rank, "p") for death in history.deaths]
+    instants += [(view.t, f"view {view.epoch}: {view.reason}", "view", None, "g") for view in history.views]
+    instants += [(note.t, f"{note.kind}: {note.text}", note.kind, note.rank, "p") for note in history.notes]
+    for t, name, category, rank, scope in instants:
         ts = round(1e6 * (t - history.started_t), 1)
-        yield {"ph": "i", "name": name, "cat": category, "pid": _group(rank), "tid": 0, "ts": ts, "s": scope}
+        yield {"ph": "i", "name": name, "cat": category, "pid": _trace_pid(rank), "tid": 0, "ts": ts, "s": scope}

@@ -20,13 +20,14 @@ from elaswave.run.monitor.charts import LEGEND, mttr_chart
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Markup, document, el, figure, join, path, section
 from elaswave.run.monitor.recoveries import LiveRun, recovery_line
 from elaswave.run.monitor.runs import is_over
-from elaswave.run.monitor.state import Slot
+from elaswave.run.monitor.state import RankState
 
 EVERY_MS = 1000
 HEIGHT = 190.0
 TOP = 12.0
 BOTTOM = 30.0
-CELL, GAP = 54.0, 6.0  # width of a rank in the grid, which is as high as half of that
+CELL = 54.0  # width of a rank in the grid, which is as high as half of that
+GAP = 6.0
 RANKS_MAX = 1024  # ranks that are drawn
 NEWS = 12
 
@@ -55,11 +56,11 @@ def live_page(name: str) -> str:
 def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
     """The picture as it is now, as HTML; `over`: none of the run's processes is left."""
     state = run.state(over=over)
-    told = run.told(state)
+    headline = run.describe(state)
     if not state.goes_on:
-        told += datetime.fromtimestamp(run.heard_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
+        headline += datetime.fromtimestamp(run.heard_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
     sections = [
-        el("p", told[:1].upper() + told[1:], class_="state bad" if state.is_bad else "state"),
+        el("p", headline[:1].upper() + headline[1:], class_="state bad" if state.is_bad else "state"),
         _tiles(run, goes_on=state.goes_on),
         section("Ranks", "", _grid(run, now_t, ended=not state.goes_on)),
         section("Loss", "", _curve(run.losses, lambda v: f"{v:g}", from_zero=False)),
@@ -76,7 +77,7 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
 
 def _tiles(run: LiveRun, *, goes_on: bool) -> Markup:
     of = f"of {run.total_steps:,}{', finished' if run.finished else ''}" if run.total_steps else ""
-    told = [
+    tiles = [
         ("Step", f"{run.step:,}", of),
         ("Loss", "-" if run.loss is None else f"{run.loss:.4f}", ""),
         ("Workers", f"{len(run.ranks)}", f"view {run.epoch}, {len(run.spares)} spares waiting")
@@ -86,7 +87,7 @@ def _tiles(run: LiveRun, *, goes_on: bool) -> Markup:
         ("Goodput", "-" if run.goodput is None else percent(run.goodput), "of the time since the first step"),
         ("Recoveries", f"{len(run.mttrs_s)}", f"slowest {duration(max(run.mttrs_s, default=None))}"),
     ]
-    return el("dl", *(markup.tile(*one) for one in told), class_="tiles")
+    return el("dl", *(markup.tile(*tile) for tile in tiles), class_="tiles")
 
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
@@ -109,11 +110,11 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
     return figure((row + 1) * row_height, *cells)
 
 
-def _cell(slot: Slot, state: str, x: float, y: float) -> Markup:
+def _cell(slot: RankState, state: str, x: float, y: float) -> Markup:
     kind = {"training": "", "done": "", "free": "free", "ended": "free"}.get(state, "hurt")
     layers = ", ".join(f"{start}-{stop - 1}" for start, stop in slot.layers) or "all"
-    told = f"rank {slot.rank}: {state}; step {slot.step}, {duration(slot.step_s)}; layers {layers}; pid {slot.pid}"
-    title = el("title", f"{told}; {slot.remark}" if slot.remark else told)
+    summary = f"rank {slot.rank}: {state}; step {slot.step}, {duration(slot.step_s)}; layers {layers}; pid {slot.pid}"
+    title = el("title", f"{summary}; {slot.remark}" if slot.remark else summary)
     box = el("rect", title, x=x, y=y, width=CELL, height=CELL / 2, rx=5, class_=f"rank {kind}".strip())
     return join([box, el("text", f"{slot.rank}", x=x + CELL / 2, y=y + CELL / 4 + 4, class_="in-rank")])
 
@@ -198,11 +199,11 @@ REQUESTS_MAX = 32  # answered at once; others are turned away
 REQUEST_TIMEOUT_S = 10.0
 
 
-class Window:
+class RunPages:
     """Answers questions about a run folder, which may not exist yet, or be a link to the newest run."""
 
     def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
-        self._given = run_folder
+        self._run_folder = run_folder
         self._clock = clock
         self._lock = threading.Lock()
         self._open(run_folder.resolve())
@@ -217,11 +218,11 @@ class Window:
         if path not in ("/", "/live", "/status.json", "/metrics"):
             return None
         with self._lock:
-            if (now := self._given.resolve()) != self._follower.run_folder:
+            if (now := self._run_folder.resolve()) != self._follower.run_folder:
                 self._open(now)
             if path == "/":
                 return "text/html; charset=utf-8", live_page(self.name).encode()
-            self._run.take(self._follower.stream())
+            self._run.observe_all(self._follower.stream())
             if path == "/metrics":
                 return "text/plain; version=0.0.4; charset=utf-8", metrics_text(self._run, self.name)
             now_t = self._clock.wall()
@@ -235,7 +236,7 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
     state = run.state(over=over)
     return {
         "state": str(state),
-        "told": run.told(state),
+        "told": run.describe(state),
         "step": run.step,
         "total_steps": run.total_steps,
         "loss": run.loss,
@@ -261,8 +262,8 @@ class LiveServer(ThreadingHTTPServer):
     daemon_threads = True
     block_on_close = False
 
-    def __init__(self, window: Window, address: tuple[str, int]) -> None:
-        self.window = window
+    def __init__(self, pages: RunPages, address: tuple[str, int]) -> None:
+        self.pages = pages
         self._free = threading.BoundedSemaphore(REQUESTS_MAX)
         try:
             super().__init__(address, _Handler)
@@ -298,14 +299,14 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         try:
-            found = cast(LiveServer, self.server).window.answer(self.path.partition("?")[0])
+            answer = cast(LiveServer, self.server).pages.answer(self.path.partition("?")[0])
         except LaunchError as error:
             self._send(501, "text/plain; charset=utf-8", f"{error}\n".encode())
             return
-        if found is None:
+        if answer is None:
             self._send(404, "text/plain; charset=utf-8", b"there are /, /status.json and /metrics\n")
         else:
-            self._send(200, *found)
+            self._send(200, *answer)
 
     def _send(self, code: int, kind: str, body: bytes) -> None:
         self.send_response(code)

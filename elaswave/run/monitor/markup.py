@@ -47,7 +47,7 @@ def section(title: str, note: str, *children: str) -> Markup:
     return el("section", el("h2", title), *([el("p", note, class_="note")] if note else []), *children)
 
 
-def fold(title: str, *children: str) -> Markup:
+def collapsible(title: str, *children: str) -> Markup:
     return el("details", el("summary", title), *children)
 
 
@@ -68,12 +68,14 @@ def table(
     """A table. `left`: columns whose text begins at the left, and wraps in the last one; `strong`: columns in bold."""
 
     last = len(header) - 1
-    look = [
+    classes = [
         ("l " if i in left else "") + ("strong " if i in strong else "") + ("wrap" if i == last and i in left else "")
         for i in range(len(header))
     ]
     head = el("tr", *(el("th", name, class_="l" if i in left else None) for i, name in enumerate(header)))
-    body = [el("tr", *(el("td", cell, class_=look[i].strip() or None) for i, cell in enumerate(row))) for row in rows]
+    body = [
+        el("tr", *(el("td", cell, class_=classes[i].strip() or None) for i, cell in enumerate(row))) for row in rows
+    ]
     named = any(header)
     return el("div", el("table", *([head] if named else []), *body, class_=None if named else "facts"), class_="scroll")
 

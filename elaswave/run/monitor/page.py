@@ -8,12 +8,12 @@ from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import charts
 from elaswave.run.monitor.history import config_toml, faults_toml
-from elaswave.run.monitor.markup import MOST_ROWS, Markup, document, el, fold, legend, section, table, tile
+from elaswave.run.monitor.markup import MOST_ROWS, Markup, collapsible, document, el, legend, section, table, tile
 from elaswave.run.monitor.recoveries import Healing, Recovery
 from elaswave.run.monitor.state import State
 from elaswave.run.monitor.steps import Verdict, rate_around
 from elaswave.run.monitor.summary import Report, carriers_text, devices_text, energy_text
-from elaswave.run.monitor.timeline import parts, windows
+from elaswave.run.monitor.timeline import rank_plans, windows
 
 MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
 _FAULT_SOURCE = {
@@ -35,8 +35,8 @@ def page(report: Report) -> str:
         sections.append(_healings(report))
     if report.changes:
         sections.append(_changes(report))
-    made = "Made from the events in this folder. "
-    footer = el("footer", made, el("code", "trace.json"), " opens in ui.perfetto.dev.")
+    origin = "Made from the events in this folder. "
+    footer = el("footer", origin, el("code", "trace.json"), " opens in ui.perfetto.dev.")
     main = el("main", *sections, _evidence(report), _reproduce(report), footer)
     return document(f"{report.history.name or 'run'}: ElasWave report", main)
 
@@ -69,7 +69,7 @@ def _headline(report: Report) -> str:
 
 
 def _lead(report: Report) -> str:
-    died = sum(len(one.lost_ranks) for one in report.recoveries)
+    died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
     first = f"{report.last_step:,} steps on {_workers(report)} workers. "
     if not died:
         return first + "No worker was lost."
@@ -83,29 +83,29 @@ def _lead(report: Report) -> str:
 
 
 def _tiles(report: Report) -> Markup:
-    accounts = report.ledger
+    ledger = report.ledger
     mttrs_s = report.mttrs_s
     tiles = []
-    lost = accounts.samples_lost
-    twice = accounts.duplicate_samples
-    steps = accounts.steps
+    lost = ledger.samples_lost
+    twice = ledger.duplicate_samples
+    steps = ledger.steps
     if len(mttrs_s) > 1:
         about = f"worst {duration(max(mttrs_s))} of {len(mttrs_s)}"
         tiles.append(tile("MTTR, median", duration(median(mttrs_s)), about))
     elif mttrs_s:
         tiles.append(tile("MTTR", duration(mttrs_s[0]), "fault to next committed step"))
-    about = f"{accounts.samples:,} trained, {twice} twice"
-    tiles.append(tile(f"{accounts.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
+    about = f"{ledger.samples:,} trained, {twice} twice"
+    tiles.append(tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
     target = f"of {report.target_steps:,}" if report.target_steps else "no target known"
     tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.state.is_bad else ""))
-    if (found := report.comparison) is not None:
-        about = f"of {found.common_steps:,} steps, to the unharmed run"
-        tone = "good" if found.verdict is Verdict.EQUAL else "bad"
-        tiles.append(tile("Bitwise equal", f"{found.equal_steps:,}", about, tone))
+    if (comparison := report.comparison) is not None:
+        about = f"of {comparison.common_steps:,} steps, to the unharmed run"
+        tone = "good" if comparison.verdict is Verdict.EQUAL else "bad"
+        tiles.append(tile("Bitwise equal", f"{comparison.equal_steps:,}", about, tone))
     elif steps:
-        agree = len(steps) - len(accounts.disagreements)
+        agree = len(steps) - len(ledger.disagreements)
         about = f"of {len(steps):,} losses and digests"
-        tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if accounts.disagreements else "good"))
+        tiles.append(tile("Ranks agree on", f"{agree:,}", about, "bad" if ledger.disagreements else "good"))
     if report.rates:
         rate = median(rate.tokens_per_s for rate in report.rates)
         tiles.append(tile("Throughput", f"{rate:,.0f}", "tokens/s, median step"))
@@ -141,15 +141,17 @@ def _recoveries(report: Report) -> Markup:
     header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
     times = []
     taken = []
-    for one in report.recoveries[:MOST_ROWS]:
-        phases = (one.phases_s.get(str(phase)) for phase in Phase)
-        spent = map(milliseconds, (*phases, one.redo_s, one.mttr_s, one.stall_s))
-        lost = f"rank {', '.join(map(str, one.lost_ranks))}"
-        times.append([str(one.epoch), lost, one.cause, str(one.step + 1), *spent])
-        rates = ("-" if rate is None else f"{rate:,.0f}" for rate in rate_around(report.rates, one.epoch))
-        plan = one.plan + (f" (overtaken by view {one.superseded_by})" if one.superseded_by is not None else "")
-        source = _FAULT_SOURCE.get(one.fault_time_source, "unknown")
-        taken.append([str(one.epoch), source, *rates, _again(one), size(one.bytes_moved), plan])
+    for recovery in report.recoveries[:MOST_ROWS]:
+        phases = (recovery.phases_s.get(str(phase)) for phase in Phase)
+        spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.stall_s))
+        lost = f"rank {', '.join(map(str, recovery.lost_ranks))}"
+        times.append([str(recovery.epoch), lost, recovery.cause, str(recovery.step + 1), *spent])
+        rates = ("-" if rate is None else f"{rate:,.0f}" for rate in rate_around(report.rates, recovery.epoch))
+        plan = recovery.plan + (
+            f" (overtaken by view {recovery.superseded_by})" if recovery.superseded_by is not None else ""
+        )
+        source = _FAULT_SOURCE.get(recovery.fault_time_source, "unknown")
+        taken.append([str(recovery.epoch), source, *rates, _again(recovery), size(recovery.bytes_moved), plan])
     more = ["view", "time of fault", "tokens/s before", "after", "recomputed", "moved", "plan"]
     return section(
         "Recoveries",
@@ -166,15 +168,17 @@ def _recoveries(report: Report) -> Markup:
 def _steps_around(report: Report) -> list[Markup]:
     """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
     pieces: list[Markup] = []
-    for one in report.recoveries[:MOST_PICTURES]:
-        shown = windows(report.history, one)
-        planned = parts(report.history, one)
+    for recovery in report.recoveries[:MOST_PICTURES]:
+        shown = windows(report.history, recovery)
+        planned = rank_plans(report.history, recovery)
         if shown or planned:
-            before, after = (percent(x) if x is not None else "-" for x in report.busy.around(one))
-            pieces.append(el("h3", f"View {one.epoch}: workers computed {before} of the time before, {after} after"))
+            before, after = (percent(x) if x is not None else "-" for x in report.busy.around(recovery))
+            pieces.append(
+                el("h3", f"View {recovery.epoch}: workers computed {before} of the time before, {after} after")
+            )
             pieces += map(charts.window_chart, shown)
         if planned:
-            pieces += [el("h3", f"The plan of view {one.epoch}: layers by rank"), charts.plan_chart(planned)]
+            pieces += [el("h3", f"The plan of view {recovery.epoch}: layers by rank"), charts.plan_chart(planned)]
     note = (
         "Each lane is a worker. Times are wall times: with more workers than cores, workers also wait for cores. "
         "Outlines in a plan are layers that a worker held before."
@@ -182,17 +186,19 @@ def _steps_around(report: Report) -> list[Markup]:
     return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
 
 
-def _again(one: Recovery | Healing) -> str:
-    return f"{percent(one.recomputed_share)} of a step, in {one.recomputed} micro-batches"
+def _again(recovery: Recovery | Healing) -> str:
+    return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
 
 def _healings(report: Report) -> Markup:
     start_t = report.history.started_t
     rows = []
-    for one in report.healings[:MOST_ROWS]:
-        stall = milliseconds(one.stall_s)
-        damaged = "; ".join(one.found) or "-"
-        rows.append([f"{one.t - start_t:.2f} s", str(one.step + 1), one.cause, stall, _again(one), damaged])
+    for healing in report.healings[:MOST_ROWS]:
+        stall = milliseconds(healing.stall_s)
+        damaged = "; ".join(healing.found) or "-"
+        rows.append(
+            [f"{healing.t - start_t:.2f} s", str(healing.step + 1), healing.cause, stall, _again(healing), damaged]
+        )
     header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
     note = "State with a wrong digest; the same members restored it from intact copies."
     return section("Repaired damage", note, table(header, rows, left=(2, 5)))
@@ -200,10 +206,12 @@ def _healings(report: Report) -> Markup:
 
 def _changes(report: Report) -> Markup:
     rows = []
-    for one in report.changes[:MOST_ROWS]:
-        stall = milliseconds(one.stall_s)
-        moved = size(one.bytes_moved)
-        rows.append([str(one.epoch), one.cause, str(one.step + 1), str(one.members), stall, moved, one.plan])
+    for change in report.changes[:MOST_ROWS]:
+        stall = milliseconds(change.stall_s)
+        moved = size(change.bytes_moved)
+        rows.append(
+            [str(change.epoch), change.cause, str(change.step + 1), str(change.members), stall, moved, change.plan]
+        )
     header = ["view", "change", "from step", "members", "stall ms", "moved", "plan"]
     note = "Joins and planned leaves take effect between two steps, and interrupt no worker."
     return section("Planned changes", note, table(header, rows, left=(1, 6)))
@@ -213,43 +221,50 @@ def _evidence(report: Report) -> Markup:
     history = report.history
     start_t = report.history.started_t
     views = [
-        [f"{v.t - start_t:.3f} s", str(v.epoch), str(len(v.members)), v.reason + ("; paused" if v.paused else "")]
-        for v in history.views[:MOST_ROWS]
+        [
+            f"{view.t - start_t:.3f} s",
+            str(view.epoch),
+            str(len(view.members)),
+            view.reason + ("; paused" if view.paused else ""),
+        ]
+        for view in history.views[:MOST_ROWS]
     ]
     pieces = [
         table(["", ""], _totals(report), left=(0, 1)),
         _table_of_workers(report),
-        fold("Views", table(["time", "view", "members", "reason"], views, left=(3,))),
+        collapsible("Views", table(["time", "view", "members", "reason"], views, left=(3,))),
     ]
     if history.notes:
         notes = [
-            [f"{n.t - start_t:.2f} s", n.kind, "-" if n.rank is None else str(n.rank), n.text]
-            for n in history.notes[:MOST_ROWS]
+            [f"{note.t - start_t:.2f} s", note.kind, "-" if note.rank is None else str(note.rank), note.text]
+            for note in history.notes[:MOST_ROWS]
         ]
         title = "Errors, damage, slow workers and checkpoints"
-        pieces.append(fold(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
+        pieces.append(collapsible(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
     return section("Evidence", "Totals from the commits of all ranks.", *pieces)
 
 
 def _totals(report: Report) -> list[list[str]]:
-    accounts = report.ledger
-    found = report.comparison
-    unit = accounts.unit.capitalize()
-    last = accounts.steps[-1] if accounts.steps else None
+    ledger = report.ledger
+    comparison = report.comparison
+    unit = ledger.unit.capitalize()
+    last = ledger.steps[-1] if ledger.steps else None
     loss = "-" if last is None or last.loss is None else f"{last.loss!r} = {last.loss.hex()}"
     rows = [
         ["State digest after the last step", last.digest or "not recorded" if last else "-"],
         ["Loss of the last step, exact", loss],
     ]
-    if found is not None:
-        rows.append(["Against the unharmed run", found.reason])
-        rows += [[f"Differs: {d.what}", f"{d.a} / {d.b}"] for d in found.differences]
+    if comparison is not None:
+        rows.append(["Against the unharmed run", comparison.reason])
+        rows += [
+            [f"Differs: {difference.what}", f"{difference.a} / {difference.b}"] for difference in comparison.differences
+        ]
     rows += [
-        [f"{unit} trained, each once", f"{accounts.samples:,}"],
-        [f"{unit} missing / trained twice", f"{accounts.samples_lost:,} / {accounts.duplicate_samples:,}"],
-        [f"{unit} confirmed only by the vote of their step", f"{accounts.unconfirmed_samples:,}"],
-        ["Steps repeated after a fault during a commit", f"{sum(step.attempts > 1 for step in accounts.steps):,}"],
-        ["Steps with different results between ranks", ", ".join(map(str, accounts.disagreements[:10])) or "none"],
+        [f"{unit} trained, each once", f"{ledger.samples:,}"],
+        [f"{unit} missing / trained twice", f"{ledger.samples_lost:,} / {ledger.duplicate_samples:,}"],
+        [f"{unit} confirmed only by the vote of their step", f"{ledger.unconfirmed_samples:,}"],
+        ["Steps repeated after a fault during a commit", f"{sum(step.attempts > 1 for step in ledger.steps):,}"],
+        ["Steps with different results between ranks", ", ".join(map(str, ledger.disagreements[:10])) or "none"],
     ]
     if report.devices:
         rows.append(["Devices", devices_text(report.devices)])
@@ -261,17 +276,25 @@ def _totals(report: Report) -> list[list[str]]:
 
 
 def _table_of_workers(report: Report) -> Markup:
-    shown = {name: one for name, one in COLUMNS.items() if any(name in own for own in report.figures.values())}
+    shown = {
+        name: column for name, column in COLUMNS.items() if any(name in figures for figures in report.figures.values())
+    }
     rows = []
     for member in report.history.members[:MOST_ROWS]:
-        own = report.figures.get(member.worker_id, {})
+        figures = report.figures.get(member.worker_id, {})
         until = "-" if member.left_step is None else str(member.left_step)
         end = ("lost: " if member.lost else "") + (member.reason or "stayed to the end")
-        who = [str(member.rank), member.worker_id, str(member.pid or "-"), str(member.joined_step), until]
-        rows.append([*who, *(one.text(own[name]) if name in own else "-" for name, one in shown.items()), end])
+        identity = [str(member.rank), member.worker_id, str(member.pid or "-"), str(member.joined_step), until]
+        rows.append(
+            [
+                *identity,
+                *(column.text(figures[name]) if name in figures else "-" for name, column in shown.items()),
+                end,
+            ]
+        )
     titles = [column.title for column in shown.values()]
     header = ["rank", "worker", "pid", "joined after step", "left after step", *titles, ""]
-    return fold("Workers", table(header, rows, left=(1, len(header) - 1)))
+    return collapsible("Workers", table(header, rows, left=(1, len(header) - 1)))
 
 
 def _reproduce(report: Report) -> Markup:
@@ -279,9 +302,9 @@ def _reproduce(report: Report) -> Markup:
     command = f"elaswave launch run.toml --workers {_workers(report)}" + " --faults faults.toml" * bool(history.faults)
     pieces = [el("pre", history.command or command)]
     if history.config:
-        pieces.append(fold("run.toml", el("pre", config_toml(history.config))))
+        pieces.append(collapsible("run.toml", el("pre", config_toml(history.config))))
     if history.faults:
-        pieces.append(fold("faults.toml", el("pre", faults_toml(history.faults))))
+        pieces.append(collapsible("faults.toml", el("pre", faults_toml(history.faults))))
     return section("Run it again", "The same settings and the same faults.", *pieces)
 
 

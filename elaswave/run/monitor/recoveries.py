@@ -4,7 +4,7 @@ from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import pairwise
+from itertools import chain, pairwise
 from statistics import median
 
 from elaswave.base.formatting import duration, milliseconds, percent
@@ -12,13 +12,14 @@ from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.run.event_fields import Commit, Raw, Recovered, Span
 from elaswave.run.events import PHASES, Kind, Phase
-from elaswave.run.monitor.history import Fault, History, Membership, history_build
+from elaswave.run.monitor.history import Fault, History, Membership, build_history
 from elaswave.run.monitor.state import RunState
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
 NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
 _NEVER = float("inf")
-Commits, Phases = Mapping[str, Sequence[Commit]], Mapping[str, Sequence[Span]]  # by worker
+Commits = Mapping[str, Sequence[Commit]]  # by worker
+Phases = Mapping[str, Sequence[Span]]  # by worker
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,67 +78,68 @@ class Recovery:
 
 def changes(history: History) -> tuple[Change, ...]:
     commits_of = _by_worker(history.commits)
-    found = []
-    for epoch, group in sorted(_by_epoch(history.recovered).items())[1:]:
+    result = []
+    for epoch, group in sorted(_entries_by_epoch(history.recovered).items())[1:]:
         if any(recovered.lost for recovered in group):
             continue
-        members = [one for one in group if _was_member(history, one)] or group
+        members = [report for report in group if _was_member(history, report)] or group
         view = history.view_at(epoch)
-        found.append(
+        result.append(
             Change(
-                t=min(one.t for one in group),
+                t=min(report.t for report in group),
                 epoch=epoch,
-                step=max(one.step for one in members),
+                step=max(report.step for report in members),
                 cause=(view.reason if view else "") or members[0].cause,
                 members=len(view.members) if view else len(group),
                 stall_s=_stall_s(members, commits_of),
-                bytes_moved=sum(one.bytes_moved for one in group),
-                plan=next((one.plan for one in members if one.plan), ""),
+                bytes_moved=sum(report.bytes_moved for report in group),
+                plan=next((report.plan for report in members if report.plan), ""),
             )
         )
-    return tuple(found)
+    return tuple(result)
 
 
 def healings(history: History) -> tuple[Healing, ...]:
     commits_of = _by_worker(history.commits)
-    found = []
-    for group in (group for rounds in _rounds(history.recovered).values() for group in rounds[1:]):
-        start = min(one.t - sum(one.phases_s.values()) for one in group)
-        end = max(one.t for one in group)
+    result = []
+    repairs = chain.from_iterable(rounds[1:] for rounds in _rounds(history.recovered).values())
+    for group in repairs:
+        start = min(report.t - sum(report.phases_s.values()) for report in group)
+        end = max(report.t for report in group)
         notes = [note for note in history.notes if note.kind == "damage" and start <= note.t <= end]
-        found.append(
+        result.append(
             Healing(
-                t=min(one.t for one in group),
+                t=min(report.t for report in group),
                 epoch=group[0].epoch,
                 step=group[0].step,
                 cause=group[0].cause,
                 found=tuple(sorted({f"rank {note.rank}: {note.text}" for note in notes})),
                 stall_s=_stall_s(group, commits_of),
-                recomputed=sum(one.recomputed for one in group),
-                recomputed_share=max(one.recomputed_share for one in group),
-                bytes_moved=sum(one.bytes_moved for one in group),
+                recomputed=sum(report.recomputed for report in group),
+                recomputed_share=max(report.recomputed_share for report in group),
+                bytes_moved=sum(report.bytes_moved for report in group),
             )
         )
-    return tuple(found)
+    return tuple(result)
 
 
 def _stall_s(members: Sequence[Recovered], commits_of: Commits) -> float | None:
     """Longest interruption of one of these members: time between its commits around it, minus a healthy step."""
     gaps = []
-    for one in members:
-        own = commits_of.get(one.worker_id, ())
-        place = bisect_right(own, one.t, key=lambda commit: commit.t)
-        step_s = _healthy_step_s(own, one.t)
-        if 0 < place < len(own) and step_s is not None:
-            gaps.append(max(0.0, own[place].t - own[place - 1].t - step_s))
+    for report in members:
+        commits = commits_of.get(report.worker_id, ())
+        index = bisect_right(commits, report.t, key=lambda commit: commit.t)
+        step_s = _healthy_step_s(commits, report.t)
+        if 0 < index < len(commits) and step_s is not None:
+            gaps.append(max(0.0, commits[index].t - commits[index - 1].t - step_s))
     return max(gaps, default=None)
 
 
-def _was_member(history: History, one: Recovered) -> bool:
-    return any(view.epoch < one.epoch and one.worker_id in view.worker_ids() for view in history.views)
+def _was_member(history: History, report: Recovered) -> bool:
+    return any(view.epoch < report.epoch and report.worker_id in view.worker_ids() for view in history.views)
 
 
-def _by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
+def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
     return {epoch: rounds[0] for epoch, rounds in _rounds(recovered).items()}
 
 
@@ -145,27 +147,28 @@ def _rounds(recovered: Iterable[Recovered]) -> dict[int, list[list[Recovered]]]:
     """By view, the recoveries that entered it, followed by those that repaired damage in it."""
     groups: dict[int, list[list[Recovered]]] = {}
     seen: dict[tuple[int, str], int] = {}
-    for one in recovered:
-        number = seen[one.epoch, one.worker_id] = seen.get((one.epoch, one.worker_id), -1) + 1
-        rounds = groups.setdefault(one.epoch, [])
+    for report in recovered:
+        number = seen.get((report.epoch, report.worker_id), -1) + 1
+        seen[report.epoch, report.worker_id] = number
+        rounds = groups.setdefault(report.epoch, [])
         rounds.extend([] for _ in range(number + 1 - len(rounds)))
-        rounds[number].append(one)
+        rounds[number].append(report)
     return groups
 
 
 def _by_worker(commits: Iterable[Commit]) -> dict[str, list[Commit]]:
-    found: dict[str, list[Commit]] = {}
+    by_worker: dict[str, list[Commit]] = {}
     for commit in commits:
-        found.setdefault(commit.worker_id, []).append(commit)
-    return found
+        by_worker.setdefault(commit.worker_id, []).append(commit)
+    return by_worker
 
 
-def _healthy_step_s(own: Sequence[Commit], before_t: float) -> float | None:
+def _healthy_step_s(commits: Sequence[Commit], before_t: float) -> float | None:
     """Median duration of a worker's last healthy steps before a time, without the first step of a view."""
     seconds: list[float] = []
-    for place in range(bisect_left(own, before_t, key=lambda commit: commit.t) - 1, 0, -1):
-        commit = own[place]
-        if commit.step_s is not None and own[place - 1].epoch == commit.epoch:
+    for index in range(bisect_left(commits, before_t, key=lambda commit: commit.t) - 1, 0, -1):
+        commit = commits[index]
+        if commit.step_s is not None and commits[index - 1].epoch == commit.epoch:
             seconds.append(commit.step_s)
             if len(seconds) == HEALTHY_STEPS:
                 break
@@ -173,7 +176,11 @@ def _healthy_step_s(own: Sequence[Commit], before_t: float) -> float | None:
 
 
 def recoveries(history: History) -> tuple[Recovery, ...]:
-    groups = {epoch: group for epoch, group in _by_epoch(history.recovered).items() if any(r.lost for r in group)}
+    groups = {
+        epoch: group
+        for epoch, group in _entries_by_epoch(history.recovered).items()
+        if any(report.lost for report in group)
+    }
     if not groups:
         return ()
     commits_of = _by_worker(history.commits)
@@ -188,25 +195,33 @@ def _recovery(
     history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
 ) -> Recovery:
     lost = _lost_workers(history, epoch)
-    lost_ranks = tuple(sorted({rank for one in group for rank in one.lost} | {member.rank for member in lost}))
-    told = [one for one in group if one.lost]
-    survivors = [one for one in told if _was_member(history, one)] or told
-    phases = {one.worker_id: phases_of.get(one.worker_id, ()) for one in survivors}
+    lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
+    with_losses = [report for report in group if report.lost]
+    survivors = [report for report in with_losses if _was_member(history, report)] or with_losses
+    phases = {report.worker_id: phases_of.get(report.worker_id, ()) for report in survivors}
     fault_t, source = _fault_time(history, lost_ranks, lost, survivors, phases)
-    next_t = {one.worker_id: _next_commit_t(commits_of.get(one.worker_id, ()), one, fault_t) for one in survivors}
+    next_t = {
+        report.worker_id: _next_commit_t(commits_of.get(report.worker_id, ()), report, fault_t) for report in survivors
+    }
     dead = {member.worker_id for member in history.members if member.lost}
-    awaited = [one for one in survivors if next_t[one.worker_id] < _NEVER or one.worker_id not in dead] or survivors
-    slowest = max(awaited, key=lambda one: next_t[one.worker_id])
+    awaited = [
+        report for report in survivors if next_t[report.worker_id] < _NEVER or report.worker_id not in dead
+    ] or survivors
+    slowest = max(awaited, key=lambda report: next_t[report.worker_id])
     end_t = next_t[slowest.worker_id]
     committed_t = None if end_t == _NEVER else end_t
-    phases_s, redo_s = _tile(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
+    phases_s, redo_s = _split_into_phases(phases[slowest.worker_id], slowest.phases_s, fault_t, committed_t)
     mttr_s = None if committed_t is None or fault_t is None else committed_t - fault_t
     step_s = _healthy_step_s(commits_of.get(slowest.worker_id, ()), fault_t or slowest.t)
-    later = [r.epoch for r in history.recovered if r.lost and r.epoch > epoch and slowest.t < r.t < end_t]
+    later = [
+        report.epoch
+        for report in history.recovered
+        if report.lost and report.epoch > epoch and slowest.t < report.t < end_t
+    ]
     return Recovery(
         epoch=epoch,
-        step=min(one.step for one in survivors),
-        cause=_cause(history, told, lost_ranks, lost),
+        step=min(report.step for report in survivors),
+        cause=_cause(history, with_losses, lost_ranks, lost),
         lost_ranks=lost_ranks,
         lost_workers=tuple(member.worker_id for member in lost),
         fault_t=fault_t,
@@ -217,10 +232,10 @@ def _recovery(
         redo_s=redo_s,
         mttr_s=mttr_s,
         stall_s=None if mttr_s is None or step_s is None else mttr_s - step_s,
-        recomputed=sum(one.recomputed for one in group),
-        recomputed_share=max(one.recomputed_share for one in group),
-        bytes_moved=sum(one.bytes_moved for one in group),
-        plan=next((one.plan for one in told if one.plan), ""),
+        recomputed=sum(report.recomputed for report in group),
+        recomputed_share=max(report.recomputed_share for report in group),
+        bytes_moved=sum(report.bytes_moved for report in group),
+        plan=next((report.plan for report in with_losses if report.plan), ""),
         superseded_by=min(later, default=None),
     )
 
@@ -228,8 +243,10 @@ def _recovery(
 def _lost_workers(history: History, epoch: int) -> tuple[Membership, ...]:
     """Members that died since the previous recovery, also in views that led to no recovery."""
     new = history.view_at(epoch)
-    settled = max((one.epoch for one in history.recovered if one.epoch < epoch), default=0)
-    before = frozenset[str]().union(*(v.worker_ids() for v in history.views if settled <= v.epoch < epoch))
+    previous_epoch = max((report.epoch for report in history.recovered if report.epoch < epoch), default=0)
+    before = frozenset[str]().union(
+        *(view.worker_ids() for view in history.views if previous_epoch <= view.epoch < epoch)
+    )
     gone = before - new.worker_ids() if new else frozenset()
     return tuple(member for member in history.members if member.lost and member.worker_id in gone)
 
@@ -241,7 +258,7 @@ def _fault_time(
     survivors: Sequence[Recovered],
     phases: Phases,
 ) -> tuple[float | None, str]:
-    until = min(one.t for one in survivors)
+    until = min(report.t for report in survivors)
     if faults := _faults(history, lost_ranks, lost, until):
         return min(fault.t for fault in faults), "fault"
     workers = {member.worker_id for member in lost}
@@ -249,7 +266,7 @@ def _fault_time(
         return silent_t, "silence"
     if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until]:
         return min(deaths), "death"
-    epochs = {one.epoch for one in survivors}
+    epochs = {report.epoch for report in survivors}
     starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
     return (min(starts), "phase") if starts else (None, "unknown")
 
@@ -278,22 +295,26 @@ def _faults(history: History, lost_ranks: Sequence[int], lost: Sequence[Membersh
     ]
 
 
-def _cause(history: History, told: Sequence[Recovered], lost_ranks: Sequence[int], lost: Sequence[Membership]) -> str:
-    faults = _faults(history, lost_ranks, lost, min(one.t for one in told))
+def _cause(
+    history: History, reports: Sequence[Recovered], lost_ranks: Sequence[int], lost: Sequence[Membership]
+) -> str:
+    faults = _faults(history, lost_ranks, lost, min(report.t for report in reports))
     if faults:
-        return ", ".join(sorted({f"{one.what} in {one.phase}" if one.phase else one.what for one in faults}))
+        return ", ".join(sorted({f"{fault.what} in {fault.phase}" if fault.phase else fault.what for fault in faults}))
     workers = {member.worker_id for member in lost}
     evidence = sorted({death.evidence for death in history.deaths if death.worker_id in workers and death.evidence})
-    return ", ".join(evidence) or next((one.cause for one in told if one.cause), "lost")
+    return ", ".join(evidence) or next((report.cause for report in reports if report.cause), "lost")
 
 
-def _next_commit_t(own: Sequence[Commit], one: Recovered, fault_t: float | None) -> float:
-    start = 0 if fault_t is None else bisect_right(own, fault_t, key=lambda commit: commit.t)
-    return next((commit.t for commit in own[start:] if commit.epoch >= one.epoch and commit.step > one.step), _NEVER)
+def _next_commit_t(commits: Sequence[Commit], report: Recovered, fault_t: float | None) -> float:
+    start = 0 if fault_t is None else bisect_right(commits, fault_t, key=lambda commit: commit.t)
+    return next(
+        (commit.t for commit in commits[start:] if commit.epoch >= report.epoch and commit.step > report.step), _NEVER
+    )
 
 
-def _tile(
-    spans: Sequence[Span], told_s: Mapping[str, float], fault_t: float | None, committed_t: float | None
+def _split_into_phases(
+    spans: Sequence[Span], reported_s: Mapping[str, float], fault_t: float | None, committed_t: float | None
 ) -> tuple[dict[str, float], float | None]:
     """Seconds by phase, and those from the last phase to the commit.
 
@@ -301,9 +322,13 @@ def _tile(
     """
     phases_s = {str(phase): 0.0 for phase in Phase}
     end = committed_t if committed_t is not None else _NEVER
-    inside = [s for s in spans if fault_t is not None and s.t1 > fault_t and s.t0 < end and s.name != Phase.DETECT]
+    inside = [
+        span
+        for span in spans
+        if fault_t is not None and span.t1 > fault_t and span.t0 < end and span.name != Phase.DETECT
+    ]
     if fault_t is None or not inside:
-        phases_s.update({name: told_s[name] for name in phases_s if name in told_s})
+        phases_s.update({name: reported_s[name] for name in phases_s if name in reported_s})
         left_s = None if committed_t is None or fault_t is None else committed_t - fault_t - sum(phases_s.values())
         return phases_s, left_s
     last_t = min(end, inside[-1].t1)
@@ -315,7 +340,8 @@ def _tile(
 
 
 RECOVERIES_MAX = 200
-CHANGES_MAX, COMMITS_MAX = 4_000, 1_000  # limits of kept events
+CHANGES_MAX = 4_000  # limit of kept events, like the next
+COMMITS_MAX = 1_000
 CHANGES_EACH = 40
 COMMITS_EACH = 20
 MEMBERS_MIN = 8
@@ -334,9 +360,9 @@ class LiveRun(RunState):
     awaited: dict[int, set[str]] = field(default_factory=dict)  # by epoch: survivors that have not committed since
     _changes: deque[Raw] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
     _commits: deque[Raw] = field(default_factory=lambda: deque(maxlen=COMMITS_MAX))
-    _patient_until: int = 0
+    _wait_until_step: int = 0
 
-    def take(self, events: Iterable[Raw]) -> None:
+    def observe_all(self, events: Iterable[Raw]) -> None:
         for event in events:
             self.observe(event)
             self.measure(event)
@@ -353,26 +379,28 @@ class LiveRun(RunState):
             self._changes.append(event)
         if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
             self.awaited.setdefault(epoch, set()).add(worker_id)
-            self._patient_until = self.step + 1 + PATIENCE_STEPS
+            self._wait_until_step = self.step + 1 + PATIENCE_STEPS
         return []
 
     def _complete(self, worker_id: str) -> list[Recovery]:
         """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
         for awaited in self.awaited.values():
             awaited.discard(worker_id)
-        overdue = self.step > self._patient_until
+        overdue = self.step > self._wait_until_step
         done = [epoch for epoch, awaited in self.awaited.items() if overdue or not awaited]
         if not done:
             return []
         members = max(MEMBERS_MIN, len(self.ranks))
         newest = [*list(self._changes)[-members * CHANGES_EACH :], *list(self._commits)[-members * COMMITS_EACH :]]
-        measured = {one.epoch: one for one in recoveries(history_build(newest)) if one.mttr_s is not None}
+        measured = {
+            recovery.epoch: recovery for recovery in recoveries(build_history(newest)) if recovery.mttr_s is not None
+        }
         for epoch in done:
             del self.awaited[epoch]
-        found = [measured[epoch] for epoch in done if epoch in measured]
-        self.recoveries.extend(found)
-        self.mttrs_s.extend(one.mttr_s or 0.0 for one in found)
-        return found
+        completed = [measured[epoch] for epoch in done if epoch in measured]
+        self.recoveries.extend(completed)
+        self.mttrs_s.extend(recovery.mttr_s or 0.0 for recovery in completed)
+        return completed
 
 
 WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
@@ -380,11 +408,11 @@ WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a reco
 HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
 
 
-def recovery_line(one: Recovery) -> str:
-    ranks = ", ".join(str(rank) for rank in one.lost_ranks)
-    parts = [*one.phases_s.items(), ("redo", one.redo_s or 0.0)]
-    told = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
-    return f"back in {duration(one.mttr_s)} after the loss of rank {ranks} ({one.cause}): {told} ms"
+def recovery_line(recovery: Recovery) -> str:
+    ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
+    parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
+    phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
+    return f"back in {duration(recovery.mttr_s)} after the loss of rank {ranks} ({recovery.cause}): {phases} ms"
 
 
 def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> str:
@@ -393,25 +421,25 @@ def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> 
         return "no worker was lost"
     rows = [
         (
-            str(one.epoch),
-            " ".join(f"rank {rank}" for rank in one.lost_ranks),
-            one.cause,
-            str(one.step + 1),
-            percent(one.recomputed_share),
-            *(milliseconds(one.phases_s.get(str(phase))) for phase in Phase),
-            milliseconds(one.redo_s),
-            milliseconds(one.mttr_s),
+            str(recovery.epoch),
+            " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
+            recovery.cause,
+            str(recovery.step + 1),
+            percent(recovery.recomputed_share),
+            *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),
+            milliseconds(recovery.redo_s),
+            milliseconds(recovery.mttr_s),
         )
-        for one in recoveries
+        for recovery in recoveries
     ]
-    wide = table(HEADER, rows, left=(1, 2))
+    wide = text_table(HEADER, rows, left=(1, 2))
     if width is None or max(map(len, wide.splitlines())) <= width:
         return wide
-    turned = (zip(HEADER, *part, strict=True) for part in _fitting(rows, width))
-    return "\n\n".join(table(first, others, left=(0,)) for first, *others in turned)
+    turned = (zip(HEADER, *part, strict=True) for part in _groups_that_fit(rows, width))
+    return "\n\n".join(text_table(first, others, left=(0,)) for first, *others in turned)
 
 
-def _fitting(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
+def _groups_that_fit(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
     """Groups of rows that fit side by side; at least one row each."""
     start = 0
     used = max(map(len, HEADER))
@@ -425,7 +453,7 @@ def _fitting(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[t
     yield rows[start:]
 
 
-def table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
+def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
     """Align text in columns: to the right, or to the left for the columns in `left`."""
     widths = [max(len(row[i]) for row in (header, *rows)) for i in range(len(header))]
 

@@ -23,21 +23,21 @@ SILENT_S = 60.0  # a run on other machines counts as ended when it has written n
 
 def read_history(run_folder: str | Path) -> "History":
     """The history of a run from all its events so far; skips incomplete and malformed lines."""
-    from elaswave.run.monitor.history import history_build
+    from elaswave.run.monitor.history import build_history
 
     folder = Path(run_folder)
-    return history_build(Follower(folder).stream(), read_config(folder))
+    return build_history(Follower(folder).stream(), read_config(folder))
 
 
 def is_over(run: "RunState") -> bool:
     """Whether all agents of a run have ended, as far as this machine can see."""
-    there = [_runs(agent) for agent in run.agents.values()]
-    if any(there):
+    are_running = [_is_running(agent) for agent in run.agents.values()]
+    if any(are_running):
         return False
-    return None not in there or SYSTEM.wall() - run.heard_t > SILENT_S
+    return None not in are_running or SYSTEM.wall() - run.heard_t > SILENT_S
 
 
-def _runs(agent: "Agent") -> bool | None:
+def _is_running(agent: "Agent") -> bool | None:
     """Whether an agent's process is running; None if it is on another machine."""
     handle = processes.open_process(agent.pid, agent.ticks)
     if handle is None:
@@ -55,12 +55,12 @@ def write_report(run_folder: str | Path, reference: str | Path | None = None) ->
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
     from elaswave.run.monitor.history import trace
     from elaswave.run.monitor.page import page
-    from elaswave.run.monitor.summary import as_json, report_build
+    from elaswave.run.monitor.summary import as_json, build_report
 
     folder = Path(run_folder)
     history = read_history(run_folder)
     compared = None if reference is None else read_history(reference)
-    report = report_build(history, compared, over=is_over(history.run))
+    report = build_report(history, compared, over=is_over(history.run))
     write_file(folder / "report.json", json.dumps(as_json(report), indent=1, allow_nan=False) + "\n")
     write_file(folder / "trace.json", json.dumps(trace(history)) + "\n")
     write_file(folder / "report.html", page(report))

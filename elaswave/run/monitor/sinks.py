@@ -19,7 +19,7 @@ SHOWN = ("loss", "lr", "norm", "step_s", "energy_j")  # fields of a committed st
 STAMPS = frozenset({"t", "kind", "step", "rank", "worker_id", "pid"})  # fields that are no numbers of the script
 
 
-def check(config: Config) -> None:
+def check_packages(config: Config) -> None:
     """Raise ConfigError when the package for a configured sink is missing."""
     for key, module in NEEDED.items():
         if getattr(config.run, key) and not _installed(module):
@@ -40,16 +40,16 @@ class SafeSink:
         self._sink: Sink | None = sink
 
     def emit(self, event: Raw) -> None:
-        self._try("emit", event)
+        self._call("emit", event)
 
     def close(self) -> None:
-        self._try("close")
+        self._call("close")
         self._sink = None
 
-    def _try(self, what: str, *arguments: Raw) -> None:
+    def _call(self, method: str, *arguments: Raw) -> None:
         try:
             if self._sink is not None:
-                getattr(self._sink, what)(*arguments)
+                getattr(self._sink, method)(*arguments)
         except Exception as error:  # an error in telemetry must not end the training
             name = type(self._sink).__name__
             self._sink = None
@@ -157,17 +157,17 @@ def _scalars(event: Raw) -> dict[str, float]:
     """Scalars by name; the part before the slash is their group in TensorBoard."""
     kind = event.get("kind")
     if kind == Kind.STEP_COMMITTED:
-        found = {f"train/{name}": number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
+        scalars = {f"train/{name}": number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
         seconds = number(event.get("step_s"))
         tokens = number(event.get("tokens"))
-        found["train/tokens_per_s"] = tokens / seconds if seconds and tokens else None
+        scalars["train/tokens_per_s"] = tokens / seconds if seconds and tokens else None
     elif kind == Kind.RECOVERY and event.get("lost"):
-        found = {f"recovery/{name}_s": number(value) for name, value in event["phases_s"].items()}
+        scalars = {f"recovery/{name}_s": number(value) for name, value in event["phases_s"].items()}
     elif kind == Kind.METRICS:
-        found = {f"logged/{name}": number(value) for name, value in event.items() if name not in STAMPS}
+        scalars = {f"logged/{name}": number(value) for name, value in event.items() if name not in STAMPS}
     else:
         return {}
-    return {name: value for name, value in found.items() if value is not None}
+    return {name: value for name, value in scalars.items() if value is not None}
 
 
 class OpenTelemetry:
@@ -178,7 +178,7 @@ class OpenTelemetry:
     """
 
     def __init__(self, run: str, provider: Any = None) -> None:
-        self._own = provider is None
+        self._owns_provider = provider is None
         self._provider = _provider(run) if provider is None else provider
         self._tracer = self._provider.get_tracer("elaswave")
         self._phases: list[Raw] = []
@@ -195,7 +195,7 @@ class OpenTelemetry:
 
     def close(self) -> None:
         """Send the remaining spans, within the exporter's own timeout."""
-        if self._own:
+        if self._owns_provider:
             self._provider.shutdown()
 
     def _recovery(self, event: Raw) -> None:
@@ -211,10 +211,10 @@ class OpenTelemetry:
             self._span(phase["name"], phase["t0"], phase, {}, inside).end(_ns(phase["t1"]))
         whole.end(_ns(event["t"]))
 
-    def _span(self, name: str, t0: float, event: Raw, details: Mapping[str, Any], inside: Any = None) -> Any:
-        told = {**{key: event.get(key) for key in ("rank", "worker_id", "pid", "epoch")}, **details}
-        attributes = {f"elaswave.{key}": value for key, value in told.items() if value is not None}
-        return self._tracer.start_span(name, inside, start_time=_ns(t0), attributes=attributes)
+    def _span(self, name: str, t0: float, event: Raw, details: Mapping[str, Any], context: Any = None) -> Any:
+        values = {**{key: event.get(key) for key in ("rank", "worker_id", "pid", "epoch")}, **details}
+        attributes = {f"elaswave.{key}": value for key, value in values.items() if value is not None}
+        return self._tracer.start_span(name, context, start_time=_ns(t0), attributes=attributes)
 
 
 def _provider(run: str) -> Any:
@@ -223,9 +223,9 @@ def _provider(run: str) -> Any:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-    given = "OTEL_SERVICE_NAME" in os.environ or "service.name=" in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "")
-    named = {} if given else {"service.name": "elaswave"}
-    provider = TracerProvider(resource=Resource.create({**named, "elaswave.run": run}))
+    is_named = "OTEL_SERVICE_NAME" in os.environ or "service.name=" in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "")
+    default_name = {} if is_named else {"service.name": "elaswave"}
+    provider = TracerProvider(resource=Resource.create({**default_name, "elaswave.run": run}))
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     return provider
 
@@ -242,7 +242,7 @@ HELD_MAX = 10_000  # limit of held spans; the oldest are dropped first
 ORDINARY = frozenset({Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CHECKPOINT, Kind.CLOCKS})
 
 
-class Detail:
+class DetailFilter:
     """A filter before another sink, which drops the spans of ordinary steps after the first `steps`.
 
     At an unusual event it passes on the spans of the newest two steps, so that reports can show the last healthy one.
@@ -253,12 +253,12 @@ class Detail:
         self._steps = steps
         self._held: deque[Raw] = deque(maxlen=HELD_MAX)
         self._committed = 0
-        self._told_t = 0.0
+        self._last_passed_t = 0.0
         self._lock = threading.Lock()
 
     def emit(self, event: Raw) -> None:
         with self._lock:
-            self._take(event)
+            self._filter(event)
 
     def close(self) -> None:
         """Pass on the held spans, as they are of the last steps."""
@@ -266,11 +266,11 @@ class Detail:
             self._release()
         self._sink.close()
 
-    def _take(self, event: Raw) -> None:
+    def _filter(self, event: Raw) -> None:
         kind = event["kind"]
         if kind == Kind.SPAN and event["name"] not in PHASES:
             step = event.get("step") or 0
-            if step <= self._steps or step % EVERY_STEPS == 0 or event["t"] > self._told_t + SILENT_S:
+            if step <= self._steps or step % EVERY_STEPS == 0 or event["t"] > self._last_passed_t + SILENT_S:
                 self._pass_on(event)
             else:
                 self._held.append(event)
@@ -289,5 +289,5 @@ class Detail:
             self._pass_on(self._held.popleft())
 
     def _pass_on(self, event: Raw) -> None:
-        self._told_t = event["t"]
+        self._last_passed_t = event["t"]
         self._sink.emit(event)

@@ -73,7 +73,7 @@ class Agent:
 
 
 @dataclass(slots=True, kw_only=True)
-class Slot:
+class RankState:
     rank: int
     worker_id: str = ""
     pid: int | None = None
@@ -110,7 +110,7 @@ class RunState:
     epoch: int = 0  # of the newest view; also the next two. Views of workers that leave after the last step don't count
     ranks: tuple[int, ...] = ()
     paused: bool = False
-    slots: dict[int, Slot] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
+    slots: dict[int, RankState] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
     agents: dict[str, Agent] = field(default_factory=dict)  # by node id
     leader: str = ""  # the primary's node, which has published the newest view
     spares: set[int] = field(default_factory=set)  # process ids of waiting spares
@@ -122,18 +122,18 @@ class RunState:
     rates: list[tuple[float, float]] = field(default_factory=list)  # the same, in tokens per second
     _ended: bool = False
     _status: int | None = None
-    _members: int | None = None
-    _view: int = 0
-    _left: set[str] = field(default_factory=set)
+    _num_members: int | None = None
+    _newest_epoch: int = 0
+    _leave_reasons: set[str] = field(default_factory=set)
     _dead: set[str] = field(default_factory=set)
     _errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
     _tokens: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
-    _seconds: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
-    _first: tuple[int, float] | None = None
-    _last_t: float = 0.0
-    _told_t: float = float("-inf")
+    _step_times_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
+    _first_commit: tuple[int, float] | None = None
+    _last_commit_t: float = 0.0
+    _last_line_t: float = float("-inf")
 
-    def take(self, events: Iterable[Raw]) -> None:
+    def observe_all(self, events: Iterable[Raw]) -> None:
         for event in events:
             self.observe(event)
 
@@ -148,12 +148,12 @@ class RunState:
         self.seen[kind] += 1
         try:
             handle = getattr(self, f"_on_{kind}", None)
-            told = handle(event) if handle else None
+            text_and_tone = handle(event) if handle else None
         except (KeyError, TypeError, ValueError, IndexError, OverflowError):
             return None
-        if told is None:
+        if text_and_tone is None:
             return None
-        line = Line(t=max(0.0, t - self.started_t), text=told[0], tone=told[1])
+        line = Line(t=max(0.0, t - self.started_t), text=text_and_tone[0], tone=text_and_tone[1])
         if kind != Kind.STEP_COMMITTED:
             self.lines.append(line)
         return line
@@ -164,21 +164,21 @@ class RunState:
             if self._status > STOPPED_BY_SIGNAL:
                 return State.STOPPED
             return State.FAILED if self._status else State.FINISHED
-        if self._left & LEFT_AT_THE_END:
+        if self._leave_reasons & LEFT_AT_THE_END:
             return State.FINISHED
         if self._ended:
             return State.FAILED
-        if self._members == 0 and self._left:
+        if self._num_members == 0 and self._leave_reasons:
             return State.STOPPED
         if over:
             if self.finished:
                 return State.FINISHED
             return State.FAILED if self.error else State.LOST
-        if self._members is None:
+        if self._num_members is None:
             return State.STARTING
         return State.WAITING if self.paused else State.RUNNING
 
-    def told(self, state: State) -> str:
+    def describe(self, state: State) -> str:
         step = f"step {self.step}" + (f" of {self.total_steps}" if self.total_steps else "")
         after = f"after {step}" if self.step else "before its first step"
         match state:
@@ -202,7 +202,7 @@ class RunState:
         if (rate := self.tokens_per_s) is not None:
             parts.append(f"{rate:,.0f} tokens/s")
         if self.ranks:
-            parts.append(_workers(self.ranks))
+            parts.append(_count_workers(self.ranks))
         return "  ".join([*parts, f"view {self.epoch}"])
 
     @property
@@ -224,20 +224,22 @@ class RunState:
 
     @property
     def step_s(self) -> float | None:
-        return median(self._seconds) if self._seconds else None
+        return median(self._step_times_s) if self._step_times_s else None
 
     @property
     def goodput(self) -> float | None:
         """The time of all steps at the usual pace, as a share of the time since the first; None before two steps."""
-        if self._first is None or self.step_s is None or self._last_t <= self._first[1]:
+        if self._first_commit is None or self.step_s is None or self._last_commit_t <= self._first_commit[1]:
             return None
-        return min(1.0, (self.step - self._first[0]) * self.step_s / (self._last_t - self._first[1]))
+        return min(
+            1.0, (self.step - self._first_commit[0]) * self.step_s / (self._last_commit_t - self._first_commit[1])
+        )
 
     @property
-    def members(self) -> list[Slot]:
+    def members(self) -> list[RankState]:
         return [slot for _, slot in sorted(self.slots.items()) if slot.member]
 
-    def state_of(self, slot: Slot, now_t: float, *, ended: bool = False) -> str:
+    def state_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
         if 0 < self.total_steps <= slot.step:
             return "done"
         if ended:
@@ -255,186 +257,190 @@ class RunState:
             return f"no step for {silent_s:.0f} s"
         return "slow" if slot.slowdown > 1 else "training"
 
-    def _slot(self, rank: object) -> Slot:
+    def _slot(self, rank: object) -> RankState:
         if not isinstance(rank, int):
             raise TypeError("not a rank")
-        return self.slots.setdefault(rank, Slot(rank=rank))
+        return self.slots.setdefault(rank, RankState(rank=rank))
 
-    def _holder(self, rank: object, worker_id: str, pid: int) -> Slot:
+    def _slot_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
         """The slot of a rank, which is a new one if another worker has held it."""
         slot = self._slot(rank)
         if slot.worker_id != worker_id or slot.pid != pid:
-            slot = Slot(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
+            slot = RankState(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
             self.slots[slot.rank] = slot
         slot.member = True
         return slot
 
     # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
 
-    def _on_node(self, e: Raw) -> None:
-        host = str(e.get("host", ""))
-        address = str((e.get("address") or [""])[0])
-        self.agents[str(e["node_id"])] = Agent(int(e["pid"]), int(e.get("started_ticks", 0)), host, address)
+    def _on_node(self, event: Raw) -> None:
+        host = str(event.get("host", ""))
+        address = str((event.get("address") or [""])[0])
+        self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
 
-    def _on_run(self, e: Raw) -> tuple[str, Tone]:
-        steps = int(mapping(mapping(e.get("config")).get("training")).get("steps") or 0)
+    def _on_run(self, event: Raw) -> tuple[str, Tone]:
+        steps = int(mapping(mapping(event.get("config")).get("training")).get("steps") or 0)
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
         of = f", {self.total_steps} steps" if self.total_steps else ""
-        return f"run {e.get('name', '')}: {e.get('workers', '?')} workers{of}", Tone.CALM
+        return f"run {event.get('name', '')}: {event.get('workers', '?')} workers{of}", Tone.CALM
 
-    def _on_view(self, e: Raw) -> tuple[str, Tone] | None:
-        epoch = int(e["epoch"])
-        members = [(int(rank), str(who), int(pid)) for rank, who, pid in e["members"]]
-        if epoch <= self._view:
+    def _on_view(self, event: Raw) -> tuple[str, Tone] | None:
+        epoch = int(event["epoch"])
+        members = [(int(rank), str(who), int(pid)) for rank, who, pid in event["members"]]
+        if epoch <= self._newest_epoch:
             return None
-        self._view = epoch
-        self._members = len(members)
-        self.leader = str(e.get("node_id", ""))
+        self._newest_epoch = epoch
+        self._num_members = len(members)
+        self.leader = str(event.get("node_id", ""))
         for slot in self.slots.values():
             slot.member = False
         for member in members:
-            self._holder(*member)
+            self._slot_held_by(*member)
         if self.finished:
             return None
         fewer = len(members) < len(self.ranks)
         self.epoch = epoch
         self.ranks = tuple(rank for rank, *_ in members)
-        self.paused = bool(e.get("paused"))
+        self.paused = bool(event.get("paused"))
         self._tokens.clear()
-        state = _workers(self.ranks) + (", paused" if self.paused else "")
-        return f"view {epoch}: {state}; {e.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
+        state = _count_workers(self.ranks) + (", paused" if self.paused else "")
+        return f"view {epoch}: {state}; {event.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
 
-    def _on_step_committed(self, e: Raw) -> tuple[str, Tone] | None:
-        step = int(e["step"])
-        t = float(e["t"])
-        self.error, self._ended = "", False  # that of a node which others have gone on without
+    def _on_step_committed(self, event: Raw) -> tuple[str, Tone] | None:
+        step = int(event["step"])
+        t = float(event["t"])
+        self.error = ""  # it was that of a node which others have gone on without
+        self._ended = False
         is_new = step > self.step
         if is_new:
             self.step = step
-            self.total_steps = int(e.get("last") or self.total_steps)
-            self.loss = None if e.get("loss") is None else float(e["loss"])
-            self._tokens.append((t, int(e.get("tokens") or 0)))
-            self._first = self._first or (step, t)
-            self._last_t = t
-            if not self._view:  # inside a worker there are no views
-                self.epoch = int(e.get("epoch", 0))
+            self.total_steps = int(event.get("last") or self.total_steps)
+            self.loss = None if event.get("loss") is None else float(event["loss"])
+            self._tokens.append((t, int(event.get("tokens") or 0)))
+            self._first_commit = self._first_commit or (step, t)
+            self._last_commit_t = t
+            if not self._newest_epoch:  # inside a worker there are no views
+                self.epoch = int(event.get("epoch", 0))
             if self.loss is not None:
-                self.losses = _with(self.losses, (float(step), self.loss))
+                self.losses = _appended(self.losses, (float(step), self.loss))
             if (rate := self.tokens_per_s) is not None:
-                self.rates = _with(self.rates, (float(step), rate))
-        if isinstance(e.get("rank"), int):
-            self._worker_committed(self._slot(e["rank"]), e)
-        if not is_new or (step != self.total_steps and t - self._told_t < EVERY_S):
+                self.rates = _appended(self.rates, (float(step), rate))
+        if isinstance(event.get("rank"), int):
+            self._worker_committed(self._slot(event["rank"]), event)
+        if not is_new or (step != self.total_steps and t - self._last_line_t < EVERY_S):
             return None
-        self._told_t = t
+        self._last_line_t = t
         return self.summary(), Tone.CALM
 
-    def _worker_committed(self, slot: Slot, e: Raw) -> None:
-        slot.step = int(e["step"])
-        slot.committed_t = float(e["t"])
+    def _worker_committed(self, slot: RankState, event: Raw) -> None:
+        slot.step = int(event["step"])
+        slot.committed_t = float(event["t"])
         slot.phase = ""
-        slot.step_s = None if e.get("step_s") is None else float(e["step_s"])
-        slot.mhz = None if e.get("mhz") is None else int(e["mhz"])
-        slot.device = str(e.get("device") or "")
-        slot.device_bytes = int(e.get("device_bytes") or 0)
-        slot.device_total = int(e.get("device_total") or 0)
-        slot.device_busy = None if e.get("device_busy") is None else int(e["device_busy"])
-        slot.copied_bytes = int(e.get("copied_bytes") or 0)
+        slot.step_s = None if event.get("step_s") is None else float(event["step_s"])
+        slot.mhz = None if event.get("mhz") is None else int(event["mhz"])
+        slot.device = str(event.get("device") or "")
+        slot.device_bytes = int(event.get("device_bytes") or 0)
+        slot.device_total = int(event.get("device_total") or 0)
+        slot.device_busy = None if event.get("device_busy") is None else int(event["device_busy"])
+        slot.copied_bytes = int(event.get("copied_bytes") or 0)
         if slot.step == self.step and slot.step_s is not None:
-            self._seconds.append(slot.step_s)
+            self._step_times_s.append(slot.step_s)
 
-    def _on_recovery(self, e: Raw) -> None:
-        slot = self._slot(e["rank"])
-        stage = e.get("stage")
+    def _on_recovery(self, event: Raw) -> None:
+        slot = self._slot(event["rank"])
+        stage = event.get("stage")
         slot.phase = ""
-        slot.keeps = frozenset(e.get("keeps") or ())
+        slot.keeps = frozenset(event.get("keeps") or ())
         slot.stage = None if stage is None or int(stage) < 0 else int(stage)
-        slot.layers = tuple((int(start), int(stop)) for start, stop in e.get("layers") or ())
-        slot.micro_batches = None if e.get("micro_batches") is None else int(e["micro_batches"])
+        slot.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
+        slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
 
-    def _on_span(self, e: Raw) -> None:
-        if e["name"] in PHASES:
-            self._slot(e["rank"]).phase = str(e["name"])
+    def _on_span(self, event: Raw) -> None:
+        if event["name"] in PHASES:
+            self._slot(event["rank"]).phase = str(event["name"])
 
-    def _on_joined(self, e: Raw) -> tuple[str, Tone] | None:
-        slot = self._holder(e["rank"], str(e.get("worker_id", "")), int(e["pid"]))
-        slot.node_id = str(e.get("node_id", ""))
-        slot.ticks = int(e.get("started_ticks", 0))
+    def _on_joined(self, event: Raw) -> tuple[str, Tone] | None:
+        slot = self._slot_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
+        slot.node_id = str(event.get("node_id", ""))
+        slot.ticks = int(event.get("started_ticks", 0))
         if not self.step:  # the line about the first view covers them
             return None
         slot.remark = f"joined after step {self.step}"
-        step = max(self.step, int(e.get("step") or 0))  # a newcomer has not committed any step yet
+        step = max(self.step, int(event.get("step") or 0))  # a newcomer has not committed any step yet
         return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
 
-    def _on_left(self, e: Raw) -> tuple[str, Tone] | None:
-        self._left.add(str(e.get("reason", "")))
-        self.step = max(self.step, int(e.get("step", 0)))  # a run that resumes after its last step commits none
+    def _on_left(self, event: Raw) -> tuple[str, Tone] | None:
+        self._leave_reasons.add(str(event.get("reason", "")))
+        self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
         if self.finished:
             return None
-        return f"rank {e['rank']} left after step {e.get('step', self.step)}: {e.get('reason', '')}", Tone.CALM
+        return (
+            f"rank {event['rank']} left after step {event.get('step', self.step)}: {event.get('reason', '')}",
+            Tone.CALM,
+        )
 
-    def _on_death(self, e: Raw) -> tuple[str, Tone] | None:
-        self.spares.discard(e.get("pid", 0))
-        rank = e.get("rank")
-        evidence = e.get("evidence", "")
+    def _on_death(self, event: Raw) -> tuple[str, Tone] | None:
+        self.spares.discard(event.get("pid", 0))
+        rank = event.get("rank")
+        evidence = event.get("evidence", "")
         if rank is not None:
             self._slot(rank).remark = f"lost: {evidence}"
-        if e["worker_id"] in self._dead or self.finished:
+        if event["worker_id"] in self._dead or self.finished:
             return None
-        self._dead.add(e["worker_id"])
+        self._dead.add(event["worker_id"])
         return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
 
-    def _on_spare(self, e: Raw) -> tuple[str, Tone] | None:
-        if e["what"] == "ready":
-            self.spares.add(int(e["pid"]))
+    def _on_spare(self, event: Raw) -> tuple[str, Tone] | None:
+        if event["what"] == "ready":
+            self.spares.add(int(event["pid"]))
             return None
-        self.spares.discard(int(e["pid"]))
-        return f"spare activated (pid {e['pid']})", Tone.CALM
+        self.spares.discard(int(event["pid"]))
+        return f"spare activated (pid {event['pid']})", Tone.CALM
 
-    def _on_fault(self, e: Raw) -> tuple[str, Tone]:
-        more = mapping(e.get("more"))
-        rank = e.get("target_rank")
-        where = f" in {e['phase']}" if e.get("phase") else ""
-        pid = f" (pid {e['target_pid']})" if e.get("target_pid") else ""
+    def _on_fault(self, event: Raw) -> tuple[str, Tone]:
+        more = mapping(event.get("more"))
+        rank = event.get("target_rank")
+        where = f" in {event['phase']}" if event.get("phase") else ""
+        pid = f" (pid {event['target_pid']})" if event.get("target_pid") else ""
         whom = "" if rank is None else f" rank {rank}{pid}"
         if sides := more.get("sides"):
             whom = f" between hosts {' | '.join(', '.join(map(str, side)) for side in sides)}"
-        if e["what"] == "heal":
-            return f"fault ended: {more.get('what')}{whom} at step {e.get('step')}", Tone.GOOD
-        return f"fault: {e['what']}{whom} at step {e.get('step')}{where}", Tone.BAD
+        if event["what"] == "heal":
+            return f"fault ended: {more.get('what')}{whom} at step {event.get('step')}", Tone.GOOD
+        return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
 
-    def _on_slow(self, e: Raw) -> tuple[str, Tone]:
-        self._slot(e["target_rank"]).slowdown = float(e["factor"]) if e["slow"] else 1.0
-        return str(e["message"]), Tone.BAD if e["slow"] else Tone.GOOD
+    def _on_slow(self, event: Raw) -> tuple[str, Tone]:
+        self._slot(event["target_rank"]).slowdown = float(event["factor"]) if event["slow"] else 1.0
+        return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
-    def _on_scales(self, e: Raw) -> tuple[str, Tone]:
-        return f"step {e.get('step')}: {e['message']}", Tone.CALM
+    def _on_scales(self, event: Raw) -> tuple[str, Tone]:
+        return f"step {event.get('step')}: {event['message']}", Tone.CALM
 
-    def _on_checkpoint(self, e: Raw) -> tuple[str, Tone]:
-        self.checkpoint_step = max(self.checkpoint_step, int(e["step"]))
-        return f"checkpoint of step {e['step']}: {e.get('path', '')}", Tone.CALM
+    def _on_checkpoint(self, event: Raw) -> tuple[str, Tone]:
+        self.checkpoint_step = max(self.checkpoint_step, int(event["step"]))
+        return f"checkpoint of step {event['step']}: {event.get('path', '')}", Tone.CALM
 
-    def _on_error(self, e: Raw) -> tuple[str, Tone] | None:
+    def _on_error(self, event: Raw) -> tuple[str, Tone] | None:
         """Only the first worker's line when all find the same, and none of the node that ends the job for it."""
-        message = str(e.get("message", ""))
-        if e.get("rank") is None and e.get("worker_id") is None:
+        message = str(event.get("message", ""))
+        if event.get("rank") is None and event.get("worker_id") is None:
             self.error = message
-            self._ended = self._ended or bool(e.get("ended"))
+            self._ended = self._ended or bool(event.get("ended"))
         if (same := _KIND_OF_ERROR.sub("", message)) in self._errors:
             return None
         self._errors.append(same)
-        who = "" if e.get("rank") is None else f"rank {e['rank']}: "
+        who = "" if event.get("rank") is None else f"rank {event['rank']}: "
         return f"error: {who}{message}", Tone.BAD
 
-    def _on_ended(self, e: Raw) -> None:
-        self._status = int(e["status"])
+    def _on_ended(self, event: Raw) -> None:
+        self._status = int(event["status"])
 
 
-def _workers(ranks: tuple[int, ...]) -> str:
+def _count_workers(ranks: tuple[int, ...]) -> str:
     return f"{len(ranks)} worker{'s' * (len(ranks) != 1)}"
 
 
-def _with(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
+def _appended(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
     points.append(point)
     return thin(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points
 

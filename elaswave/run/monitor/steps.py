@@ -12,7 +12,9 @@ from elaswave.config import LOOP, settings_in
 from elaswave.run.event_fields import Commit
 from elaswave.run.monitor.history import History
 
-GAPS_MAX, MICRO_BATCHES_MAX = 1000, 1 << 20  # one wrong number in a file must not exhaust the memory
+# one wrong number in a file must not exhaust the memory
+GAPS_MAX = 1000
+MICRO_BATCHES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -89,7 +91,7 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
     wanted = set(counts) if expected is None else set(range(expected))
     absent = tuple(sorted(wanted - counts.keys()))
     vouched = expected is not None and any(commit.counted == expected for commit in kept)
-    silent = bool(absent) and not vouched and _somebody_silent(history, number, kept)
+    silent = bool(absent) and not vouched and _has_silent_member(history, number, kept)
     first = min(kept, key=lambda commit: (commit.rank, commit.t))
     return Step(
         step=number,
@@ -119,24 +121,26 @@ def _final_attempt(commits: Sequence[Commit], expected: int | None) -> list[Comm
     rolled back. Otherwise one attempt was finished over two views, and a rank's newest word counts.
     """
     newest_epoch = max(commit.epoch for commit in commits)
-    newest = _last_word(commit for commit in commits if commit.epoch == newest_epoch)
+    newest = _newest_by_worker(commit for commit in commits if commit.epoch == newest_epoch)
     ids = {m for commit in newest for m in commit.micro_batches}
     earlier = {m for commit in commits for m in commit.micro_batches}
     whole = len(ids) >= expected if expected is not None else ids >= earlier
-    return newest if whole else _last_word(commits)
+    return newest if whole else _newest_by_worker(commits)
 
 
-def _last_word(commits: Iterable[Commit]) -> list[Commit]:
-    return list({one.worker_id: one for one in sorted(commits, key=lambda one: (one.epoch, one.t))}.values())
+def _newest_by_worker(commits: Iterable[Commit]) -> list[Commit]:
+    return list(
+        {commit.worker_id: commit for commit in sorted(commits, key=lambda commit: (commit.epoch, commit.t))}.values()
+    )
 
 
-def _somebody_silent(history: History, number: int, kept: Sequence[Commit]) -> bool:
+def _has_silent_member(history: History, number: int, kept: Sequence[Commit]) -> bool:
     """Whether a member of the view in which a step was computed has not reported it.
 
     That is the oldest view in which a rank committed it, or the one before a recovery that found it complete.
     """
     epoch = min(commit.epoch for commit in kept)
-    if any(one.epoch == epoch and one.step >= number for one in history.recovered):
+    if any(recovered.epoch == epoch and recovered.step >= number for recovered in history.recovered):
         epoch = max((view.epoch for view in history.views if view.epoch < epoch), default=epoch)
     view = history.view_at(epoch)
     return view is not None and not view.worker_ids() <= {commit.worker_id for commit in kept}
@@ -210,13 +214,16 @@ class Comparison:
 
 
 def compare(a: History, b: History) -> Comparison:
-    steps_a, steps_b = ({step.step: step for step in ledger(one).steps} for one in (a, b))
+    steps_a = {step.step: step for step in ledger(a).steps}
+    steps_b = {step.step: step for step in ledger(b).steps}
     common = sorted(steps_a.keys() & steps_b.keys())
     last = max(steps_a, default=0), max(steps_b, default=0)
     differing = _differing_settings(a.config, b.config)
-    settings = tuple(one for one in differing if one.what not in SELDOM)
-    found = {number: told for number in common if (told := _step_differences(steps_a[number], steps_b[number]))}
-    first = min(found, default=None)
+    settings = tuple(difference for difference in differing if difference.what not in SELDOM)
+    mismatches = {
+        number: differences for number in common if (differences := _step_differences(steps_a[number], steps_b[number]))
+    }
+    first = min(mismatches, default=None)
     digests = sum(steps_a[number].digest is not None and steps_b[number].digest is not None for number in common)
     runs = (a, steps_a), (b, steps_b)
     resumed = [min(steps, default=0) for history, steps in runs if history.setting("checkpoint", "resume")]
@@ -236,11 +243,11 @@ def compare(a: History, b: History) -> Comparison:
         reason += f"; one run goes on from a checkpoint and begins at step {start}" if start else ""
     return Comparison(
         verdict=verdict,
-        equal_steps=len(common) - len(found),
+        equal_steps=len(common) - len(mismatches),
         common_steps=len(common),
         digests_compared=digests,
         first_mismatch_step=first,
-        differences=settings or (() if first is None else (*found[first], *differing)),
+        differences=settings or (() if first is None else (*mismatches[first], *differing)),
         last_steps=last,
         reason=reason,
     )
@@ -260,9 +267,9 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
 
 
 def _step_differences(a: Step, b: Step) -> tuple[Difference, ...]:
-    found = []
+    differences = []
     if _bits(a.loss) != _bits(b.loss):
-        found.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))
+        differences.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))
     if a.digest is not None and b.digest is not None and a.digest != b.digest:
-        found.append(Difference(what="digest", a=a.digest, b=b.digest))
-    return tuple(found)
+        differences.append(Difference(what="digest", a=a.digest, b=b.digest))
+    return tuple(differences)

@@ -15,7 +15,7 @@ from elaswave.run.monitor.history import History
 from elaswave.run.monitor.recoveries import Change, Healing, Recovery, changes, healings, recoveries
 from elaswave.run.monitor.state import State
 from elaswave.run.monitor.steps import Comparison, Ledger, Rate, Verdict, compare, ledger, rates
-from elaswave.run.monitor.timeline import Busy, busy_steps, parts
+from elaswave.run.monitor.timeline import Utilization, busy_steps, rank_plans
 
 SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning
 MOST_ERRORS = 3  # how many of its last errors a failed run shows
@@ -43,23 +43,23 @@ class Energy:
 
 def energy_of(history: History) -> Energy | None:
     """None if no worker has reported any. A step that was committed in two views counts once for every worker."""
-    told = {(one.worker_id, one.step): one for one in history.commits if one.energy_j is not None}
-    if not told:
+    commits = {(commit.worker_id, commit.step): commit for commit in history.commits if commit.energy_j is not None}
+    if not commits:
         return None
     return Energy(
-        joules=sum(commit.energy_j or 0.0 for commit in told.values()),
-        nominal_joules=sum(commit.energy_nominal_j or 0.0 for commit in told.values()),
-        steps=len({step for _, step in told}),
+        joules=sum(commit.energy_j or 0.0 for commit in commits.values()),
+        nominal_joules=sum(commit.energy_nominal_j or 0.0 for commit in commits.values()),
+        steps=len({step for _, step in commits}),
         simulated=any(clock.simulated for clock in history.clocks),
         refused=sum(clock.mhz != clock.asked_mhz for clock in history.clocks),
     )
 
 
-def energy_text(found: Energy) -> str:
+def energy_text(used: Energy) -> str:
     """One line, such as `1.2 kJ, 60 J a step; -3.1 % against nominal clocks`."""
-    refused = f"; {found.refused} requests were clipped or refused" if found.refused else ""
-    told = f"{energy(found.joules)}, {energy(found.joules / found.steps)} a step"
-    return f"{told}; {100 * found.change:+.1f} % against nominal clocks{refused}"
+    refused = f"; {used.refused} requests were clipped or refused" if used.refused else ""
+    total = f"{energy(used.joules)}, {energy(used.joules / used.steps)} a step"
+    return f"{total}; {100 * used.change:+.1f} % against nominal clocks{refused}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,37 +78,39 @@ def devices(history: History) -> tuple[Device, ...]:
     for commit in history.commits:
         if commit.device_busy is not None:
             percents.setdefault(commit.worker_id, []).append(commit.device_busy)
-    found = [
+    by_worker = [
         Device(
-            rank=one.rank,
-            worker_id=one.worker_id,
-            name=one.device,
-            bytes_most=one.device_bytes,
-            bytes_all=one.device_total,
-            busy=fmean(percents[one.worker_id]) / 100 if one.worker_id in percents else None,
+            rank=commit.rank,
+            worker_id=commit.worker_id,
+            name=commit.device,
+            bytes_most=commit.device_bytes,
+            bytes_all=commit.device_total,
+            busy=fmean(percents[commit.worker_id]) / 100 if commit.worker_id in percents else None,
         )
-        for one in last.values()
+        for commit in last.values()
     ]
-    return tuple(sorted(found, key=lambda one: (one.rank, one.worker_id)))
+    return tuple(sorted(by_worker, key=lambda device: (device.rank, device.worker_id)))
 
 
-def devices_text(found: tuple[Device, ...]) -> str:
+def devices_text(devices: tuple[Device, ...]) -> str:
     """One line, such as `4 ranks on cuda; one worker used at most 12.1 GiB of 80 GiB; busy for 93% of the time`."""
-    kinds = list({one.rank: one.name.partition(":")[0] for one in found}.values())  # ranks outlive their workers
-    most = max(found, key=lambda one: one.bytes_most)
-    told = ", ".join(f"{count} rank{'s' * (count > 1)} on {kind}" for kind, count in Counter(kinds).items())
-    of = f" of {size(most.bytes_all)}" if most.bytes_all else ""
-    busy = [one.busy for one in found if one.busy is not None]
+    kinds = list(
+        {device.rank: device.name.partition(":")[0] for device in devices}.values()
+    )  # ranks outlive their workers
+    fullest = max(devices, key=lambda device: device.bytes_most)
+    counts = ", ".join(f"{count} rank{'s' * (count > 1)} on {kind}" for kind, count in Counter(kinds).items())
+    of = f" of {size(fullest.bytes_all)}" if fullest.bytes_all else ""
+    busy = [device.busy for device in devices if device.busy is not None]
     share = f"; busy for {fmean(busy):.0%} of the time" if busy else ""
-    return f"{told}; one worker used at most {size(most.bytes_most)}{of}{share}"
+    return f"{counts}; one worker used at most {size(fullest.bytes_most)}{of}{share}"
 
 
 def carriers_text(history: History) -> str:
     """What carried the gradient sums, such as `nccl in 95 of 120 steps, else links`; empty: links only."""
     carried = {commit.step: commit.collectives for commit in history.commits if commit.collectives}
-    told = [f"{kind} in {count}" for kind, count in Counter(carried.values()).most_common()]
+    counts = [f"{kind} in {count}" for kind, count in Counter(carried.values()).most_common()]
     number = len({commit.step for commit in history.commits})
-    return f"{', '.join(told)} of {number} steps, else links" if told else ""
+    return f"{', '.join(counts)} of {number} steps, else links" if counts else ""
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
@@ -118,7 +120,10 @@ def figures(history: History) -> Mapping[str, Mapping[str, float]]:
         for name in COLUMNS:
             if (value := getattr(commit, name)) is not None:
                 values.setdefault(commit.worker_id, {}).setdefault(name, []).append(value)
-    return {who: {name: COLUMNS[name].summary(told) for name, told in own.items()} for who, own in values.items()}
+    return {
+        worker_id: {name: COLUMNS[name].summary(series) for name, series in by_field.items()}
+        for worker_id, by_field in values.items()
+    }
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,7 +139,7 @@ class Report:
     energy: Energy | None
     devices: tuple[Device, ...]
     figures: Mapping[str, Mapping[str, float]]  # of each worker, by its id and a field of its commits
-    busy: Busy
+    busy: Utilization
     over: bool = True  # none of the run's processes is left
 
     @property
@@ -153,33 +158,33 @@ class Report:
     @property
     def mttrs_s(self) -> tuple[float, ...]:
         """Of every recovery that led to a commit, including those that another fault interrupted."""
-        return tuple(one.mttr_s for one in self.recoveries if one.mttr_s is not None)
+        return tuple(recovery.mttr_s for recovery in self.recoveries if recovery.mttr_s is not None)
 
     @property
     def failures(self) -> tuple[str, ...]:
-        found = []
+        failures = []
         accounts = self.ledger
         if self.state.is_bad:
-            found.append(told := self.history.run.told(self.state))
-            errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in told]
-            found.extend(list(dict.fromkeys(reversed(errors)))[:MOST_ERRORS])
+            state_text = self.history.run.describe(self.state)
+            failures.append(state_text)
+            errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in state_text]
+            failures.extend(list(dict.fromkeys(reversed(errors)))[:MOST_ERRORS])
         if accounts.samples_lost:
-            found.append(f"{accounts.samples_lost} {accounts.unit} were never trained")
+            failures.append(f"{accounts.samples_lost} {accounts.unit} were never trained")
         if accounts.duplicate_samples:
-            found.append(f"{accounts.duplicate_samples} {accounts.unit} were trained twice")
+            failures.append(f"{accounts.duplicate_samples} {accounts.unit} were trained twice")
         if accounts.disagreements:
-            found.append(f"ranks disagree about step {accounts.disagreements[0]}")
+            failures.append(f"ranks disagree about step {accounts.disagreements[0]}")
         if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
-            found.append(f"not equal to the reference: {self.comparison.reason}")
-        found.extend(
-            f"the job did not recover from the loss of rank {', '.join(map(str, r.lost_ranks))} in view {r.epoch}"
-            for r in self.recoveries
-            if r.mttr_s is None
-        )
-        return tuple(found)
+            failures.append(f"not equal to the reference: {self.comparison.reason}")
+        for recovery in self.recoveries:
+            if recovery.mttr_s is None:
+                ranks = ", ".join(map(str, recovery.lost_ranks))
+                failures.append(f"the job did not recover from the loss of rank {ranks} in view {recovery.epoch}")
+        return tuple(failures)
 
 
-def report_build(history: History, reference: History | None = None, *, over: bool = True) -> Report:
+def build_report(history: History, reference: History | None = None, *, over: bool = True) -> Report:
     """Compute all results of a run; `over`: none of its processes is left. The reference must be bitwise equal."""
     accounts = ledger(history)
     return Report(
@@ -203,29 +208,29 @@ def as_json(report: Report) -> dict[str, Any]:
     """Content of `report.json`; numbers that JSON does not have become null."""
     history = report.history
     mttrs_s = report.mttrs_s
-    shares = [one.recomputed_share for one in report.recoveries]
+    shares = [recovery.recomputed_share for recovery in report.recoveries]
 
-    def told(values: Any, *names: str) -> dict[str, Any]:
+    def fields_of(values: Any, *names: str) -> dict[str, Any]:
         """Fields of a dataclass, all or these, with wall times as seconds from the start of the run."""
-        found = {}
+        converted = {}
         for name, value in ({name: getattr(values, name) for name in names} or asdict(values)).items():
             if name == "t" or name.endswith("_t"):
                 name = "t_s" if name == "t" else f"{name[:-2]}_s"
                 value = None if value is None else value - history.started_t
-            found[name] = value
-        return found
+            converted[name] = value
+        return converted
 
-    def recovery(one: Recovery) -> dict[str, Any]:
-        rate_before, rate_after = steps.rate_around(report.rates, one.epoch)
-        busy_before, busy_after = report.busy.around(one)
+    def recovery_fields(recovery: Recovery) -> dict[str, Any]:
+        rate_before, rate_after = steps.rate_around(report.rates, recovery.epoch)
+        busy_before, busy_after = report.busy.around(recovery)
         return {
-            **told(one),
-            "phases_s": {str(phase): one.phases_s.get(str(phase), 0.0) for phase in Phase},
+            **fields_of(recovery),
+            "phases_s": {str(phase): recovery.phases_s.get(str(phase), 0.0) for phase in Phase},
             "tokens_per_s_before": rate_before,
             "tokens_per_s_after": rate_after,
             "busy_before": busy_before,
             "busy_after": busy_after,
-            "parts": [asdict(part) for part in parts(history, one)],
+            "parts": [asdict(part) for part in rank_plans(history, recovery)],
         }
 
     values = {
@@ -251,14 +256,16 @@ def as_json(report: Report) -> dict[str, Any]:
             "n": len(shares),
         },
         "energy": _energy(report.energy),
-        "devices": [asdict(one) for one in report.devices],
-        "recoveries": [recovery(one) for one in report.recoveries],
-        "changes": [told(one) for one in report.changes],
-        "healings": [told(one) for one in report.healings],
-        "members": [told(one) | {"figures": report.figures.get(one.worker_id, {})} for one in history.members],
-        "views": [told(one, "t", "epoch", "members", "reason", "paused") for one in history.views],
-        "faults": [told(one) for one in history.faults],
-        "notes": [told(one) for one in history.notes],
+        "devices": [asdict(device) for device in report.devices],
+        "recoveries": [recovery_fields(recovery) for recovery in report.recoveries],
+        "changes": [fields_of(change) for change in report.changes],
+        "healings": [fields_of(healing) for healing in report.healings],
+        "members": [
+            fields_of(member) | {"figures": report.figures.get(member.worker_id, {})} for member in history.members
+        ],
+        "views": [fields_of(view, "t", "epoch", "members", "reason", "paused") for view in history.views],
+        "faults": [fields_of(fault) for fault in history.faults],
+        "notes": [fields_of(note) for note in history.notes],
         "skipped_events": history.skipped,
     }
     return for_json(values)
@@ -287,18 +294,18 @@ def _steps(report: Report) -> dict[str, Any]:
 
 def _digest(report: Report) -> dict[str, Any]:
     final = report.ledger.steps[-1].digest if report.ledger.steps else None
-    if (found := report.comparison) is None:
+    if (comparison := report.comparison) is None:
         return {"final": final, "reference": None, "first_mismatch_step": None}
     return {
         "final": final,
-        "reference": str(found.verdict),
-        "first_mismatch_step": found.first_mismatch_step,
-        "equal_steps": found.equal_steps,
-        "reason": found.reason,
+        "reference": str(comparison.verdict),
+        "first_mismatch_step": comparison.first_mismatch_step,
+        "equal_steps": comparison.equal_steps,
+        "reason": comparison.reason,
     }
 
 
-def _energy(found: Energy | None) -> dict[str, Any] | None:
-    if found is None:
+def _energy(used: Energy | None) -> dict[str, Any] | None:
+    if used is None:
         return None
-    return {**asdict(found), "change": found.change, "joules_per_step": found.joules / found.steps, "modelled": True}
+    return {**asdict(used), "change": used.change, "joules_per_step": used.joules / used.steps, "modelled": True}

@@ -51,7 +51,7 @@ class Window:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
+class RankPlan:
     rank: int
     stage: int | None
     layers: tuple[tuple[int, int], ...]
@@ -61,18 +61,20 @@ class Part:
     lost: bool  # its worker is dead, and the plan does not contain it
 
 
-def windows(history: History, one: Recovery) -> tuple[Window, ...]:
+def windows(history: History, recovery: Recovery) -> tuple[Window, ...]:
     """The steps around a recovery that are recorded in detail, in order."""
     ends: dict[int, float] = {}
     for commit in history.commits:
         ends[commit.step] = max(ends.get(commit.step, commit.t), commit.t)
-    later = [commit.step for commit in history.commits if commit.epoch == one.epoch and commit.step > one.step + 1]
-    steps = {"healthy": one.step, "hit": one.step + 1, "after": min(later, default=0)}
-    found = (_window(history, one, name, step, ends[step]) for name, step in steps.items() if step in ends)
-    return tuple(window for window in found if window is not None)
+    later = [
+        commit.step for commit in history.commits if commit.epoch == recovery.epoch and commit.step > recovery.step + 1
+    ]
+    steps = {"healthy": recovery.step, "hit": recovery.step + 1, "after": min(later, default=0)}
+    candidates = (_window(history, recovery, name, step, ends[step]) for name, step in steps.items() if step in ends)
+    return tuple(window for window in candidates if window is not None)
 
 
-def _window(history: History, one: Recovery, name: str, step: int, end_t: float) -> Window | None:
+def _window(history: History, recovery: Recovery, name: str, step: int, end_t: float) -> Window | None:
     start_t = min((s.t0 for s in history.spans if s.step == step and s.micro_batch is not None), default=None)
     if start_t is None:
         return None
@@ -87,8 +89,8 @@ def _window(history: History, one: Recovery, name: str, step: int, end_t: float)
             stop_s=min(span.t1, end_t) - start_t,
         )
         rows.setdefault((span.rank, span.worker_id), []).append(block)
-    hit = one.lost_workers if name == "hit" and one.fault_t is not None else ()
-    lost_s = max(0.0, (one.fault_t or 0.0) - start_t)
+    hit = recovery.lost_workers if name == "hit" and recovery.fault_t is not None else ()
+    lost_s = max(0.0, (recovery.fault_t or 0.0) - start_t)
     lanes = tuple(
         Lane(rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in hit else None)
         for (rank, worker_id), blocks in sorted(rows.items())
@@ -108,21 +110,21 @@ def _kind(span: Span) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Busy:
+class Utilization:
     # in order: the share of time in which workers computed, and the only view, or else None
     steps: tuple[tuple[int, float, int | None], ...]
 
-    def around(self, one: Recovery) -> tuple[float | None, float | None]:
+    def around(self, recovery: Recovery) -> tuple[float | None, float | None]:
         numbers = [step for step, *_ in self.steps]
-        first = bisect_right(numbers, one.step)
-        second = bisect_right(numbers, one.step + 1)
-        earliest = one.step - UTILISATION_STEPS
+        first = bisect_right(numbers, recovery.step)
+        second = bisect_right(numbers, recovery.step + 1)
+        earliest = recovery.step - UTILISATION_STEPS
         before = [busy for step, busy, _ in self.steps[:first][-UTILISATION_STEPS:] if step > earliest]
-        after = [busy for _, busy, epoch in self.steps[second:][:UTILISATION_STEPS] if epoch == one.epoch]
+        after = [busy for _, busy, epoch in self.steps[second:][:UTILISATION_STEPS] if epoch == recovery.epoch]
         return (median(before) if before else None, median(after) if after else None)
 
 
-def busy_steps(history: History) -> Busy:
+def busy_steps(history: History) -> Utilization:
     computed_s: dict[tuple[int, str], float] = {}
     for span in history.spans:
         if span.name in _COMPUTES and span.step is not None:
@@ -136,7 +138,7 @@ def busy_steps(history: History) -> Busy:
         if (seconds := computed_s.get((commit.step, commit.worker_id))) is not None:
             busy_s[commit.step] = busy_s.get(commit.step, 0.0) + seconds
             lasted_s[commit.step] = lasted_s.get(commit.step, 0.0) + (commit.step_s or 0.0)
-    return Busy(
+    return Utilization(
         steps=tuple(
             (step, busy_s[step] / lasted_s[step], next(iter(epochs[step])) if len(epochs[step]) == 1 else None)
             for step in sorted(busy_s)
@@ -145,32 +147,40 @@ def busy_steps(history: History) -> Busy:
     )
 
 
-def parts(history: History, one: Recovery) -> tuple[Part, ...]:
+def rank_plans(history: History, recovery: Recovery) -> tuple[RankPlan, ...]:
     """The plan of a recovery by rank, from the events of its members; () if they lack it."""
-    told = _last(r for r in history.recovered if r.epoch == one.epoch)
-    if not any(r.micro_batches is not None for r in told.values()):
+    reports = _newest_by_worker(report for report in history.recovered if report.epoch == recovery.epoch)
+    if not any(report.micro_batches is not None for report in reports.values()):
         return ()
-    before = _last(r for r in history.recovered if r.epoch < one.epoch)
-    clocks: dict[str, Clock] = {clock.worker_id: clock for clock in history.clocks if clock.epoch == one.epoch}
+    before = _newest_by_worker(report for report in history.recovered if report.epoch < recovery.epoch)
+    clocks: dict[str, Clock] = {clock.worker_id: clock for clock in history.clocks if clock.epoch == recovery.epoch}
     members = [
-        Part(
-            rank=r.rank,
-            stage=r.stage,
-            layers=tuple(r.layers),
+        RankPlan(
+            rank=report.rank,
+            stage=report.stage,
+            layers=tuple(report.layers),
             before=tuple(before[worker_id].layers) if worker_id in before else (),
-            micro_batches=r.micro_batches or 0,
+            micro_batches=report.micro_batches or 0,
             mhz=clocks[worker_id].mhz if worker_id in clocks else None,
             lost=False,
         )
-        for worker_id, r in told.items()
+        for worker_id, report in reports.items()
     ]
     lost = [
-        Part(rank=r.rank, stage=r.stage, layers=(), before=tuple(r.layers), micro_batches=0, mhz=None, lost=True)
-        for worker_id, r in before.items()
-        if worker_id in one.lost_workers
+        RankPlan(
+            rank=report.rank,
+            stage=report.stage,
+            layers=(),
+            before=tuple(report.layers),
+            micro_batches=0,
+            mhz=None,
+            lost=True,
+        )
+        for worker_id, report in before.items()
+        if worker_id in recovery.lost_workers
     ]
     return tuple(sorted([*members, *lost], key=lambda part: (part.rank, not part.lost)))
 
 
-def _last(rows: Iterable[Recovered]) -> dict[str, Recovered]:
+def _newest_by_worker(rows: Iterable[Recovered]) -> dict[str, Recovered]:
     return {row.worker_id: row for row in sorted(rows, key=lambda row: row.t)}

@@ -17,7 +17,7 @@ from elaswave.errors import ConfigError
 from elaswave.faults.checker import wrong_with
 from elaswave.faults.injector import Injector
 from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.scenario import Fault, Scenario, What, claim, let_go, load
+from elaswave.faults.scenario import Fault, Scenario, What, claim, load, release
 from elaswave.run.events import Kind, Recorder
 
 
@@ -131,7 +131,7 @@ def test_who_is_held_goes_on_when_let_go(tmp_path: Path) -> None:
     while not memory.events:
         assert not deadline.passed()
     assert held.is_alive()
-    let_go(tmp_path, 0)
+    release(tmp_path, 0)
     held.join(20.0)
     assert not held.is_alive()
 

@@ -17,10 +17,21 @@ from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
 from elaswave.faults.kinds import Slow
-from elaswave.faults.nemesis import Nemesis, choose
-from elaswave.faults.scenario import Fault, Orders, Scenario, Victim, What, fit, give, limits_of, load, settle
+from elaswave.faults.nemesis import Nemesis, choose_victims
+from elaswave.faults.scenario import (
+    Fault,
+    Orders,
+    Scenario,
+    Victim,
+    What,
+    agree_on_victims,
+    check_limits,
+    limits_of,
+    load,
+    send_order,
+)
 from elaswave.run.events import Kind, Recorder
-from elaswave.run.monitor.state import Slot
+from elaswave.run.monitor.state import RankState
 
 READY = sorted((Path(__file__).parents[3] / "configs" / "faults").glob("*.toml"))
 LARGE = Limits(workers=6, agents=3, hosts=3, stages=2, micro_batches=8, steps=200, copies=2, free_bytes=1 << 20)
@@ -31,13 +42,13 @@ def test_nobody_flips_bits_that_nobody_would_miss():
     config = Config(model=Model(name=ENGINE))
     limits = limits_of(config, Path(), workers=2, agents=1, hosts=0)
     with pytest.raises(ConfigError, match="nobody would notice"):
-        fit("s.toml", (Fault(what=What.FLIP, ranks=(1,), phase="vote"),), limits)
+        check_limits("s.toml", (Fault(what=What.FLIP, ranks=(1,), phase="vote"),), limits)
 
 
 @pytest.mark.parametrize("path", READY, ids=lambda path: path.name)
 def test_ready_scenarios_say_what_they_do_and_fit_a_job(path: Path) -> None:
     assert path.read_text().startswith(f"# {path.name} - ")
-    fit(str(path), load(path).fault, LARGE)
+    check_limits(str(path), load(path).fault, LARGE)
 
 
 @pytest.mark.parametrize(
@@ -84,12 +95,12 @@ def test_what_no_job_can_have(tmp_path: Path, text: str, match: str) -> None:
 )
 def test_what_this_job_cannot_have(fault: Fault, match: str) -> None:
     with pytest.raises(ConfigError, match=match):
-        fit("s.toml", (fault,), SMALL)
+        check_limits("s.toml", (fault,), SMALL)
 
 
 def test_copies_need_somebody_to_hold_them() -> None:
     with pytest.raises(ConfigError, match="nobody holds copies"):
-        fit("s.toml", (Fault(holder=0),), Limits(**{**_values(SMALL), "copies": 0}))
+        check_limits("s.toml", (Fault(holder=0),), Limits(**{**_values(SMALL), "copies": 0}))
 
 
 def _values(limits: Limits) -> dict[str, Any]:
@@ -99,7 +110,7 @@ def _values(limits: Limits) -> dict[str, Any]:
 # -- who ----------------------------------------------------------------------------------------------------------
 
 ROLES = [
-    Slot(rank=rank, node_id="ab"[rank // 2], stage=rank % 2, keeps=frozenset({(rank + 1) % 4, (rank + 2) % 4}))
+    RankState(rank=rank, node_id="ab"[rank // 2], stage=rank % 2, keeps=frozenset({(rank + 1) % 4, (rank + 2) % 4}))
     for rank in range(4)
 ]
 
@@ -116,20 +127,20 @@ ROLES = [
     ],
 )
 def test_victims_are_chosen_by_what_they_do(fault: Fault, ranks: tuple[int, ...]) -> None:
-    assert choose(fault, ROLES, "0") == ranks
+    assert choose_victims(fault, ROLES, "0") == ranks
 
 
 def test_chance_is_a_function_of_the_seed() -> None:
-    drawn = [choose(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
-    assert drawn == [choose(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
+    drawn = [choose_victims(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
+    assert drawn == [choose_victims(Fault(random=1, seed=seed), ROLES, "0") for seed in range(40)]
     assert set(drawn) == {(0,), (1,), (2,), (3,)}
-    assert {choose(Fault(random=1, stage=1, seed=seed), ROLES, "0") for seed in range(40)} == {(1,), (3,)}
+    assert {choose_victims(Fault(random=1, stage=1, seed=seed), ROLES, "0") for seed in range(40)} == {(1,), (3,)}
 
 
 def test_the_first_names_the_victims(tmp_path: Path) -> None:
-    assert settle(tmp_path, "0", [2]) == (2,)
-    assert settle(tmp_path, "0", [3]) == (2,)
-    assert settle(tmp_path, "1", [3]) == (3,)
+    assert agree_on_victims(tmp_path, "0", [2]) == (2,)
+    assert agree_on_victims(tmp_path, "0", [3]) == (2,)
+    assert agree_on_victims(tmp_path, "1", [3]) == (3,)
 
 
 # -- from outside -------------------------------------------------------------------------------------------------
@@ -273,7 +284,7 @@ def test_workers_of_a_live_job_take_up_orders(tmp_path: Path) -> None:
     clock = Memory()
     orders = Orders(tmp_path, clock)
     assert orders.new() == []
-    give(tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,)))))
+    send_order(tmp_path, "late", Scenario(fault=(Fault(what=What.ERROR, ranks=(1,), phase="vote"), Fault(ranks=(2,)))))
     assert orders.new() == [], "looks only now and then"
     clock.now += 1.0
     assert [(name, fault.ranks) for name, fault in orders.new()] == [("late.0", (1,)), ("late.1", (2,))]

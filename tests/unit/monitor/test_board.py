@@ -18,7 +18,7 @@ KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=1, step=15)]
 
 def run_of(run: MadeUpRun, until: float = float("inf")) -> LiveRun:
     seen = LiveRun()
-    seen.take(event for event in sorted(run.events, key=lambda event: event["t"]) if event["t"] < until)
+    seen.observe_all(event for event in sorted(run.events, key=lambda event: event["t"]) if event["t"] < until)
     return seen
 
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 from support.events import CONFIG, MadeUpRun
 
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, report_build
+from elaswave.run.monitor.summary import as_json, build_report
 
 ROOT = Path(__file__).parents[3]
 SHOW = """
@@ -18,10 +18,10 @@ import json, sys, types
 source, events = json.load(sys.stdin)
 module = sys.modules["elaswave.run.event_fields"] = types.ModuleType("elaswave.run.event_fields")
 exec(source, vars(module))
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import report_build
-print(page(report_build(history_build(events))))
+from elaswave.run.monitor.summary import build_report
+print(page(build_report(build_history(events))))
 """
 
 
@@ -29,7 +29,7 @@ def test_workers_have_figures() -> None:
     run = MadeUpRun(steps=3)
     for number, event in enumerate(event for event in run.events if event["kind"] == "step_committed"):
         event["device_busy"] = 50 + number // 4
-    report = report_build(history_build(run.events, CONFIG))
+    report = build_report(build_history(run.events, CONFIG))
     first, *_ = as_json(report)["members"]
     assert first["figures"] == {"step_s": 0.1, "device_busy": 51.0}
     text = page(report)

@@ -6,7 +6,7 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun
 
 from elaswave.config import from_mapping
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.steps import Verdict, compare
 
 
@@ -15,7 +15,7 @@ def history(config=CONFIG, change=None, **kwargs):
     for event in events:
         if change:
             change(event)
-    return history_build(events, config)
+    return build_history(events, config)
 
 
 def test_a_wounded_run_equals_the_healthy_one():
@@ -92,13 +92,13 @@ def test_a_run_that_ended_early_is_not_equal():
 
 
 def test_runs_without_a_common_step():
-    assert compare(history(), history_build([])).verdict is Verdict.INCOMPARABLE
+    assert compare(history(), build_history([])).verdict is Verdict.INCOMPARABLE
 
 
 @pytest.mark.parametrize(("resume", "verdict"), [("somewhere", Verdict.EQUAL), ("", Verdict.DIFFERENT)])
 def test_a_run_that_goes_on_from_a_checkpoint_is_compared_from_there(resume: str, verdict: Verdict):
     config = {**CONFIG, "checkpoint": {"resume": resume}}
     events = [e for e in MadeUpRun().events if e["kind"] != "step_committed" or e["step"] > 12]
-    found = compare(history(), history_build(events, config))
+    found = compare(history(), build_history(events, config))
     assert (found.verdict, found.equal_steps) == (verdict, 8)
     assert ("begins at step 13" in found.reason) == bool(resume)

@@ -11,7 +11,7 @@ from support.events import Kill, MadeUpRun, write_run
 
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.console import Console, PlainProgress
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.state import RunState, Tone
 from elaswave.run.run_folder import read_config, write_config
 
@@ -68,7 +68,7 @@ def test_a_slow_worker_is_told_in_words_and_is_good_news_when_it_is_not_any_more
     told = [progress.observe(event | {"slow": slow}) for slow in (True, False)]
     assert [line.tone for line in told if line] == [Tone.BAD, Tone.GOOD]
     assert all("rank 3 computes 2.1x slower" in str(line) for line in told)
-    history = history_build([event | {"slow": True, "factor": 2.1, "step": 4, "epoch": 1}])
+    history = build_history([event | {"slow": True, "factor": 2.1, "step": 4, "epoch": 1}])
     assert [(note.kind, note.rank, note.text) for note in history.notes] == [("slow", 3, event["message"])]
 
 

@@ -2,7 +2,7 @@
 
 from elaswave.run.event_fields import Commit, Recovered, Span
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
-from elaswave.run.monitor.sinks import Detail
+from elaswave.run.monitor.sinks import DetailFilter
 
 
 class Kept:
@@ -38,7 +38,7 @@ def train(recorder, steps):
 
 def test_the_first_steps_then_one_in_a_hundred_and_the_last():
     kept = Kept()
-    recorder = Recorder((Detail(kept, 5),))
+    recorder = Recorder((DetailFilter(kept, 5),))
     train(recorder, range(1, 251))
     recorder.close()
     assert kept.detailed() == [1, 2, 3, 4, 5, 100, 200, 250]
@@ -48,7 +48,7 @@ def test_the_first_steps_then_one_in_a_hundred_and_the_last():
 
 def test_around_a_loss_the_last_healthy_step_the_interrupted_one_and_those_after_it():
     kept = Kept()
-    recorder = Recorder((Detail(kept, 0),))
+    recorder = Recorder((DetailFilter(kept, 0),))
     recorder.emit(Commit, step=0)
     train(recorder, range(1, 41))
     recorder.emit(Span, name=StepPart.FORWARD, step=41)
@@ -61,7 +61,7 @@ def test_around_a_loss_the_last_healthy_step_the_interrupted_one_and_those_after
 
 def test_in_a_long_step_the_worker_is_heard_of_now_and_then():
     kept, clock = Kept(), Hands()
-    recorder = Recorder((Detail(kept, 0),), clock=clock)
+    recorder = Recorder((DetailFilter(kept, 0),), clock=clock)
     recorder.emit(Commit, step=6)
     for _ in range(12):
         clock.now += 1.0

@@ -6,11 +6,11 @@ from rich.console import Console
 from support.events import CONFIG, START_T, MadeUpRun
 
 from elaswave.run.monitor.console import screen
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.live_page import metrics_text
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.recoveries import LiveRun
-from elaswave.run.monitor.summary import as_json, carriers_text, devices_text, report_build
+from elaswave.run.monitor.summary import as_json, build_report, carriers_text, devices_text
 
 
 def told() -> MadeUpRun:
@@ -25,18 +25,18 @@ def told() -> MadeUpRun:
 
 
 def test_the_report_names_them():
-    report = report_build(history_build(told().events, CONFIG))
+    report = build_report(build_history(told().events, CONFIG))
     expected = "2 ranks on cuda; one worker used at most 2.0 GiB of 80.0 GiB; busy for 92% of the time"
     assert devices_text(report.devices) == expected
     assert [(one["rank"], one["name"]) for one in as_json(report)["devices"]] == [(0, "cuda:0"), (1, "cuda:1")]
     assert "2 ranks on cuda" in page(report)
     assert carriers_text(report.history) == "nccl in 2 of 3 steps, else links"
-    assert report_build(history_build(MadeUpRun().events, CONFIG)).devices == ()
+    assert build_report(build_history(MadeUpRun().events, CONFIG)).devices == ()
 
 
 def test_the_display_and_metrics_show_their_memory():
     run = LiveRun()
-    run.take(told().events)
+    run.observe_all(told().events)
     shown = Console(file=io.StringIO(), width=200)
     shown.print(screen(run, "run", START_T, 40))
     assert "cuda:1 2.0 GiB 94%" in shown.file.getvalue()

@@ -3,9 +3,9 @@
 import pytest
 from support.events import CONFIG, MadeUpRun
 
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, energy_of, energy_text, report_build
+from elaswave.run.monitor.summary import as_json, build_report, energy_of, energy_text
 
 
 def told(simulated: bool, asked_mhz: int = 900):
@@ -20,7 +20,7 @@ def told(simulated: bool, asked_mhz: int = 900):
 def test_energy_is_summed_and_labelled():
     run = told(simulated=True)
     run.events.append(run.events[-2] | {"epoch": 2})  # the same step in another view
-    report = report_build(history_build(run.events, CONFIG))
+    report = build_report(build_history(run.events, CONFIG))
     found = energy_of(report.history)
     assert found is not None
     assert (found.steps, found.joules, found.nominal_joules, found.refused) == (3, 480.0, 600.0, 0)
@@ -31,14 +31,14 @@ def test_energy_is_summed_and_labelled():
 
 
 def test_real_clocks_and_refusals_are_told():
-    found = energy_of(history_build(told(simulated=False, asked_mhz=850).events, CONFIG))
+    found = energy_of(build_history(told(simulated=False, asked_mhz=850).events, CONFIG))
     assert found is not None
     assert found.label == "energy, modelled"
     assert energy_text(found).endswith("1 requests were clipped or refused")
 
 
 def test_nobody_told():
-    report = report_build(history_build(MadeUpRun().events, CONFIG))
+    report = build_report(build_history(MadeUpRun().events, CONFIG))
     assert report.energy is None
     assert as_json(report)["energy"] is None
     assert "Energy" not in page(report)

@@ -7,19 +7,19 @@ from hypothesis import strategies as st
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import history_build, trace
+from elaswave.run.monitor.history import build_history, trace
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import as_json, report_build
+from elaswave.run.monitor.summary import as_json, build_report
 
 
 def test_no_events_are_an_empty_history():
-    history = history_build([])
+    history = build_history([])
     assert history.members == ()
     assert history.commits == ()
 
 
 def test_lifetimes_of_workers():
-    history = history_build(MadeUpRun(kills=[Kill(rank=2, step=8, replaced_at=12)]).events, CONFIG)
+    history = build_history(MadeUpRun(kills=[Kill(rank=2, step=8, replaced_at=12)]).events, CONFIG)
     first, second = (member for member in history.members if member.rank == 2)
     assert (first.lost, first.joined_step, first.left_step, first.reason) == (True, 0, 7, "robust mutex")
     assert (second.lost, second.joined_step, second.left_t) == (False, 11, None)
@@ -30,20 +30,20 @@ def test_a_death_after_the_last_step_is_no_loss():
     run = MadeUpRun(steps=20)
     run.emit("death", t=run.now + 1, evidence="exit 0")
     run.events[-1] |= {"worker_id": worker_id(1), "rank": 1}
-    assert not any(member.lost for member in history_build(run.events).members)
+    assert not any(member.lost for member in build_history(run.events).members)
 
 
 def test_a_worker_that_views_no_longer_name_was_lost_unless_it_left():
     run = MadeUpRun(kills=[Kill(rank=2, step=8, death_event=False)])
-    (lost,) = (member for member in history_build(run.events).members if member.lost)
+    (lost,) = (member for member in build_history(run.events).members if member.lost)
     assert (lost.rank, lost.reason) == (2, "lost rank 2")
     left = {"t": run.events[0]["t"] + 0.5, "kind": "left", "rank": 2, "worker_id": worker_id(2), "reason": "asked"}
-    (gone,) = (member for member in history_build([*run.events, left]).members if member.left_t is not None)
+    (gone,) = (member for member in build_history([*run.events, left]).members if member.left_t is not None)
     assert (gone.lost, gone.reason) == (False, "asked")
 
 
 def test_a_view_is_taken_where_it_was_first_seen():
-    history = history_build(MadeUpRun(kills=[Kill(rank=0, step=3)]).events)
+    history = build_history(MadeUpRun(kills=[Kill(rank=0, step=3)]).events)
     assert [view.epoch for view in history.views] == [1, 2]
     assert [len(view.members) for view in history.views] == [4, 3]
 
@@ -56,7 +56,7 @@ def test_broken_events_are_counted_and_left_out():
         {"t": 1e9, "kind": "view", "epoch": 3, "members": [[1]]},
         {"t": True, "kind": "view"},
     ]
-    history = history_build(run.events)
+    history = build_history(run.events)
     assert history.skipped == 2
     assert len(history.views) == 1
 
@@ -88,7 +88,7 @@ fields += ["name", "t0", "t1", "target_rank", "plan", "reason", "cause", "config
     )
 )
 def test_a_report_can_be_made_of_anything(events):
-    report = report_build(history_build(events))
+    report = build_report(build_history(events))
     as_json(report)
     trace(report.history)
     assert page(report).startswith("<!doctype html>")
@@ -102,7 +102,7 @@ WOUNDED = MadeUpRun(workers=3, steps=6, kills=[Kill(rank=1, step=2, replaced_at=
 def test_a_report_can_be_made_of_what_is_left_of_a_run(seed, kept, config):
     draw = random.Random(seed).random
     events = [event for event in WOUNDED.events if draw() < kept]
-    report = report_build(history_build(events, CONFIG if config else None), history_build(WOUNDED.events, CONFIG))
+    report = build_report(build_history(events, CONFIG if config else None), build_history(WOUNDED.events, CONFIG))
     as_json(report)
     assert page(report).startswith("<!doctype html>")
     for one in report.recoveries:

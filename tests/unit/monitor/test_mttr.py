@@ -3,17 +3,17 @@
 import pytest
 from support.events import DETECT_GAP_S, PHASES_S, STEP_S, Kill, MadeUpRun
 
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import changes, recoveries
 
 
 def only(run, **kwargs):
-    (one,) = recoveries(history_build(run.events, **kwargs))
+    (one,) = recoveries(build_history(run.events, **kwargs))
     return one
 
 
 def test_a_healthy_run_has_no_recovery():
-    history = history_build(MadeUpRun().events)
+    history = build_history(MadeUpRun().events)
     assert recoveries(history) == ()
     assert changes(history) == ()
 
@@ -72,14 +72,14 @@ def test_without_spans_the_phases_that_were_told_are_used():
 
 def test_a_fault_of_another_worker_or_an_earlier_holder_is_not_taken():
     run = MadeUpRun(kills=[Kill(rank=2, step=5, replaced_at=7), Kill(rank=2, step=12, fault_event=False)])
-    first, second = recoveries(history_build(run.events))
+    first, second = recoveries(build_history(run.events))
     assert (first.fault_time_source, second.fault_time_source) == ("fault", "death")
     assert second.fault_t > first.committed_t
 
 
 def test_a_join_is_a_change_and_no_recovery():
     run = MadeUpRun(kills=[Kill(rank=1, step=5, replaced_at=9)])
-    history = history_build(run.events)
+    history = build_history(run.events)
     (change,) = changes(history)
     assert len(recoveries(history)) == 1
     assert (change.epoch, change.members, change.cause) == (3, 4, "rank 1 joined")
@@ -97,7 +97,7 @@ def test_a_recovery_that_never_led_to_a_commit_has_no_mttr():
 
 def test_a_survivor_that_dies_in_the_recovery_is_not_waited_for():
     run = MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=3, step=8)])
-    first, second = recoveries(history_build(run.events))
+    first, second = recoveries(build_history(run.events))
     assert (first.epoch, first.superseded_by) == (2, 3)
     assert (second.lost_ranks, second.superseded_by) == ((3,), None)
     assert first.committed_t == second.committed_t

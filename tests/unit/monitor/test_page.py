@@ -10,18 +10,18 @@ from support.pages import texts_of
 
 from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
-from elaswave.run.monitor.history import Fault, config_toml, faults_toml, history_build, trace
+from elaswave.run.monitor.history import Fault, build_history, config_toml, faults_toml, trace
 from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.state import thin
-from elaswave.run.monitor.summary import as_json, report_build
+from elaswave.run.monitor.summary import as_json, build_report
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]
 
 
 @pytest.fixture(scope="module")
 def wounded():
-    return report_build(history_build(MadeUpRun(kills=KILLS).events, CONFIG), history_build(MadeUpRun().events, CONFIG))
+    return build_report(build_history(MadeUpRun(kills=KILLS).events, CONFIG), build_history(MadeUpRun().events, CONFIG))
 
 
 def test_the_page_is_whole_and_needs_nothing_else(wounded):
@@ -42,7 +42,7 @@ def test_whatever_the_run_says_is_escaped():
     run.emit("error", 0, message=bad)
     run.emit("left", 0, reason=bad)
     run.events[0] |= {"name": bad, "command": bad}
-    text = page(report_build(history_build(run.events, {**CONFIG, "data": {"path": bad}})))
+    text = page(build_report(build_history(run.events, {**CONFIG, "data": {"path": bad}})))
     assert "<script" not in text
     assert "&lt;script&gt;" in text
 
@@ -50,7 +50,7 @@ def test_whatever_the_run_says_is_escaped():
 def test_broken_promises_are_in_the_headline():
     run = MadeUpRun(kills=[Kill(rank=2, step=8)])
     run.events = [e for e in run.events if not (e["kind"] == "step_committed" and e["step"] in (4, 20))]
-    report = report_build(history_build(run.events, CONFIG))
+    report = build_report(build_history(run.events, CONFIG))
     assert len(report.failures) == 2
     text = page(report)
     assert "The run was lost." in text
@@ -58,14 +58,14 @@ def test_broken_promises_are_in_the_headline():
 
 
 def test_a_run_that_did_nothing_has_a_page():
-    assert "no step was committed" in page(report_build(history_build([])))
+    assert "no step was committed" in page(build_report(build_history([])))
 
 
 def test_a_run_of_many_steps_and_ranks_stays_small():
     run = MadeUpRun(
         workers=40, steps=500, micro_batches=40, spans=False, kills=[Kill(rank=9, step=i * 9) for i in (1,)]
     )
-    assert len(page(report_build(history_build(run.events)))) < 300_000
+    assert len(page(build_report(build_history(run.events)))) < 300_000
 
 
 def test_report_json_has_the_keys_that_others_rely_on(wounded):
@@ -90,7 +90,7 @@ def test_numbers_that_json_does_not_have_become_null():
     for event in run.events:
         if "loss" in event:
             event["loss"] = float("nan")
-    report = report_build(history_build(run.events))
+    report = build_report(build_history(run.events))
     assert json.dumps(as_json(report), allow_nan=False)
     assert as_json(report)["steps"]["final_loss"] is None
     assert page(report)

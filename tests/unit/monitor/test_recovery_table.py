@@ -2,10 +2,10 @@
 
 from support.events import Kill, MadeUpRun
 
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import HEADER, recoveries, recovery_line, recovery_table
 
-FOUND = recoveries(history_build(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
+FOUND = recoveries(build_history(MadeUpRun(kills=[Kill(rank=2, step=8), Kill(rank=1, step=14)]).events))
 
 
 def test_a_table_that_does_not_fit_is_turned():

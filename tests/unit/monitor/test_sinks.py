@@ -93,8 +93,8 @@ def test_a_broken_sink_is_told_of_once_and_left_alone(capsys):
 
 
 def test_a_missing_package_is_named_before_anything_starts(monkeypatch):
-    sinks.check(from_mapping({"run": {"tensorboard": True, "opentelemetry": True}}))
+    sinks.check_packages(from_mapping({"run": {"tensorboard": True, "opentelemetry": True}}))
     monkeypatch.setitem(sinks.NEEDED, "tensorboard", "no_such.package")
-    sinks.check(from_mapping({}))
+    sinks.check_packages(from_mapping({}))
     with pytest.raises(ConfigError, match=r"run\.tensorboard.*elaswave\[viz\]"):
-        sinks.check(from_mapping({"run": {"tensorboard": True}}))
+        sinks.check_packages(from_mapping({"run": {"tensorboard": True}}))

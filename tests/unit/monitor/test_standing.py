@@ -10,11 +10,11 @@ from support.events import CONFIG, MadeUpRun, write_run
 
 from elaswave.base import processes
 from elaswave.cli.main import main
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import is_over
 from elaswave.run.monitor.state import RunState, State
-from elaswave.run.monitor.summary import report_build
+from elaswave.run.monitor.summary import build_report
 
 MEMBERS = [[0, "a", 1]]
 
@@ -113,5 +113,5 @@ def test_commands_tell_how_a_run_stands(tmp_path, capsys):
 
 def test_the_page_says_so():
     events = [event for event in MadeUpRun().events if event.get("step", 0) <= 6]
-    assert "The run is in progress." in page(report_build(history_build(events, CONFIG), over=False))
-    assert "The run was lost." in page(report_build(history_build(events, CONFIG)))
+    assert "The run is in progress." in page(build_report(build_history(events, CONFIG), over=False))
+    assert "The run was lost." in page(build_report(build_history(events, CONFIG)))

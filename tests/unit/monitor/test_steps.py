@@ -3,14 +3,14 @@
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun
 
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.steps import ledger, median_rate_by_epoch, rate_around, rates
 
 BATCHES = 8  # per step in CONFIG, of two samples
 
 
 def accounts(run, drop=None):
-    return ledger(history_build([event for event in run.events if not (drop and drop(event))], CONFIG))
+    return ledger(build_history([event for event in run.events if not (drop and drop(event))], CONFIG))
 
 
 def commit_of(rank, step):
@@ -106,7 +106,7 @@ def test_ranks_that_disagree_are_named(key, value):
 
 def test_without_a_config_micro_batches_are_counted_as_they_come():
     run = MadeUpRun(steps=5)
-    found = ledger(history_build([event for event in run.events if event["kind"] != "run"]))
+    found = ledger(build_history([event for event in run.events if event["kind"] != "run"]))
     assert (found.samples, found.samples_lost) == (40, 0)
 
 

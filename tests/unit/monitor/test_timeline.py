@@ -7,9 +7,9 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
 from elaswave.run.monitor.charts import MOST_LANES
-from elaswave.run.monitor.history import history_build
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import Report, as_json, report_build
+from elaswave.run.monitor.summary import Report, as_json, build_report
 
 LOST, STEP = 2, 8
 
@@ -43,7 +43,7 @@ def with_parts(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
 @pytest.fixture
 def report() -> Report:
     run = MadeUpRun(kills=[Kill(rank=LOST, step=STEP)])
-    return report_build(history_build(with_parts(with_operations(run)), CONFIG))
+    return build_report(build_history(with_parts(with_operations(run)), CONFIG))
 
 
 def pictures(report: Report) -> list[str]:
@@ -71,7 +71,7 @@ def test_three_steps_and_the_plan_are_drawn(report: Report) -> None:
 
 def test_a_run_without_operations_has_no_timeline() -> None:
     run = MadeUpRun(kills=[Kill(rank=LOST, step=STEP)], spans=False)
-    report = report_build(history_build(run.events, CONFIG))
+    report = build_report(build_history(run.events, CONFIG))
     told = as_json(report)["recoveries"][0]
     assert (told["busy_before"], told["busy_after"], told["parts"]) == (None, None, [])
     assert "Steps around a recovery" not in page(report)
@@ -93,6 +93,6 @@ def test_the_plan_is_told_rank_by_rank(report: Report) -> None:
 
 def test_of_many_ranks_some_are_drawn() -> None:
     run = MadeUpRun(workers=20, micro_batches=20, kills=[Kill(rank=19, step=STEP)])
-    healthy, *_ = pictures(report_build(history_build(with_operations(run), CONFIG)))
+    healthy, *_ = pictures(build_report(build_history(with_operations(run), CONFIG)))
     assert drawn(healthy)["t-bubble"] == MOST_LANES
     assert f"{MOST_LANES} of 20 ranks" in healthy

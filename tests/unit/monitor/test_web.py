@@ -18,7 +18,7 @@ from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
 from elaswave.launch.launch_settings import free_port
 from elaswave.launch.launcher.output import Monitor
-from elaswave.run.monitor.live_page import LiveServer, Window
+from elaswave.run.monitor.live_page import LiveServer, RunPages
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 
@@ -31,7 +31,7 @@ def get(url: str) -> str:
 @pytest.fixture
 def page(tmp_path) -> Iterator[str]:
     folder = write_run(tmp_path / "quick", MadeUpRun(kills=[Kill(rank=2, step=8, replaced_at=12)]).events, CONFIG)
-    with LiveServer(Window(folder), ("127.0.0.1", 0)) as server:
+    with LiveServer(RunPages(folder), ("127.0.0.1", 0)) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
         yield f"http://127.0.0.1:{server.server_address[1]}"
@@ -55,7 +55,7 @@ def test_numbers_and_metrics_tell_the_same(page):
 
 
 def test_a_link_is_followed_to_the_next_run(tmp_path):
-    window = Window(tmp_path / "latest")
+    window = RunPages(tmp_path / "latest")
     assert json.loads(window.answer("/status.json")[1])["step"] == 0
     for name, steps in (("first", 20), ("second", 12)):
         write_run(tmp_path / name, MadeUpRun(steps=steps).events, CONFIG)
@@ -70,7 +70,7 @@ def test_other_paths_are_not_there_and_a_used_port_is_named(page):
         get(f"{page}/../config.json")
     port = int(page.rpartition(":")[2])
     with pytest.raises(LaunchError, match=f"127.0.0.1:{port}"):
-        LiveServer(Window(Path("nowhere")), ("127.0.0.1", port))
+        LiveServer(RunPages(Path("nowhere")), ("127.0.0.1", port))
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="no chromium")
@@ -130,4 +130,4 @@ def test_without_the_package_for_metrics_the_rest_is_served(page, monkeypatch):
 
 def test_the_server_starts_without_a_name_server(tmp_path, monkeypatch):
     monkeypatch.setattr("socket.getfqdn", {}.__getitem__)
-    LiveServer(Window(tmp_path), ("127.0.0.1", 0)).server_close()
+    LiveServer(RunPages(tmp_path), ("127.0.0.1", 0)).server_close()
