@@ -1,4 +1,4 @@
-"""Numbers as people read them, and as JSON can hold them."""
+"""Numbers and tables as people read them, and values as JSON can hold them."""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -54,6 +54,19 @@ def number_ranges(numbers: Sequence[int]) -> str:
     firsts = [number for number in numbers if number - 1 not in numbers]
     lasts = [number for number in numbers if number + 1 not in numbers]
     return ", ".join(min_to_max(pair) for pair in zip(firsts, lasts, strict=True)) or "none"
+
+
+def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
+    """Align text in columns: to the right, or to the left for the columns in `left`."""
+    widths = [max(len(row[i]) for row in (header, *rows)) for i in range(len(header))]
+
+    def line(row: Sequence[str]) -> str:
+        cells = (
+            cell.ljust(w) if i in left else cell.rjust(w) for i, (cell, w) in enumerate(zip(row, widths, strict=True))
+        )
+        return "  ".join(cells).rstrip()
+
+    return "\n".join([line(header), "  ".join("-" * width for width in widths), *map(line, rows)])
 
 
 def for_json(value: Any) -> Any:

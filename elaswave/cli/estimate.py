@@ -7,7 +7,7 @@ import textwrap
 from dataclasses import asdict, fields, replace
 from typing import Any
 
-from elaswave.base.formatting import duration
+from elaswave.base.formatting import duration, text_table
 from elaswave.cli.arguments import WIDTH, Parser
 from elaswave.config import Config, Numerics
 from elaswave.engines.layers.planner.estimate import (
@@ -21,7 +21,6 @@ from elaswave.engines.layers.planner.estimate import (
     whole,
     workers_needed,
 )
-from elaswave.run.monitor.recoveries import text_table
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
 ASSUMED = {f"--{field.name.replace('_', '-')}": field for field in fields(Job) if field.metadata}

@@ -12,9 +12,10 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import find_router
 from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.scenario import Scenario, check_limits, claim, limits_of, send_order
-from elaswave.run.event_fields import Raw
+from elaswave.faults.orders import claim, send_order
+from elaswave.faults.scenario import Scenario, check_limits, limits_of
 from elaswave.run.event_files import Follower, JsonlSink
+from elaswave.run.event_reading import Raw
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RunState
 from elaswave.run.run_folder import find_run, read_config

@@ -15,6 +15,7 @@ from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
 from elaswave.cli.agents import Agents, JobSpec, Onlooker, share
 from elaswave.cli.arguments import Parser, whole_from
+from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, check_file, load
 from elaswave.errors import ConfigError
 from elaswave.faults.hosts import Hosts
@@ -73,7 +74,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
-    preflight.rehearse(config, _say)
+    rehearse(config, _say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
         folder = run_folder.create(Path(config.run.folder), config.run.name, space_bytes=space_needed(config))

@@ -13,7 +13,7 @@ from rich.text import Text
 from elaswave.base.formatting import duration
 from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.console import STATE_STYLES
-from elaswave.run.monitor.recoveries import recovery_table
+from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.summary import Report, as_json, carriers_text, devices_text, energy_text
 from elaswave.run.run_folder import find_run, trainings_of

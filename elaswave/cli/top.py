@@ -11,9 +11,9 @@ from rich.text import Text
 from elaswave.base.clock import SYSTEM
 from elaswave.cli.arguments import Parser
 from elaswave.run.event_files import Follower
-from elaswave.run.monitor.console import screen
-from elaswave.run.monitor.recoveries import LiveRun
+from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.runs import is_over
+from elaswave.run.monitor.top_screen import screen
 from elaswave.run.run_folder import find_run, trainings_of
 
 EVERY_S = 0.25

@@ -4,10 +4,10 @@ import json
 from collections.abc import Sequence
 from dataclasses import asdict
 
+from elaswave.base.formatting import text_table
 from elaswave.cli.arguments import RUNS, Parser
-from elaswave.run.monitor.recoveries import text_table
+from elaswave.run.monitor.comparison import Verdict, compare
 from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.steps import Verdict, compare
 from elaswave.run.run_folder import find_run
 
 EXIT_STATUS = {Verdict.EQUAL: 0, Verdict.DIFFERENT: 1, Verdict.INCOMPARABLE: 2}

@@ -1,9 +1,21 @@
-"""Settings of a job: `schema` lists them, `loading` reads them from TOML files and command lines."""
+"""Settings of a job: `schema` joins their sections, `loading` reads them from TOML files and command lines."""
 
 # ruff: noqa: F401  these are the names for others
 
+from elaswave.config.elasticity import Collectives, Elasticity, ScriptState, Transport
+from elaswave.config.layers import (
+    Dvfs,
+    DvfsBackend,
+    Parallelism,
+    PolicyName,
+    Schedule,
+    Snapshot,
+    SnapshotMode,
+    ZeroLayout,
+)
 from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml, settings_in
-from elaswave.config.schema import (
+from elaswave.config.schema import Config
+from elaswave.config.training import (
     DENORMALS_MARK,
     ENDLESS,
     ENGINE,
@@ -12,26 +24,13 @@ from elaswave.config.schema import (
     MODELS,
     OPTIMIZERS,
     SOURCES,
-    Collectives,
-    Config,
     Data,
     Decay,
     Denormals,
-    Dvfs,
-    DvfsBackend,
-    Elasticity,
     Model,
     Numerics,
     Optimizer,
-    Parallelism,
-    PolicyName,
     Precision,
     Rates,
-    Schedule,
-    ScriptState,
-    Snapshot,
-    SnapshotMode,
     Training,
-    Transport,
-    ZeroLayout,
 )

@@ -15,7 +15,8 @@ from pydantic import ValidationError
 from elaswave.base.bundled import bundled_files, path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.base.spelling import closest_name, did_you_mean
-from elaswave.config.schema import FILE_SOURCES, SOURCES, Config, Denormals
+from elaswave.config.schema import Config
+from elaswave.config.training import FILE_SOURCES, SOURCES, Denormals
 from elaswave.errors import ConfigError
 
 FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": Denormals.KEEP.value}}

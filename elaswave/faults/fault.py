@@ -10,7 +10,7 @@ from pydantic import AfterValidator, ConfigDict, Field, ModelWrapValidatorHandle
 from pydantic_core import PydanticCustomError
 
 from elaswave.base.spelling import did_you_mean
-from elaswave.config.schema import Section
+from elaswave.config.section import Section
 from elaswave.run import event_fields
 from elaswave.run.event_fields import HarmFields
 from elaswave.run.events import Kind, Phase, Recorder, StepPart
@@ -47,7 +47,7 @@ class Worker:
 
     job: "Member"
     name: str  # unique name of the fault in this run, and the rank; seeds random choices
-    released: Callable[[], bool]  # whether somebody has released this worker, see `scenario.let_go`
+    released: Callable[[], bool]  # whether somebody has released this worker, see `orders.release`
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -140,9 +140,9 @@ class Flip(Fault):
     """`copy`: of which shard; any if not set."""
 
     def in_worker(self, worker: Worker) -> Harm | None:
-        from elaswave.faults import injector  # needs torch
+        from elaswave.faults.bit_flips import flip  # needs torch
 
-        return injector.flip(worker.job, self, worker.name)
+        return flip(worker.job, self, worker.name)
 
     def refusals(self) -> Iterator[Refusal]:
         if self.shard is not None and self.target is not Target.COPY:

@@ -7,9 +7,10 @@ from random import Random
 
 from elaswave.base.clock import SYSTEM, Clock
 from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
-from elaswave.faults.scenario import Scenario, claim, send_order
+from elaswave.faults.orders import claim, send_order
+from elaswave.faults.scenario import Scenario
 from elaswave.run import event_fields
-from elaswave.run.event_fields import Raw
+from elaswave.run.event_reading import Raw
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RankState, RunState
 

@@ -12,21 +12,8 @@ A field with a default may be absent. The classes named `...Fields` are parts of
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, field, fields
-from functools import cache
 from statistics import fmean, median
-from types import NoneType
-from typing import (
-    Annotated,
-    Any,
-    ClassVar,
-    Literal,
-    TypedDict,
-    TypeGuard,
-    TypeVar,
-    dataclass_transform,
-    get_args,
-    get_type_hints,
-)
+from typing import Annotated, Any, ClassVar, Literal, TypedDict, TypeVar, dataclass_transform, get_type_hints
 
 from elaswave.base.formatting import duration, size
 from elaswave.run.events import Kind
@@ -490,53 +477,3 @@ class Error(Event):
     shard: int | None = None
     unit: int | None = None
     step: int | None = None
-
-
-# -- reading events, which may be incomplete, invalid, or written by another version -------------------------------
-
-Raw = Mapping[str, Any]
-"""An event as it was read from a file."""
-TIME_MAX_S = 1e11
-
-
-def is_time(value: object) -> TypeGuard[float]:
-    """Whether it is a plausible time, in seconds since 1970."""
-    return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value < TIME_MAX_S
-
-
-def time_of(event: Raw) -> float:
-    """Sort key; events without a time come first."""
-    t = event.get("t")
-    return float(t) if is_time(t) else 0.0
-
-
-def number(value: object) -> float | None:
-    return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
-
-
-def integer(value: object) -> int | None:
-    return value if isinstance(value, int) and not isinstance(value, bool) else None
-
-
-def mapping(value: object) -> Mapping[str, Any]:
-    return value if isinstance(value, Mapping) else {}
-
-
-def read(kind: type[T], event: Raw) -> T:
-    """An event as an object of its class; raises ValueError if a field is missing or impossible.
-
-    Unknown fields are ignored, absent texts are empty.
-    """
-    adapter, absent = _reader(kind)
-    return adapter.validate_python(absent | {name: value for name, value in event.items() if value is not None})
-
-
-@cache
-def _reader(kind: type) -> tuple[Any, dict[str, Any]]:
-    """What checks and converts the fields; and values for those that have no default, but can do without a value."""
-    from pydantic import TypeAdapter
-
-    hints = get_type_hints(kind)
-    required = {item.name: hints[item.name] for item in fields(kind) if item.default is MISSING}
-    may_be_absent = {name: hint for name, hint in required.items() if hint is str or NoneType in get_args(hint)}
-    return TypeAdapter(kind), {name: "" if hint is str else None for name, hint in may_be_absent.items()}

@@ -18,7 +18,7 @@ from typing import Any
 from pydantic_core import from_json
 
 from elaswave.base.formatting import bounded_integer, for_json
-from elaswave.run.event_fields import Raw, time_of
+from elaswave.run.event_reading import Raw, time_of
 from elaswave.run.run_folder import EVENTS_FOLDER
 
 WAITING_MAX = 20_000  # limit of events that wait in memory; the oldest are dropped first

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
-from elaswave.faults.checker import left_over, read
+from elaswave.faults.leftovers import left_over
+from elaswave.faults.run_record import read
 
 EXAMPLES = ROOT / "examples"
 SMALL = {

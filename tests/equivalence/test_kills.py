@@ -11,7 +11,7 @@ from support.combinations import every_second
 from support.training import MiniJob, Starter, as_soon_as, digests, fault
 
 from elaswave.config import SnapshotMode
-from elaswave.faults.scenario import release
+from elaswave.faults.orders import release
 from elaswave.run.events import Phase, StepPart
 from elaswave.run.monitor.history import History
 

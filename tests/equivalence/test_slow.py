@@ -12,7 +12,7 @@ import pytest
 from support.steady import LAYER_S
 from support.training import MiniJob, Starter, as_soon_as, digests
 
-from elaswave.faults import scenario
+from elaswave.faults.orders import send_order
 from elaswave.faults.scenario import Fault, Scenario
 from elaswave.lab.bench.miniature import WAIT_TIMEOUT_S
 from elaswave.launch.bootstrap import EXIT_FENCED
@@ -140,7 +140,7 @@ def test_a_worker_that_comes_while_one_is_slow_learns_of_it(
         def is_known() -> bool:
             return any(event["kind"] == Kind.SLOW and event["target_rank"] == 3 for event in events.poll())
 
-        with as_soon_as(is_known, lambda: scenario.send_order(folder, "then", kill)):
+        with as_soon_as(is_known, lambda: send_order(folder, "then", kill)):
             history = job.wait()
     assert digests(history) == steady
     plans = [one.plan for one in history.recovered if one.lost == [1]]

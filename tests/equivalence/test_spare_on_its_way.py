@@ -6,7 +6,7 @@ from support import given_times
 from support.training import MiniJob, Starter, digests, fault, wait_until
 
 from elaswave.core.choice import Choice
-from elaswave.faults import scenario
+from elaswave.faults.orders import release
 from elaswave.launch.launch_settings import TRAINER
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
@@ -25,7 +25,7 @@ def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, fo
         job.await_loss(Kind.RECOVERY)
         job.spawn(1)
         wait_until(lambda: job.settled)
-        scenario.release(folder, HOLD)
+        release(folder, HOLD)
         job.await_loss(Kind.SPAN)
         job.spawn(1)
         assert digests(job.wait()) == reference

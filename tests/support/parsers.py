@@ -29,7 +29,7 @@ from elaswave.faults import checker, scenario
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import Kind, Link, pack
-from elaswave.run.monitor.live_page import RunPages
+from elaswave.run.monitor.live_server import RunPages
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.summary import as_json, build_report

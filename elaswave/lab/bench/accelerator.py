@@ -20,9 +20,9 @@ from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOL
 from elaswave.lab.bench.result import HERE, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.launch.arrival import ON_HOST
 from elaswave.launch.launch_settings import free_port
+from elaswave.run.monitor.comparison import Verdict, compare
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.steps import Verdict, compare
 
 MODULE = "elaswave.lab.bench.accelerator_parts"
 ALL_S = 570.0  # timeout of the whole bench

@@ -15,7 +15,8 @@ from elaswave.errors import BenchError
 from elaswave.faults import kinds
 from elaswave.faults.checker import check, violations
 from elaswave.faults.fault import Fault
-from elaswave.faults.scenario import What, release, scenario_toml
+from elaswave.faults.orders import release
+from elaswave.faults.scenario import What, scenario_toml
 from elaswave.lab.bench import train
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.launch.bootstrap import EXIT_FENCED

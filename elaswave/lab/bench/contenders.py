@@ -11,8 +11,9 @@ from elaswave.lab.bench import jobs, train
 from elaswave.lab.bench.jobs import Blow, LoggedJob, Outcome, Processes, Struck
 from elaswave.launch.launch_settings import SPARES, free_port
 from elaswave.run import run_folder
-from elaswave.run.event_fields import Fault, Raw
+from elaswave.run.event_fields import Fault
 from elaswave.run.event_files import JsonlSink
+from elaswave.run.event_reading import Raw
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.runs import read_history

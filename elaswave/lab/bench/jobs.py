@@ -23,8 +23,8 @@ from elaswave.config import Config
 from elaswave.errors import BenchError
 from elaswave.lab.bench import train
 from elaswave.launch import bootstrap
-from elaswave.run.event_fields import Raw
 from elaswave.run.event_files import Follower
+from elaswave.run.event_reading import Raw
 
 
 class Blow(StrEnum):

@@ -5,15 +5,16 @@ Invalid events are counted and left out, so that a report is possible for every 
 
 import json
 from bisect import bisect_right
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate
 from typing import Any
 
 from elaswave.run import event_fields
-from elaswave.run.event_fields import Clock, Commit, Death, Raw, Recovered, Span, ViewChange, integer, mapping, read
-from elaswave.run.events import PHASES, Kind
+from elaswave.run.event_fields import Clock, Commit, Death, Recovered, Span, ViewChange
+from elaswave.run.event_reading import Raw, integer, is_time, mapping, read, time_of
+from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
 
 
@@ -91,8 +92,8 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
     ended_t = 0.0
     skipped = 0
     run = RunState()
-    for event in sorted(events, key=event_fields.time_of) if isinstance(events, Sequence) else events:
-        if not event_fields.is_time(t := event.get("t")):
+    for event in sorted(events, key=time_of) if isinstance(events, Sequence) else events:
+        if not is_time(t := event.get("t")):
             continue
         run.observe(event)
         ended_t = float(t)
@@ -290,63 +291,3 @@ def _toml(value: object) -> str:
     if isinstance(value, str):
         return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007F")
     return json.dumps(value)
-
-
-# -- as a Chrome trace for Perfetto (ui.perfetto.dev): a lane per worker ------------------------------------------
-# Format: https://docs.google.com/document/d/1CvAClvFfyA5R-PhYUmn5OOQtYMH4h6I0nSsKchNAySU
-
-
-def trace(history: History) -> dict[str, Any]:
-    """Chrome trace events, times in microseconds from the start of the run."""
-    lanes: dict[str, tuple[int, Membership]] = {}  # by worker id, its lane within its rank
-    for member in history.members:
-        predecessors = sum(other.rank == member.rank for _, other in lanes.values())
-        lanes[member.worker_id] = predecessors + 1, member
-    return {"displayTimeUnit": "ms", "traceEvents": [*_names(lanes), *_spans(history, lanes), *_instants(history)]}
-
-
-def _trace_pid(rank: int | None) -> int:
-    return 0 if rank is None else rank + 1
-
-
-def _names(lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
-    def name(kind: str, pid: int, tid: int, **arguments: object) -> dict[str, Any]:
-        return {"ph": "M", "name": kind, "pid": pid, "tid": tid, "args": arguments}
-
-    yield name("process_name", 0, 0, name="job")
-    for rank in sorted({member.rank for _, member in lanes.values()}):
-        yield name("process_name", rank + 1, 0, name=f"rank {rank}")
-        yield name("process_sort_index", rank + 1, 0, sort_index=rank + 1)
-    for lane, member in lanes.values():
-        yield name("thread_name", member.rank + 1, lane, name=f"worker {member.worker_id} (pid {member.pid})")
-
-
-def _spans(history: History, lanes: Mapping[str, tuple[int, Membership]]) -> Iterator[dict[str, Any]]:
-    for span in history.spans:
-        if span.worker_id not in lanes:
-            continue
-        lane, member = lanes[span.worker_id]
-        yield {
-            "ph": "X",
-            "name": span.name,
-            "cat": "recovery" if span.name in PHASES else "step",
-            "pid": member.rank + 1,
-            "tid": lane,
-            "ts": round(1e6 * (span.t0 - history.started_t), 1),
-            "dur": max(0.0, round(1e6 * (span.t1 - span.t0), 1)),
-            "args": {"step": span.step, "epoch": span.epoch},
-        }
-
-
-def _instants(history: History) -> Iterator[dict[str, Any]]:
-    """Faults, deaths, views and notes; `s` is the scope of the mark: the whole trace, or one process."""
-    instants: list[tuple[float, str, str, int | None, str]] = []
-    for fault in history.faults:
-        whom = "" if fault.rank is None else f" rank {fault.rank}"
-        instants.append((fault.t, f"{fault.what}{whom}", "fault", fault.rank, "g"))
-    instants += [(death.t, f"death seen: {death.evidence}", "fault", death.rank, "p") for death in history.deaths]
-    instants += [(view.t, f"view {view.epoch}: {view.reason}", "view", None, "g") for view in history.views]
-    instants += [(note.t, f"{note.kind}: {note.text}", note.kind, note.rank, "p") for note in history.notes]
-    for t, name, category, rank, scope in instants:
-        ts = round(1e6 * (t - history.started_t), 1)
-        yield {"ph": "i", "name": name, "cat": category, "pid": _trace_pid(rank), "tid": 0, "ts": ts, "s": scope}

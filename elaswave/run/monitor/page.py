@@ -7,11 +7,12 @@ from elaswave.base.formatting import duration, milliseconds, percent, size
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import charts
+from elaswave.run.monitor.comparison import Verdict
 from elaswave.run.monitor.history import config_toml, faults_toml
 from elaswave.run.monitor.markup import MOST_ROWS, Markup, collapsible, document, el, legend, section, table, tile
 from elaswave.run.monitor.recoveries import Healing, Recovery
 from elaswave.run.monitor.state import State
-from elaswave.run.monitor.steps import Verdict, rate_around
+from elaswave.run.monitor.steps import rate_around
 from elaswave.run.monitor.summary import Report, carriers_text, devices_text, energy_text
 from elaswave.run.monitor.timeline import rank_plans, windows
 

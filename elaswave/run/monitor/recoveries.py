@@ -1,19 +1,16 @@
 """How long each recovery took, phase by phase: from the fault to the slowest survivor's next committed step."""
 
 from bisect import bisect_left, bisect_right
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import chain, pairwise
 from statistics import median
 
-from elaswave.base.formatting import duration, milliseconds, percent
 from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
-from elaswave.run.event_fields import Commit, Raw, Recovered, Span
-from elaswave.run.events import PHASES, Kind, Phase
-from elaswave.run.monitor.history import Fault, History, Membership, build_history
-from elaswave.run.monitor.state import RunState
+from elaswave.run.event_fields import Commit, Recovered, Span
+from elaswave.run.events import PHASES, Phase
+from elaswave.run.monitor.history import Fault, History, Membership
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
 NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
@@ -337,130 +334,3 @@ def _split_into_phases(
     for name, start, stop in zip(names, starts[:-1], starts[1:], strict=True):
         phases_s[name] += stop - start
     return phases_s, None if committed_t is None else committed_t - last_t
-
-
-RECOVERIES_MAX = 200
-CHANGES_MAX = 4_000  # limit of kept events, like the next
-COMMITS_MAX = 1_000
-CHANGES_EACH = 40
-COMMITS_EACH = 20
-MEMBERS_MIN = 8
-"""A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
-PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
-# no set: in a damaged event a list may stand here
-_UNUSED = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOCKS, Kind.CHECKPOINT)
-
-
-@dataclass(slots=True, kw_only=True)
-class LiveRun(RunState):
-    """The state of a live run, with its recoveries: each is measured once, from the newest events."""
-
-    recoveries: deque[Recovery] = field(default_factory=lambda: deque(maxlen=RECOVERIES_MAX))  # the newest
-    mttrs_s: list[float] = field(default_factory=list)  # of all recoveries
-    awaited: dict[int, set[str]] = field(default_factory=dict)  # by epoch: survivors that have not committed since
-    _changes: deque[Raw] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
-    _commits: deque[Raw] = field(default_factory=lambda: deque(maxlen=COMMITS_MAX))
-    _wait_until_step: int = 0
-
-    def observe_all(self, events: Iterable[Raw]) -> None:
-        for event in events:
-            self.observe(event)
-            self.measure(event)
-
-    def measure(self, event: Raw) -> list[Recovery]:
-        """The recoveries that an event completes; call it after `observe`."""
-        kind = event.get("kind")
-        epoch = event.get("epoch")
-        worker_id = str(event.get("worker_id"))
-        if kind == Kind.STEP_COMMITTED:
-            self._commits.append(event)
-            return self._complete(worker_id) if self.awaited else []
-        if kind not in _UNUSED and (kind != Kind.SPAN or str(event.get("name")) in PHASES):
-            self._changes.append(event)
-        if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
-            self.awaited.setdefault(epoch, set()).add(worker_id)
-            self._wait_until_step = self.step + 1 + PATIENCE_STEPS
-        return []
-
-    def _complete(self, worker_id: str) -> list[Recovery]:
-        """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
-        for awaited in self.awaited.values():
-            awaited.discard(worker_id)
-        overdue = self.step > self._wait_until_step
-        done = [epoch for epoch, awaited in self.awaited.items() if overdue or not awaited]
-        if not done:
-            return []
-        members = max(MEMBERS_MIN, len(self.ranks))
-        newest = [*list(self._changes)[-members * CHANGES_EACH :], *list(self._commits)[-members * COMMITS_EACH :]]
-        measured = {
-            recovery.epoch: recovery for recovery in recoveries(build_history(newest)) if recovery.mttr_s is not None
-        }
-        for epoch in done:
-            del self.awaited[epoch]
-        completed = [measured[epoch] for epoch in done if epoch in measured]
-        self.recoveries.extend(completed)
-        self.mttrs_s.extend(recovery.mttr_s or 0.0 for recovery in completed)
-        return completed
-
-
-WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
-
-HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
-
-
-def recovery_line(recovery: Recovery) -> str:
-    ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
-    parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
-    phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
-    return f"back in {duration(recovery.mttr_s)} after the loss of rank {ranks} ({recovery.cause}): {phases} ms"
-
-
-def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> str:
-    """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
-    if not recoveries:
-        return "no worker was lost"
-    rows = [
-        (
-            str(recovery.epoch),
-            " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
-            recovery.cause,
-            str(recovery.step + 1),
-            percent(recovery.recomputed_share),
-            *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),
-            milliseconds(recovery.redo_s),
-            milliseconds(recovery.mttr_s),
-        )
-        for recovery in recoveries
-    ]
-    wide = text_table(HEADER, rows, left=(1, 2))
-    if width is None or max(map(len, wide.splitlines())) <= width:
-        return wide
-    turned = (zip(HEADER, *part, strict=True) for part in _groups_that_fit(rows, width))
-    return "\n\n".join(text_table(first, others, left=(0,)) for first, *others in turned)
-
-
-def _groups_that_fit(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
-    """Groups of rows that fit side by side; at least one row each."""
-    start = 0
-    used = max(map(len, HEADER))
-    for number, row in enumerate(rows):
-        needed = 2 + max(map(len, row))
-        if used + needed > width and number > start:
-            yield rows[start:number]
-            start = number
-            used = max(map(len, HEADER))
-        used += needed
-    yield rows[start:]
-
-
-def text_table(header: Sequence[str], rows: Sequence[Sequence[str]], left: Sequence[int] = ()) -> str:
-    """Align text in columns: to the right, or to the left for the columns in `left`."""
-    widths = [max(len(row[i]) for row in (header, *rows)) for i in range(len(header))]
-
-    def line(row: Sequence[str]) -> str:
-        cells = (
-            cell.ljust(w) if i in left else cell.rjust(w) for i, (cell, w) in enumerate(zip(row, widths, strict=True))
-        )
-        return "  ".join(cells).rstrip()
-
-    return "\n".join([line(header), "  ".join("-" * width for width in widths), *map(line, rows)])

@@ -53,9 +53,9 @@ def _is_running(agent: "Agent") -> bool | None:
 
 def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "Report":
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
-    from elaswave.run.monitor.history import trace
     from elaswave.run.monitor.page import page
     from elaswave.run.monitor.summary import as_json, build_report
+    from elaswave.run.monitor.trace import trace
 
     folder = Path(run_folder)
     history = read_history(run_folder)

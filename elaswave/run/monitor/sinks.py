@@ -11,7 +11,7 @@ from typing import Any, Protocol, runtime_checkable
 
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.run.event_fields import Raw, number
+from elaswave.run.event_reading import Raw, number
 from elaswave.run.events import PHASES, Kind, Sink
 
 NEEDED = {"tensorboard": "tensorboard", "opentelemetry": "opentelemetry.exporter.otlp.proto.http"}  # by key of `[run]`

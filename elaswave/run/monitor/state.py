@@ -9,7 +9,7 @@ from enum import StrEnum
 from statistics import median
 
 from elaswave.config import ENDLESS
-from elaswave.run.event_fields import Raw, is_time, mapping
+from elaswave.run.event_reading import Raw, is_time, mapping
 from elaswave.run.events import BY_SCRIPT, PHASES, Kind
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job

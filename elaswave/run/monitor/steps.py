@@ -1,14 +1,12 @@
-"""The steps of a run: that no micro-batch was lost or counted twice, their speed, and whether two runs are equal."""
+"""The steps of a run: that no micro-batch was lost or counted twice, and their speed."""
 
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from enum import StrEnum
 from itertools import islice, pairwise
 from statistics import median
-from typing import Any
 
-from elaswave.config import LOOP, settings_in
+from elaswave.config import LOOP
 from elaswave.run.event_fields import Commit
 from elaswave.run.monitor.history import History
 
@@ -99,7 +97,7 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
         epoch=max(commit.epoch for commit in kept),
         loss=first.loss,
         digest=first.digest,
-        agreed=len({(_bits(commit.loss), commit.digest) for commit in kept}) == 1,
+        agreed=len({(loss_bits(commit.loss), commit.digest) for commit in kept}) == 1,
         tokens=max(commit.tokens for commit in kept),
         micro_batches=len(wanted & counts.keys()) + (len(absent) if vouched or silent else 0),
         duplicates=tuple(sorted(m for m, count in counts.items() if count > 1 or m not in wanted)),
@@ -109,7 +107,7 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
     )
 
 
-def _bits(loss: float | None) -> str | None:
+def loss_bits(loss: float | None) -> str | None:
     """A text that identifies the bits, also of NaN and signed zero."""
     return None if loss is None else loss.hex()
 
@@ -182,94 +180,3 @@ def rate_around(measured: Sequence[Rate], epoch: int) -> tuple[float | None, flo
     same = [rate.tokens_per_s for rate in before if rate.epoch == before[-1].epoch][-RATE_STEPS:]
     after = [rate.tokens_per_s for rate in measured if rate.epoch == epoch][1 : RATE_STEPS + 1]
     return (median(same) if same else None, median(after) if after else None)
-
-
-IDENTITY = ("model", "data", "training", "optimizer")  # sections that determine the bits of a run; others must not
-SELDOM = ("training.denormals", "training.device")  # only told when the bits differ, as they seldom matter
-
-
-class Verdict(StrEnum):
-    EQUAL = "equal"
-    DIFFERENT = "different"
-    INCOMPARABLE = "incomparable"
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Difference:
-    what: str
-    a: str
-    b: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
-    verdict: Verdict
-    equal_steps: int  # steps in both with the same bits
-    common_steps: int  # steps in both
-    digests_compared: int  # common steps with a state digest in both runs; of others, only the loss is compared
-    first_mismatch_step: int | None  # None when all common steps are equal
-    differences: tuple[Difference, ...]  # settings that must be equal and are not, or the values of the first mismatch
-    last_steps: tuple[int, int]  # newest step of each run
-    reason: str  # in one line
-
-
-def compare(a: History, b: History) -> Comparison:
-    steps_a = {step.step: step for step in ledger(a).steps}
-    steps_b = {step.step: step for step in ledger(b).steps}
-    common = sorted(steps_a.keys() & steps_b.keys())
-    last = max(steps_a, default=0), max(steps_b, default=0)
-    differing = _differing_settings(a.config, b.config)
-    settings = tuple(difference for difference in differing if difference.what not in SELDOM)
-    mismatches = {
-        number: differences for number in common if (differences := _step_differences(steps_a[number], steps_b[number]))
-    }
-    first = min(mismatches, default=None)
-    digests = sum(steps_a[number].digest is not None and steps_b[number].digest is not None for number in common)
-    runs = (a, steps_a), (b, steps_b)
-    resumed = [min(steps, default=0) for history, steps in runs if history.setting("checkpoint", "resume")]
-    start = max(resumed, default=0)
-    verdict = Verdict.DIFFERENT
-    if settings or not common:
-        verdict = Verdict.INCOMPARABLE
-        reason = "the runs have different settings" if settings else "the runs have no step in common"
-    elif first is not None:
-        reason = f"step {first} differs"
-    elif {number for number in steps_a.keys() ^ steps_b.keys() if number >= start}:
-        reason = f"equal as far as both go, but one ends at step {last[0]}, the other at {last[1]}"
-    else:
-        verdict = Verdict.EQUAL
-        by = "losses and parameters" if digests == len(common) else f"losses (and the state of {digests} steps)"
-        reason = f"all {len(common)} steps are equal, bit for bit: {by}"
-        reason += f"; one run goes on from a checkpoint and begins at step {start}" if start else ""
-    return Comparison(
-        verdict=verdict,
-        equal_steps=len(common) - len(mismatches),
-        common_steps=len(common),
-        digests_compared=digests,
-        first_mismatch_step=first,
-        differences=settings or (() if first is None else (*mismatches[first], *differing)),
-        last_steps=last,
-        reason=reason,
-    )
-
-
-def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Difference, ...]:
-    if not a or not b:
-        return ()
-    left = settings_in(a)
-    right = settings_in(b)
-    return tuple(
-        Difference(what=f"{section}.{key}", a=repr(left[section].get(key)), b=repr(right[section].get(key)))
-        for section in IDENTITY
-        for key in sorted({*left[section], *right[section]})
-        if left[section].get(key) != right[section].get(key)
-    )
-
-
-def _step_differences(a: Step, b: Step) -> tuple[Difference, ...]:
-    differences = []
-    if _bits(a.loss) != _bits(b.loss):
-        differences.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))
-    if a.digest is not None and b.digest is not None and a.digest != b.digest:
-        differences.append(Difference(what="digest", a=a.digest, b=b.digest))
-    return tuple(differences)

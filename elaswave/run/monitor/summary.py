@@ -11,10 +11,11 @@ from elaswave.base.formatting import energy, for_json, size
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
+from elaswave.run.monitor.comparison import Comparison, Verdict, compare
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.recoveries import Change, Healing, Recovery, changes, healings, recoveries
 from elaswave.run.monitor.state import State
-from elaswave.run.monitor.steps import Comparison, Ledger, Rate, Verdict, compare, ledger, rates
+from elaswave.run.monitor.steps import Ledger, Rate, ledger, rates
 from elaswave.run.monitor.timeline import Utilization, busy_steps, rank_plans
 
 SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning

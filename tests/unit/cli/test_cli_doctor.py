@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.cli.doctor import GROUPS, Level, Machine, judge
+from elaswave.cli.doctor import Level, judge
+from elaswave.cli.machine import GROUPS, Machine
 from elaswave.cli.main import main
 
 GOOD = Machine(

@@ -14,10 +14,11 @@ import pytest
 from elaswave.base.clock import Deadline
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
-from elaswave.faults.checker import wrong_with
 from elaswave.faults.injector import Injector
 from elaswave.faults.nemesis import Nemesis
-from elaswave.faults.scenario import Fault, Scenario, What, claim, load, release
+from elaswave.faults.orders import claim, release
+from elaswave.faults.run_record import wrong_with
+from elaswave.faults.scenario import Fault, Scenario, What, load
 from elaswave.run.events import Kind, Recorder
 
 

@@ -18,18 +18,8 @@ from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
 from elaswave.faults.kinds import Slow
 from elaswave.faults.nemesis import Nemesis, choose_victims
-from elaswave.faults.scenario import (
-    Fault,
-    Orders,
-    Scenario,
-    Victim,
-    What,
-    agree_on_victims,
-    check_limits,
-    limits_of,
-    load,
-    send_order,
-)
+from elaswave.faults.orders import Orders, agree_on_victims, send_order
+from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RankState
 

@@ -5,12 +5,12 @@ import io
 from rich.console import Console
 from support.events import CONFIG, START_T, MadeUpRun
 
-from elaswave.run.monitor.console import screen
 from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.live_page import metrics_text
+from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.recoveries import LiveRun
+from elaswave.run.monitor.prometheus import metrics_text
 from elaswave.run.monitor.summary import as_json, build_report, carriers_text, devices_text
+from elaswave.run.monitor.top_screen import screen
 
 
 def told() -> MadeUpRun:

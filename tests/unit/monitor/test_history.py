@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
 from elaswave.run.events import Kind
-from elaswave.run.monitor.history import build_history, trace
+from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.trace import trace
 
 
 def test_no_events_are_an_empty_history():

@@ -10,11 +10,12 @@ from support.pages import texts_of
 
 from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
-from elaswave.run.monitor.history import Fault, build_history, config_toml, faults_toml, trace
+from elaswave.run.monitor.history import Fault, build_history, config_toml, faults_toml
 from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.state import thin
 from elaswave.run.monitor.summary import as_json, build_report
+from elaswave.run.monitor.trace import trace
 
 KILLS = [Kill(rank=2, step=8, replaced_at=12), Kill(rank=0, step=15)]
 

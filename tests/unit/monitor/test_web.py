@@ -18,7 +18,7 @@ from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
 from elaswave.launch.launch_settings import free_port
 from elaswave.launch.launcher.output import Monitor
-from elaswave.run.monitor.live_page import LiveServer, RunPages
+from elaswave.run.monitor.live_server import LiveServer, RunPages
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
 

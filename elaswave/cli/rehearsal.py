@@ -1,0 +1,102 @@
+"""Rehearses the start of a worker: opens the data, and creates the objects of the user's own code.
+
+That happens once, before any worker starts. The user's code runs in a separate process, which may import anything.
+"""
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+
+from elaswave.base.plugins import import_named
+from elaswave.cli.preflight import data_sources
+from elaswave.config import Config
+from elaswave.engines.layers.data import tokens
+from elaswave.errors import ConfigError
+from elaswave.launch import bootstrap
+
+QUIET_S = 3.0  # after this time, a message says what the command waits for
+OWN_CODE_S = 120.0  # timeout for the user's own code; after it the job starts without the result
+ENDING_S = 5.0
+AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
+
+
+def rehearse(config: Config, say: Callable[[str], None]) -> None:
+    """Raise ConfigError for an error with data and classes that every worker would have; `say` prints a line."""
+    texts = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
+    for key, source, path in texts:
+        if not _is_slow(config, source):
+            tokens.try_out(config, key, source, path)
+    names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
+    names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
+    has_user_code = any(":" in name for name in names)
+    if has_user_code or any(_is_slow(config, source) for _, source, _ in texts):
+        _in_a_process(config, OWN_CODE_S if has_user_code else None, say)
+
+
+def _is_slow(config: Config, source: str) -> bool:
+    """Whether opening such data imports large packages, and may take long."""
+    return source == "datasets" or (source == "text" and bool(config.data.tokenizer))
+
+
+def _in_a_process(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
+    context = multiprocessing.get_context("spawn")
+    receiver, sender = context.Pipe(duplex=False)
+    process = context.Process(target=_try_all, args=(config, os.getcwd(), sender))
+    process.start()
+    sender.close()
+    error = None
+    try:
+        if not receiver.poll(QUIET_S):
+            say("testing the data and classes of the config once, before the workers start")
+        with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
+            error = receiver.recv() if receiver.poll(patience_s) else None
+        process.join(ENDING_S)
+    finally:
+        process.kill()
+        process.join()
+        receiver.close()
+    if error is not None:
+        raise error
+
+
+def _try_all(config: Config, folder: str, answer: Connection) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    bootstrap.die_with_parent(os.getppid())
+    sys.path.insert(0, folder)  # as in workers, which are started with `python -m`
+    os.environ.update(AS_IN_A_WORKER | {"HF_DATASETS_DISABLE_PROGRESS_BARS": "1"})
+    config_error = None
+    try:
+        try_out(config)
+    except ConfigError as error:
+        config_error = error
+    except Exception:  # the code may only work inside a job
+        config_error = None
+    answer.send(config_error)
+
+
+def try_out(config: Config) -> None:
+    """Create the config's data and objects, as every worker does at its start; raises any error of the user's code."""
+    for key, names in (("run.loggers", config.run.loggers), ("run.callbacks", config.run.callbacks)):
+        for name in names:
+            import_named(key, name, ())
+    if ":" in config.optimizer.name + config.optimizer.scheduler:
+        from elaswave.engines.layers.build import optimizer_maker, schedule_of
+
+        optimizer_maker(config.optimizer)
+        schedule_of(config)
+    if ":" in config.model.name:
+        from elaswave.engines.layers.models.based import build_model
+
+        build_model(config.model, config.training.seed)
+    if any(":" in source for _, source, _ in data_sources(config)):
+        from elaswave.engines.layers.data.dataset import build_dataset
+
+        build_dataset(config)
+        return
+    for key, source, path in data_sources(config):
+        if _is_slow(config, source):
+            tokens.try_out(config, key, source, path)

@@ -1,0 +1,123 @@
+"""Settings of failure detection, replacement of workers, and connections."""
+
+from enum import StrEnum
+from typing import Annotated, Literal, Self
+
+from pydantic import Field, model_validator
+
+from elaswave.config.section import Count, PositiveInt, Seconds, Section
+from elaswave.errors import ConfigError
+
+
+class Transport(StrEnum):
+    """How bulk data travels between workers.
+
+    `auto`: on one host, workers read each other's memory if the kernel permits it, and use unix sockets otherwise;
+    between hosts, TCP. `shm`: unix sockets on one host only. `tcp`: TCP only.
+    """
+
+    AUTO = "auto"
+    SHM = "shm"
+    TCP = "tcp"
+
+
+class Collectives(StrEnum):
+    """`links`: the permanent connections between workers, which take over from a process group when one is lost."""
+
+    AUTO = "auto"
+    LINKS = "links"
+    NCCL = "nccl"
+    GLOO = "gloo"
+
+
+class ScriptState(StrEnum):
+    SHARE = "share"
+    NAME = "name"
+    OFF = "off"
+
+
+class Elasticity(Section):
+    """Failure detection, replacement of workers, and connections. Timeouts are ordered: heartbeat < suspicion <
+    collective."""
+
+    min_workers: PositiveInt = 1
+    """The job pauses while it has fewer live workers."""
+    wait_for_workers_s: Seconds = 120.0
+    """How long a paused or starting job waits for missing workers before it gives up. Time in which all of them run,
+    and download or load something before the first step, doesn't count: see `start_timeout_s`."""
+    rejoin_timeout_s: Annotated[Seconds, Field(repr=False)] = 1800.0
+    """How long a node that was cut off from the others keeps trying to join its job again."""
+    heartbeat_s: Seconds = 0.2
+    """Interval between heartbeats."""
+    suspicion_s: Seconds = 2.0
+    """A worker or node that is silent for this long counts as dead (the lease)."""
+    hang_factor: Annotated[float, Field(ge=0)] = 10.0
+    """Replace a worker that blocks others without progress for this many step times; 0 disables. The limit is three
+    quarters of `collective_timeout_s` for a first step, a recovery, a checkpoint, an evaluation, and all of the
+    script's code between two steps. In a loop of your own it is so, too, for a wait for a batch of the loader, the
+    first batch of each of the first eight shapes, and the only worker that has the state."""
+    hang_s: Seconds = 10.0
+    """Lower bound of that limit; capped at three quarters of `collective_timeout_s`."""
+    tries: Count = 20
+    """End the job when workers are lost in the same step this many times in a row: the step itself kills or hangs them.
+    0: no limit. An exception that repeats ends the job sooner."""
+    collective_timeout_s: Seconds = 600.0
+    """Longest wait inside one communication; must exceed the slowest first step."""
+    start_timeout_s: Seconds = 1800.0
+    """How long workers may take from the start of their processes to their first step: for imports, downloads,
+    preparing data and loading a model."""
+    leave_timeout_s: Seconds = 20.0
+    """How long a planned leave may take before the worker is killed."""
+    leave_status: Annotated[int, Field(ge=0, le=255, repr=False)] = 0
+    """Exit status of an agent whose node leaves a job that continues. A Kubernetes Job treats 0 as success and starts
+    no replacement pod."""
+    stop_together: Annotated[bool, Field(repr=False)] = False
+    """A signal or notice to one node stops the whole job, which saves its step: for schedulers that start all nodes
+    again when one is lost. Otherwise only that node leaves."""
+    spot_cloud: Annotated[Literal["", "aws", "gcp", "azure"], Field(repr=False)] = ""
+    """`aws`, `gcp` or `azure`: every second, ask this cloud whether it is about to take the machine back, and treat
+    that like SIGTERM. Empty: ask nobody."""
+    metadata_url: Annotated[str, Field(pattern=r"^http://[\w.-]+(:\d{1,5})?$", repr=False)] = "http://169.254.169.254"
+    """Where that cloud's metadata service answers."""
+    young_s: Annotated[float, Field(ge=0)] = 30.0
+    """Crash-loop protection: after four workers in a row are lost within this time of joining, the next replacement is
+    delayed by 2 s, then twice as long each time, up to a minute. 0 disables. No delay applies while the job is paused
+    for lack of workers."""
+    background_migration: bool = True
+    """Move optimizer state to its new layout while training continues; false: finish the move first."""
+    spares: Count = 1
+    """Spare processes per node, which join within a fraction of a second. Each has its own model and data set."""
+    transport: Transport = Transport.AUTO
+    """`auto`, `shm` or `tcp`."""
+    collectives: Annotated[Collectives, Field(repr=False)] = Collectives.AUTO  # see `Data.encoding`
+    """What carries gradients and weights: `links`, `nccl` (between CUDA devices) or `gloo`; `auto`: `nccl` where each
+    worker has a GPU of its own, or else `links`. The bits are the same."""
+    script_state: Annotated[ScriptState, Field(repr=False)] = ScriptState.SHARE
+    """New workers and resumed runs live through the past steps of your script; then its variables are compared. `share`
+    gives them those that differ, `name` only names these, `off` leaves out the steps and the comparison."""
+    bind: str = "127.0.0.1"
+    """Address on which this node listens."""
+    monitor: Annotated[str, Field(pattern=r"^(\S+:\d{1,5})?$")] = ""
+    """HOST:PORT at which one agent per host serves the run as a web page, with metrics for Prometheus; empty: none."""
+    tls_certificate: str = ""
+    """PEM file: encrypt connections between nodes with TLS 1.3. Every node needs a certificate, shared or its own."""
+    tls_key: str = ""
+    """PEM file with the key of the certificate; only its owner may have read access."""
+    tls_authority: str = ""
+    """PEM file: also verify the certificates of other nodes against it. Without it, the job's secret authenticates
+    nodes."""
+
+    @model_validator(mode="after")
+    def _check_timeouts(self) -> Self:
+        if self.heartbeat_s * 2 > self.suspicion_s:
+            remedy = f"must be at most half of elasticity.suspicion_s = {self.suspicion_s}"
+            raise ConfigError("elasticity.heartbeat_s", self.heartbeat_s, remedy)
+        if self.suspicion_s >= self.collective_timeout_s:
+            remedy = f"must be below elasticity.collective_timeout_s = {self.collective_timeout_s}"
+            raise ConfigError("elasticity.suspicion_s", self.suspicion_s, remedy)
+        if self.tls_certificate and not self.tls_key:
+            raise ConfigError("elasticity.tls_key", "", "name the key that goes with elasticity.tls_certificate")
+        for key in ("tls_key", "tls_authority"):
+            if getattr(self, key) and not self.tls_certificate:
+                raise ConfigError(f"elasticity.{key}", getattr(self, key), "needs elasticity.tls_certificate")
+        return self

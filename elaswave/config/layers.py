@@ -1,0 +1,162 @@
+"""Settings of how a model of layers is distributed: stages, plans, copies of shards, and device clocks."""
+
+from enum import StrEnum
+from itertools import pairwise
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from elaswave.config.section import Count, PositiveInt, Section
+from elaswave.errors import ConfigError
+
+
+class Schedule(StrEnum):
+    """Order of forward and backward passes in a pipeline.
+
+    `gpipe`: all forward passes first (https://arxiv.org/abs/1811.06965). `1f1b`: alternating, which holds fewer
+    activations (https://arxiv.org/abs/2104.04473). `1f1b-split`: as 1f1b, with gradients of weights computed in idle
+    time (https://arxiv.org/abs/2401.10241).
+    """
+
+    GPIPE = "gpipe"
+    ONE_F_ONE_B = "1f1b"
+    SPLIT = "1f1b-split"
+
+
+class ZeroLayout(StrEnum):
+    INTERLEAVED = "interleaved"
+    CONTIGUOUS = "contiguous"
+
+
+class Parallelism(Section):
+    """How layers, micro-batches and optimizer state are distributed over workers."""
+
+    stages: PositiveInt = 1
+    """Pipeline stages P; the worker of rank r computes stage r % P. Workers of one stage share its micro-batches."""
+    virtual_stages: PositiveInt = 1
+    """Model chunks V per stage: of P * V chunks in order, stage c % P computes chunk c."""
+    schedule: Schedule = Schedule.ONE_F_ONE_B
+    """`gpipe`, `1f1b` or `1f1b-split`."""
+    fluid: bool = False
+    """Choose stage boundaries per replica and micro-batch, so that replicas with fewer workers finish at the same time;
+    layers at a boundary are held twice."""
+    zero_layout: ZeroLayout = ZeroLayout.INTERLEAVED
+    """Sharding of the optimizer state: `interleaved` (every layer over all workers of its stage) or `contiguous` (one
+    flat buffer)."""
+
+    @model_validator(mode="after")
+    def _check_single_stage(self) -> Self:
+        if self.virtual_stages > 1 and self.stages == 1:
+            remedy = "needs parallelism.stages > 1; one stage computes all layers at once"
+            raise ConfigError("parallelism.virtual_stages", self.virtual_stages, remedy)
+        if self.fluid and self.stages == 1:
+            remedy = "needs parallelism.stages > 1; with one stage there is nothing to cut"
+            raise ConfigError("parallelism.fluid", True, remedy)
+        return self
+
+
+class PolicyName(StrEnum):  # the recovery is the same for all, and no step is lost
+    ELASWAVE = "elaswave"
+    TORCHFT = "torchft"
+    RECYCLE = "recycle"
+    OOBLECK = "oobleck"
+    RESTART = "restart"
+
+
+class Planner(Section):
+    """How work is distributed after a change of membership, and when a worker counts as slow."""
+
+    policy: PolicyName = PolicyName.ELASWAVE
+    """`elaswave`; or, for comparison, the decisions of `torchft`, `recycle` (with its split backward), `oobleck` or
+    `restart`. Policies that need whole replicas leave other workers idle, and end the job when no replica is whole."""
+    measure_steps: Count = 8
+    """Steps between exchanges of measured layer times, which later plans use; 0: never."""
+    slow_factor: Annotated[float, Field(gt=1, le=100)] = 1.5
+    """A worker is slow when it takes this many times as long as its peers for the same work."""
+    cleared_factor: Annotated[float, Field(gt=1, le=100)] = 1.2
+    """A slow worker counts as normal again below this factor."""
+    slow_reports: PositiveInt = 3
+    """Consecutive measurements that must agree before a worker counts as slow."""
+    layers_gib: Annotated[float, Field(ge=0)] = 0.0
+    """Memory limit for the layers of one worker, at 16 bytes per parameter for weights and gradient sums; shards and
+    copies of the optimizer state are extra. 0: no limit."""
+    relieve: bool = True
+    """Replace a slow worker by a spare of its node if the run then ends sooner; once per rank."""
+
+    @model_validator(mode="after")
+    def _check_factors(self) -> Self:
+        if self.cleared_factor > self.slow_factor:
+            remedy = f"must not exceed planner.slow_factor = {self.slow_factor}"
+            raise ConfigError("planner.cleared_factor", self.cleared_factor, remedy)
+        return self
+
+
+class SnapshotMode(StrEnum):
+    STATE = "state"
+    GRADIENT = "gradient"
+
+
+class Snapshot(Section):
+    """Copies of the optimizer state in the memory of neighbours, updated every step."""
+
+    copies: Count = 2
+    """Neighbours that hold a copy of each shard: this many workers may die at once without loss."""
+    mode: SnapshotMode = SnapshotMode.STATE
+    """What neighbours bring their copies up to date with: `state`, or `gradient` (they repeat the optimizer step)."""
+    verify: bool = True
+    """Compare digests of the state between workers, in every step and before a recovered job resumes."""
+    verify_weights: bool = True
+    """Compare digests of the weights that each step was computed with; costs one pass over them."""
+    scrub_steps: Count = 8
+    """Steps between checks of the copies against the digests of their owners; 0: never."""
+
+
+class DvfsBackend(StrEnum):
+    OFF = "off"
+    SIMULATED = "simulated"
+    NVML = "nvml"
+    CPUFREQ = "cpufreq"
+
+
+class Dvfs(Section):
+    """Device clocks, chosen with every plan: raised on the workers that others wait for, lowered on those that wait.
+    Clocks never change the bits.
+
+    At clock f = x * nominal, work of t seconds takes t * (1 - compute_share + compute_share / x), and a busy device
+    draws static_w + dynamic_w * x * v(x)**2. The voltage v falls linearly from 1 at the nominal clock to knee_voltage
+    at x = knee, and is constant below.
+    """
+
+    backend: DvfsBackend = DvfsBackend.OFF
+    """`off`, `simulated` (sets no clock, models energy), `nvml` or `cpufreq`."""
+    nominal_mhz: Count = 0
+    """Reference clock of all values below; 0: the device's current one (simulated: 1000)."""
+    min_mhz: Count = 0
+    """Lowest clock to set; 0: the device's own limit (simulated: half of the nominal clock)."""
+    max_mhz: Count = 0
+    """Highest clock to set; 0: the device's own limit (simulated: 1.2 times the nominal clock)."""
+    boost: Annotated[float, Field(ge=1, le=2)] = 1.1
+    """Highest clock for the slowest workers, as a multiple of the nominal one; 1 never raises a clock."""
+    tolerance: Annotated[float, Field(ge=0, le=0.2)] = 0.0
+    """Accepted increase of the step time, as a share, in exchange for lower clocks."""
+    compute_share: Annotated[float, Field(gt=0, le=1)] = 0.9
+    """Share of the time at the nominal clock that scales with the clock; the rest is spent on memory."""
+    static_w: Annotated[float, Field(ge=0)] = 100.0
+    """Power at any clock, also while idle."""
+    dynamic_w: Annotated[float, Field(gt=0)] = 300.0
+    """Additional power when computing at the nominal clock."""
+    knee: Annotated[float, Field(gt=0, lt=1)] = 0.625
+    """Clock, as a share of the nominal one, below which the voltage is constant."""
+    knee_voltage: Annotated[float, Field(gt=0, le=1)] = 0.7
+    """Voltage there, as a share of that at the nominal clock."""
+    simulated_caps: Annotated[str, Field(pattern=r"^(\d+:\d+(,\d+:\d+)*)?$")] = ""
+    """Simulated thermal limits as rank and highest clock, such as `2:900,3:0`; 0: the device rejects every request."""
+
+    @model_validator(mode="after")
+    def _check_order(self) -> Self:
+        """Clocks in ascending order; those that are 0 are known only once the device is."""
+        clocks = [(key, getattr(self, key)) for key in ("min_mhz", "nominal_mhz", "max_mhz")]
+        for (key, mhz), (above, limit) in pairwise([(key, mhz) for key, mhz in clocks if mhz]):
+            if mhz > limit:
+                raise ConfigError(f"dvfs.{key}", mhz, f"must not exceed dvfs.{above} = {limit}")
+        return self

@@ -1,0 +1,246 @@
+"""Settings that determine the bits of a run: the model, its data, the steps and the optimizer."""
+
+from enum import StrEnum
+from typing import Annotated, Self
+
+from pydantic import Field, model_validator
+
+from elaswave.base.spelling import did_you_mean
+from elaswave.config.section import Count, Option, PositiveInt, Section, Share
+from elaswave.errors import ConfigError
+
+MODELS = ("binary", "encoder", "gpt", "mixer", "perceptron", "transformers")
+ENGINE = "deepspeed"
+LOOP = "loop"
+"""`model.name` in the run folder of a DeepSpeed engine, and of a training loop written by the user."""
+
+
+class Model(Section):
+    """The network that is trained."""
+
+    name: str = "gpt"
+    """`gpt`, `encoder` (restores masked tokens), `mixer` and `perceptron` (image classifiers), `binary` (a perceptron
+    whose weights are +1 or -1; the fields that act on them are trained), `transformers` (any causal language model of
+    that package), or `package.module:Class`."""
+    path: str = ""
+    """`transformers`: folder with the model's config.json, which sets its sizes, and optionally its weights."""
+    layers: PositiveInt = 4
+    """Number of blocks."""
+    width: PositiveInt = 128
+    """Width of the residual stream; a multiple of `heads`."""
+    heads: PositiveInt = 4
+    """Attention heads per block."""
+    sequence_length: PositiveInt = 128
+    """Tokens, or pixels, per sample."""
+    vocabulary: Annotated[int, Field(ge=256)] = 256
+    """Number of token ids or grey values; bytes need 256."""
+    dropout: Share = 0.1
+    """Probability of zeroing an activation."""
+    tied: bool = False
+    """`gpt`: share the output matrix with the token embedding; `encoder` always does."""
+    patch: PositiveInt = 2
+    """`mixer`: side of a patch in pixels."""
+    classes: PositiveInt = 10
+    """`mixer`, `perceptron`, `binary`: number of classes."""
+    anneal_steps: Count = 0
+    """`binary`: steps over which the inverse temperature of the weights rises to 10; 0: it stays 1."""
+    base: str = ""
+    """File of initial weights, as written by `elaswave export`; a class of your own may read any format."""
+    adapter_rank: Count = 0
+    """Train only low-rank adapters of this rank beside the linear layers of `base`; 0: train all weights."""
+    adapter_scale: Annotated[float, Field(gt=0)] = 4.0
+    """Factor on the output of the adapters."""
+    adapter_hold: Annotated[float, Field(ge=0)] = 0.0
+    """Strength of the penalty on adapters that change important weights of `base`; 0: none."""
+
+    @model_validator(mode="after")
+    def _check(self) -> Self:
+        if self.width % self.heads:
+            raise ConfigError("model.width", self.width, f"must be a multiple of model.heads = {self.heads}")
+        if self.adapter_rank and not self.base:
+            raise ConfigError("model.base", "", "adapters need a file of weights; see `elaswave export`")
+        if self.adapter_hold and not self.adapter_rank:
+            raise ConfigError("model.adapter_rank", 0, "model.adapter_hold holds adapters; give them a rank")
+        if self.base and self.name == "transformers":
+            raise ConfigError("model.base", self.base, "leave it out: `transformers` reads weights of its own")
+        return self
+
+
+FILE_SOURCES = ("datasets", "text", "tokens")  # they read `data.path`
+SOURCES = (
+    "clusters",
+    "digits",
+    "masked",
+    "permuted digits",
+    "permuted mnist",
+    "rotated mnist",
+    "stdlib",
+    *FILE_SOURCES,
+)
+
+
+class Switch(Section):
+    """A later task: from `step` on, samples come from another source."""
+
+    step: Annotated[int, Field(ge=2)]
+    """First step of the task."""
+    source: str
+    """As `data.source`; samples must have the same shape."""
+    path: str = ""
+    """As `data.path`."""
+
+
+class Data(Section):
+    """Where samples come from."""
+
+    source: str = "stdlib"
+    """`stdlib` (source text of Python's standard library), `text` (files), `tokens` (a .bin memory map of uint16 ids),
+    `datasets` (Hugging Face: a folder of `save_to_disk`, or json, csv or parquet files), `masked` (stdlib with masked
+    tokens), `digits` (images of scikit-learn), `permuted digits` (the same with permuted pixels), `clusters` (synthetic
+    data of the same size), `permuted mnist` and `rotated mnist` (1,000 images of mlxtend for each task), or
+    `package.module:Class` of your own, called with the Config."""
+    path: str = ""
+    """File or folder for `text`, `tokens` and `datasets`."""
+    column: str = "text"
+    """`datasets`: column with the text, or with lists of token ids."""
+    tokenizer: str = ""
+    """`text`, `datasets`: a tokenizer.json of Hugging Face `tokenizers`; without one, bytes are tokens."""
+    encoding: Annotated[str, Field(repr=False)] = ""  # keeps the repr of earlier releases
+    """`text`, `datasets`: encoding of files that are not UTF-8 and declare none, such as `cp1252`; UTF-16 is detected.
+    `binary`: train on the raw bytes of the files; only without a tokenizer."""
+    switches: tuple[Switch, ...] = ()
+    """Later tasks, in order of their first steps; each starts at the beginning of its data."""
+
+    @model_validator(mode="after")
+    def _check_sources(self) -> Self:
+        sources = [("data", self.source, self.path)]
+        sources += [(f"data.switches.{n}", switch.source, switch.path) for n, switch in enumerate(self.switches)]
+        for key, source, path in sources:
+            if source not in SOURCES and ":" not in source:
+                remedy = f"{did_you_mean(source, SOURCES)}use one of {', '.join(SOURCES)}, or package.module:Class"
+                raise ConfigError(f"{key}.source", source, remedy)
+            if source in FILE_SOURCES and not path:
+                raise ConfigError(f"{key}.path", "", f"{key}.source = '{source}' needs a path")
+        steps = [switch.step for switch in self.switches]
+        if steps != sorted(set(steps)):
+            raise ConfigError("data.switches", steps, "give the first steps of the tasks in ascending order")
+        return self
+
+
+ENDLESS = 10**9  # `training.steps` of a run that ends with its data, or when its script leaves the loop
+
+
+class Numerics(StrEnum):
+    EXACT = "exact"
+    COMPACT = "compact"
+    FAST = "fast"
+
+
+class Precision(StrEnum):  # of activations; weights, sums and optimizer state are at least float32
+    FP32 = "fp32"
+    BF16 = "bf16"
+
+
+class Denormals(StrEnum):
+    AUTO = "auto"
+    FLUSH = "flush"
+    KEEP = "keep"
+
+
+DENORMALS_MARK = "denormals"  # key in the parameter groups of an optimizer whose run flushes denormals to zero
+
+
+class Training(Section):
+    """Steps, batch sizes and arithmetic."""
+
+    steps: PositiveInt = 100
+    """Optimizer steps of the whole run."""
+    train_batch_size: PositiveInt = 16
+    """Samples per step over the whole job; stays the same when workers join or leave."""
+    micro_batch_size: PositiveInt = 2
+    """Samples per micro-batch, the unit of work that is distributed; its shape never changes."""
+    device: Annotated[str, Field(pattern=r"^[a-z][a-z0-9_]*$", repr=False)] = "auto"  # see `Data.encoding`
+    """`auto` uses the host's accelerator, or the CPU where there is none; or `cpu`, `cuda` or another device type of
+    torch. A worker uses the device with its local rank; `CUDA_VISIBLE_DEVICES` selects the available ones."""
+    seed: int = 7
+    """Seed of initialisation, data order and dropout."""
+    numerics: Numerics = Numerics.EXACT
+    """`exact` (bitwise reproducible on any number of workers); `compact`, which is reproducible, too, but gives sums of
+    a loop of your own 32 bits in place of 64: half the memory on a GPU, and half the traffic; or `fast`, which also
+    leaves a GPU's kernels to the script. Part of the run's identity."""
+    clip_norm: Annotated[float, Field(ge=0)] = 1.0
+    """Largest gradient norm; 0 disables clipping."""
+    precision: Precision = Precision.FP32
+    """`fp32` or `bf16`; part of the run's identity."""
+    denormals: Annotated[Denormals, Field(repr=False)] = Denormals.AUTO  # see `Data.encoding`
+    """Denormals are numbers so close to zero that they lose digits; some CPUs are slow with them. `flush` sets them to
+    zero, `keep` does not. `auto` is `flush` in a new run; a resumed run follows its checkpoint, which means
+    `keep` where a release without this setting wrote it. Part of the run's identity."""
+    activation_checkpointing: bool = False
+    """Keep only the inputs of layers, and recompute other activations in the backward pass."""
+    threads: PositiveInt = 1
+    """Torch threads per worker; fixed, because their number changes the bits."""
+
+    @model_validator(mode="after")
+    def _check_batch(self) -> Self:
+        if self.train_batch_size % self.micro_batch_size:
+            remedy = f"must be a multiple of training.micro_batch_size = {self.micro_batch_size}"
+            raise ConfigError("training.train_batch_size", self.train_batch_size, remedy)
+        return self
+
+
+OPTIMIZERS = ("adamw", "classp", "ewc", "fields", "sgd")
+
+
+class Rates(StrEnum):  # after the warm-up
+    COSINE = "cosine"
+    CONSTANT = "constant"
+
+
+class Decay(StrEnum):
+    MATRICES = "matrices"
+    ALL = "all"
+
+
+class Optimizer(Section):
+    """The update rule and its learning-rate schedule.
+
+    A script that creates its own optimizer may read any of these keys. Only `warmup_steps`, `schedule`, `min_lr` and
+    `scheduler` change the learning rates of such an optimizer, and only if they are set; see docs/optimizers.md.
+    """
+
+    name: str = "adamw"
+    """`adamw`, `sgd`, `classp` (the more a weight has been used, the less it moves), `ewc` (elastic weight
+    consolidation), `fields` (for binary weights), or `module:Class` of any elementwise torch.optim.Optimizer."""
+    options: dict[str, Option] = Field(default_factory=dict)
+    """Further arguments of the optimizer, by their names in its class."""
+    schedule: Rates = Rates.COSINE
+    """`cosine` or `constant`."""
+    scheduler: str = ""
+    """Replaces `schedule`: `module:Class` of a scheduler of torch or DeepSpeed; it starts at `lr`."""
+    scheduler_options: dict[str, Option] = Field(default_factory=dict)
+    """Arguments of the scheduler, beside the optimizer."""
+    lr: Annotated[float, Field(gt=0)] = 3e-3
+    """Peak learning rate."""
+    min_lr: Annotated[float, Field(ge=0)] = 3e-4
+    """Learning rate at the end of the cosine; if `lr` is below 3e-4, the default is a tenth of it."""
+    warmup_steps: Count = 5
+    """Steps of linear warm-up; the default is at most `training.steps`."""
+    beta1: Share = 0.9
+    """`adamw`: decay of the first moment."""
+    beta2: Share = 0.95
+    """`adamw`: decay of the second moment."""
+    eps: Annotated[float, Field(gt=0)] = 1e-8
+    """`adamw`: added to the root of the second moment."""
+    weight_decay: Annotated[float, Field(ge=0)] = 0.1
+    """`adamw`: decoupled weight decay."""
+    decay: Decay = Decay.MATRICES
+    """Parameters that weight decay applies to: `matrices` (no vectors such as biases) or `all`."""
+
+    @model_validator(mode="after")
+    def _check_rates(self) -> Self:
+        if self.schedule is Rates.COSINE and "min_lr" not in self.model_fields_set and self.min_lr > self.lr:
+            self.__dict__["min_lr"] = self.lr / 10  # remains a default: not added to the fields that were set
+        if self.schedule is Rates.COSINE and self.min_lr > self.lr:
+            raise ConfigError("optimizer.min_lr", self.min_lr, f"must not exceed optimizer.lr = {self.lr}")
+        return self

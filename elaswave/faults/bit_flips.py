@@ -1,0 +1,95 @@
+"""Chooses a bit in a worker's shard, copies or weights, and flips it."""
+
+from collections.abc import Mapping
+from random import Random
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from elaswave.core.member import Member
+from elaswave.faults.fault import Harm
+from elaswave.faults.kinds import Flip, Target
+from elaswave.run.event_fields import HarmFields
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.engine import LayersEngine
+
+
+class Region(NamedTuple):
+    name: str
+    shard: int | None  # its index; None for weights
+    version: int  # the step that produced its content
+    tensors: Mapping[str, torch.Tensor]  # flat, by name
+
+
+def flip(member: Member, fault: Flip, salt: str) -> Harm | None:
+    """Choose the bit by seed and `salt`; None without such memory yet. Raises PeerLost if a copy on its way is lost."""
+    from elaswave.engines.layers.engine import LayersEngine
+
+    if not isinstance(member.engine, LayersEngine):
+        return None
+    regions = [region for region in _regions(member.engine, fault) if any(t.numel() for t in region.tensors.values())]
+    if not regions:
+        return None
+    random = Random(f"{fault.seed} {salt}")
+    region = random.choice(regions)
+    name = random.choice([name for name, tensor in region.tensors.items() if tensor.numel()])
+    tensor = region.tensors[name]
+    element = random.randrange(tensor.numel())
+    bit = random.randrange(8 * tensor.element_size())
+
+    def do() -> None:
+        tensor[element : element + 1].view(torch.uint8)[bit // 8] ^= 1 << bit % 8
+
+    where = f"{region.name} at step {region.version}"
+    fields = HarmFields(where=where, shard=region.shard, version=region.version, tensor=name, element=element, bit=bit)
+    return Harm(do=do, fields=fields)
+
+
+def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
+    match fault.target:
+        case Target.SHARD:
+            return _shards(job)
+        case Target.COPY:
+            return [region for region in _copies(job) if fault.shard in (None, region.shard)]
+        case Target.WEIGHTS:
+            weights = job.stage.weights
+            return [
+                Region(f"weights of unit {unit}", None, version, {"weights": part})
+                for unit, version in weights.versions.items()
+                if (values := weights.unit(unit)) is not None
+                for _, part in weights.shown(unit, version) or (((0, 0), values),)
+            ]
+
+
+def _shards(job: "LayersEngine") -> list[Region]:
+    from elaswave.state.zero.optimizer import DeviceOptimizer
+
+    for held in job.state.holdings():
+        if held.optimizer.versions:
+            optimizer = held.optimizer
+            newest = max(held.optimizer.versions)
+            state = optimizer.state(newest)  # that of the host is whole by now
+            if isinstance(optimizer, DeviceOptimizer):
+                state = optimizer.there(newest)
+            return [Region(f"shard {held.index}", held.index, newest, state.tensors)]
+    return []
+
+
+def _copies(job: "LayersEngine") -> list[Region]:
+    """Of the newest layout that has any; one that is being received is waited for, so that a flip has one outcome.
+
+    Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
+    reduction that waits for this worker.
+    """
+    for held in job.state.holdings():
+        if not job.migration.pending:
+            held.pool.finish()
+        regions = [
+            Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)
+            for shard, copy in held.pool.copies.items()
+            if (newest := max(copy.versions, default=None)) is not None
+        ]
+        if regions:
+            return regions
+    return []

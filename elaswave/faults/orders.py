@@ -1,0 +1,88 @@
+"""What the processes of a run tell each other about faults, as files in the run folder."""
+
+import contextlib
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from elaswave.base.clock import SYSTEM, Clock
+from elaswave.base.files import write_file
+from elaswave.errors import ConfigError
+from elaswave.faults.fault import Fault
+from elaswave.faults.scenario import Scenario, load, scenario_toml
+
+FOLDER = "faults"
+POLL_S = 0.2  # how often a worker looks for new scenarios
+
+
+def _path_of(run_folder: Path, name: str) -> Path:
+    (run_folder / FOLDER).mkdir(parents=True, exist_ok=True)
+    return run_folder / FOLDER / name
+
+
+def claim(run_folder: Path, name: int | str, rank: int) -> bool:
+    """True for the first caller of the run only, so that a fault hits a rank once, whatever process holds it."""
+    try:
+        _path_of(run_folder, f"{name}-rank-{rank}").touch(exist_ok=False)
+    except FileExistsError:
+        return False
+    return True
+
+
+def is_claimed(run_folder: Path, name: int | str, rank: int) -> bool:
+    return (run_folder / FOLDER / f"{name}-rank-{rank}").exists()
+
+
+def agree_on_victims(run_folder: Path, name: str, ranks: Sequence[int]) -> tuple[int, ...]:
+    """The victims of a fault that are chosen at run time: those that the first caller names."""
+    path = _path_of(run_folder, f"{name}-victims")
+    write_file(path, json.dumps(list(ranks)), overwrites=False)
+    return tuple(json.loads(path.read_text()))
+
+
+def release(run_folder: Path, name: int | str) -> None:
+    """Release the workers that a fault holds, or will hold; in the job's own scenario, its name is its position."""
+    _path_of(run_folder, f"{name}-go").touch()
+
+
+def is_released(run_folder: Path, name: str) -> bool:
+    return (run_folder / FOLDER / f"{name}-go").exists()
+
+
+def send_order(run_folder: Path, name: str, scenario: Scenario) -> None:
+    """Have the workers of a running job inject a scenario into themselves; its name must be unique in the run."""
+    folder = _path_of(run_folder, "orders")
+    folder.mkdir(exist_ok=True)
+    write_file(folder / f"{name}.toml", scenario_toml(scenario.fault))
+
+
+class Orders:
+    def __init__(self, run_folder: Path, clock: Clock = SYSTEM) -> None:
+        self._folder = run_folder / FOLDER / "orders"
+        self._clock = clock
+        self._seen_files: set[str] = set()
+        self._next_poll_s = 0.0
+
+    def new(self) -> list[tuple[str, Fault]]:
+        """Faults that were given since the last call, by name; looks at most every `POLL_S`."""
+        now = self._clock.monotonic()
+        if now < self._next_poll_s:
+            return []
+        self._next_poll_s = now + POLL_S
+        try:
+            names = {name for name in os.listdir(self._folder) if name.endswith(".toml")}
+        except OSError:
+            return []
+        fresh = sorted(names - self._seen_files)
+        self._seen_files = names
+        named_faults = []
+        for name in fresh:
+            with contextlib.suppress(
+                ConfigError
+            ):  # written by somebody else: `send_order` writes only what has been checked
+                faults = load(self._folder / name).fault
+                named_faults += [
+                    (f"{name.removesuffix('.toml')}.{number}", fault) for number, fault in enumerate(faults)
+                ]
+        return named_faults

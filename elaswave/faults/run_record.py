@@ -1,0 +1,202 @@
+"""Reads a run folder for the checker: the fields of events and settings that it needs, with their types checked."""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, reduce
+from operator import or_
+from pathlib import Path
+from typing import Annotated, Any, get_args, get_origin, get_type_hints
+
+from pydantic import BaseModel, ConfigDict, Field, Strict, ValidationError, create_model
+from pydantic_core import from_json
+
+from elaswave.errors import ConfigError
+from elaswave.run.event_fields import FIELDS
+from elaswave.run.events import Kind
+
+# -- the fields of events and settings that the checker needs, with their types, so that errors can name wrong ones -
+
+Number = Annotated[int, Field(ge=0, lt=1 << 63)]
+Layer = Annotated[int, Field(ge=0, le=1 << 14)]  # bounded, as the checker goes through layers one by one
+GradientPart = Annotated[
+    tuple[Number, Layer, Layer], Strict(False)
+]  # a micro-batch, and a range of layers; JSON has no tuples
+Seconds = Annotated[float, Field(allow_inf_nan=False)]
+
+
+class _Strict(BaseModel):
+    model_config = ConfigDict(strict=True)
+
+
+class Statement(_Strict):
+    kind: str
+    t: Seconds
+    pid: Number = 0
+    worker_id: str = ""
+
+
+class _ByWorker(Statement):
+    pid: Number
+    worker_id: str
+    epoch: Number
+
+
+def _bounded(hint: Any) -> Any:
+    """A type of `event_fields`, with bounds for numbers."""
+    origin = get_origin(hint)
+    parts: Any = tuple(map(_bounded, get_args(hint)))
+    if origin is tuple:
+        return Annotated[tuple[parts], Strict(False)]  # JSON has lists alone
+    if origin is Sequence:
+        return list[parts]
+    return reduce(or_, parts) if parts else {int: Number, float: Seconds}.get(hint, hint)
+
+
+def _event_model(
+    kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]
+) -> tuple[str, type[Statement]]:
+    """A kind of event with the fields that the checker needs; `others` have a type and a default of their own."""
+    hints = get_type_hints(FIELDS[kind])
+    fields: Any = {name: (_bounded(hints[name]), ...) for name in names} | others
+    return str(kind), create_model(kind, __base__=base, **fields)
+
+
+_KINDS = dict(
+    (
+        _event_model(Kind.BALLOT, _ByWorker, "step", "losses", gradients=(list[GradientPart], ...)),
+        _event_model(Kind.ERROR, Statement, "message"),
+        _event_model(Kind.FAULT, Statement, "what", "target_pid", ahead_s=(Seconds, 0.0)),
+        _event_model(Kind.JOINED, _ByWorker, "started_ticks", "listeners", "memory"),
+        _event_model(Kind.LEFT, Statement, "reason"),
+        _event_model(Kind.NODE, Statement, "started_ticks", "listeners", pid=(Number, ...)),
+        _event_model(Kind.RECOVERY, _ByWorker, "step", "memory"),
+        _event_model(Kind.STEP_COMMITTED, _ByWorker, "step", "voted", "digest", "loss"),
+        _event_model(Kind.VIEW, Statement, "epoch", "follows", "term", "node_id", "members"),
+    )
+)
+
+
+class _Training(_Strict):
+    train_batch_size: Number = 0
+    micro_batch_size: Annotated[int, Field(ge=1)] = 1
+    steps: Number = 0
+    numerics: str = "exact"
+
+
+class _Elasticity(_Strict):
+    collective_timeout_s: Seconds = 60.0
+    wait_for_workers_s: Seconds = 120.0
+    start_timeout_s: Seconds = 300.0
+
+
+class _Checkpoint(_Strict):
+    resume: str = ""
+
+
+class Settings(_Strict):
+    training: _Training = _Training()
+    elasticity: _Elasticity = _Elasticity()
+    checkpoint: _Checkpoint = _Checkpoint()
+
+
+def wrong_with(event: Mapping[str, Any]) -> str | None:
+    try:
+        _KINDS.get(str(event.get("kind")), Statement).model_validate(event)
+    except ValidationError as error:
+        return explain(error)
+    return None
+
+
+def explain(error: ValidationError) -> str:
+    first = error.errors(include_url=False, include_context=False)[0]
+    return f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
+
+
+Event = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Record:
+    folder: Path  # of the run
+    settings: Settings  # of the run; defaults if they were not written
+    files: Mapping[str, Sequence[Event]]  # by file name the events of one process, in the order in which it wrote them
+
+    @cached_property
+    def workers(self) -> Mapping[str, Sequence[Event]]:
+        by_worker = {}
+        for events in self.files.values():
+            joined = next((event for event in events if event["kind"] == Kind.JOINED), None)
+            if joined is not None:
+                by_worker[str(joined["worker_id"])] = events
+        return by_worker
+
+    @cached_property
+    def views(self) -> Mapping[int, Sequence[Event]]:
+        by_epoch: dict[int, list[Event]] = {}
+        for event in self.all(Kind.VIEW):
+            by_epoch.setdefault(event["epoch"], []).append(event)
+        return dict(sorted(by_epoch.items()))
+
+    @property
+    def processes(self) -> list[Event]:
+        return [*self.all(Kind.NODE), *self.all(Kind.JOINED)]
+
+    def until(self, t: float) -> "Record":
+        files = {name: [event for event in events if event["t"] <= t] for name, events in self.files.items()}
+        return replace(self, files=files)
+
+    def all(self, kind: str) -> list[Event]:
+        of_kind = [event for events in self.files.values() for event in events if event["kind"] == kind]
+        return sorted(of_kind, key=lambda event: event["t"])
+
+
+def read(folder: Path) -> Record:
+    """Read a run folder. Skips lines that a killed process or a full disk has truncated; raises for invalid events."""
+    files = {path.name: _in_true_time(list(_events(path))) for path in sorted((folder / "events").glob("*.jsonl"))}
+    if not any(files.values()):
+        raise ConfigError("run", str(folder), "has no events that could be checked")
+    return Record(folder=folder, settings=_settings(folder / "config.json"), files=files)
+
+
+def _settings(path: Path) -> Settings:
+    try:
+        given = json.loads(path.read_text())
+    except (OSError, ValueError, RecursionError):
+        return Settings()
+    try:
+        return Settings.model_validate(given)
+    except ValidationError as error:
+        raise ConfigError("run", str(path), f"cannot be the settings of a run: {explain(error)}") from None
+
+
+def _events(path: Path) -> Iterator[Event]:
+    for number, line in enumerate(path.read_bytes().split(b"\n"), start=1):
+        event = _parsed(line)
+        if not isinstance(event, dict):
+            continue
+        if (wrong := wrong_with(event)) is not None:
+            problem = f"line {number} cannot be relied on, of kind {str(event.get('kind'))[:40]!r}: {wrong}"
+            raise ConfigError("run", str(path), f"{problem}; it is damaged, or of another version")
+        yield event
+
+
+def _parsed(line: bytes) -> object:
+    try:
+        return from_json(line)
+    except ValueError:  # as text with half a character is, which only the other reader takes
+        try:
+            return json.loads(line)
+        except (ValueError, RecursionError):
+            return None
+
+
+def _in_true_time(events: Sequence[Event]) -> list[Event]:
+    """The events of a process with correct times, also after a fault has set its clock."""
+    corrected = []
+    ahead_s = 0.0
+    for event in events:
+        corrected.append({**event, "t": event["t"] - ahead_s} if ahead_s else event)
+        if event["kind"] == Kind.FAULT and "ahead_s" in event:
+            ahead_s = event["ahead_s"]
+    return corrected

@@ -1,0 +1,67 @@
+"""Metrics of a live job for Prometheus, named after https://prometheus.io/docs/practices/naming/."""
+
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
+from statistics import fmean
+
+from elaswave.errors import LaunchError
+from elaswave.run.monitor.live_run import LiveRun
+
+MTTR_BOUNDS_S = (0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 30.0, 60.0, 300.0)
+
+
+def metrics_text(run: LiveRun, name: str) -> bytes:
+    """All metrics in Prometheus' text format, labelled with the name of the run; needs `prometheus-client`."""
+    try:
+        from prometheus_client import CollectorRegistry, generate_latest
+        from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+    except ImportError:
+        raise LaunchError("metrics need prometheus-client: pip install 'elaswave[viz]'") from None
+
+    class Collector:
+        def collect(self) -> Iterable[Metric]:
+            for gauge, about, value in _gauges(run):
+                if value is not None:
+                    family = GaugeMetricFamily(f"elaswave_{gauge}", about, labels=["run"])
+                    family.add_metric([name], value)
+                    yield family
+            steps = CounterMetricFamily("elaswave_steps", "Steps committed.", labels=["run"])
+            steps.add_metric([name], run.step)
+            yield steps
+            about = "From a fault to the slowest survivor's next committed step."
+            mttr = HistogramMetricFamily("elaswave_mttr_seconds", about, labels=["run"])
+            mttr.add_metric([name], _buckets(run.mttrs_s), sum(run.mttrs_s))
+            yield mttr
+
+    registry = CollectorRegistry()
+    registry.register(Collector())
+    return generate_latest(registry)
+
+
+def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
+    copied = sum(run.slots[rank].copied_bytes for rank in run.ranks)
+    most = max((slot.device_bytes for slot in run.members if slot.device), default=None)
+    totals = [slot.device_total for slot in run.members if slot.device_total]
+    busy = [slot.device_busy for slot in run.members if slot.device_busy is not None]
+    return [
+        ("members", "Workers in the newest view.", len(run.ranks)),
+        ("view_epoch", "Number of the newest view.", run.epoch),
+        ("paused", "1 while the job waits for workers.", float(run.paused)),
+        ("spares", "Spares that are ready.", len(run.spares)),
+        ("loss", "Loss of the newest step.", run.loss),
+        ("tokens_per_second", "Tokens per second over the last steps.", run.tokens_per_s),
+        ("step_seconds", "Usual step time.", run.step_s),
+        ("goodput_ratio", "Usual time of all steps, as a share of the time since the first.", run.goodput),
+        ("copied_bytes", "Bytes sent to neighbours for snapshots of the newest step.", copied),
+        ("device_bytes", "Highest peak memory of any worker's accelerator.", most),
+        ("device_total_bytes", "Memory of the smallest accelerator of a worker.", min(totals, default=None)),
+        ("device_busy_ratio", "Mean utilization of the accelerators.", fmean(busy) / 100 if busy else None),
+        ("checkpoint_step", "Step of the newest checkpoint on disk.", run.checkpoint_step),
+    ]
+
+
+def _buckets(seconds: Sequence[float]) -> list[tuple[str, float]]:
+    bounds = (*MTTR_BOUNDS_S, float("inf"))
+    inside = [sum(low < value <= high for value in seconds) for low, high in zip((-1.0, *bounds), bounds, strict=False)]
+    named = ["+Inf" if bound == float("inf") else f"{bound:g}" for bound in bounds]
+    return [(name, float(count)) for name, count in zip(named, accumulate(inside), strict=True)]

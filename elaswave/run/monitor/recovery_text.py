@@ -1,0 +1,56 @@
+"""Recoveries as a line or a table of plain text."""
+
+from collections.abc import Iterator, Sequence
+
+from elaswave.base.formatting import duration, milliseconds, percent, text_table
+from elaswave.run.events import Phase
+from elaswave.run.monitor.recoveries import Recovery
+
+WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
+
+HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
+
+
+def recovery_line(recovery: Recovery) -> str:
+    ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
+    parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
+    phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
+    return f"back in {duration(recovery.mttr_s)} after the loss of rank {ranks} ({recovery.cause}): {phases} ms"
+
+
+def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> str:
+    """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
+    if not recoveries:
+        return "no worker was lost"
+    rows = [
+        (
+            str(recovery.epoch),
+            " ".join(f"rank {rank}" for rank in recovery.lost_ranks),
+            recovery.cause,
+            str(recovery.step + 1),
+            percent(recovery.recomputed_share),
+            *(milliseconds(recovery.phases_s.get(str(phase))) for phase in Phase),
+            milliseconds(recovery.redo_s),
+            milliseconds(recovery.mttr_s),
+        )
+        for recovery in recoveries
+    ]
+    wide = text_table(HEADER, rows, left=(1, 2))
+    if width is None or max(map(len, wide.splitlines())) <= width:
+        return wide
+    turned = (zip(HEADER, *part, strict=True) for part in _groups_that_fit(rows, width))
+    return "\n\n".join(text_table(first, others, left=(0,)) for first, *others in turned)
+
+
+def _groups_that_fit(rows: Sequence[tuple[str, ...]], width: int) -> Iterator[Sequence[tuple[str, ...]]]:
+    """Groups of rows that fit side by side; at least one row each."""
+    start = 0
+    used = max(map(len, HEADER))
+    for number, row in enumerate(rows):
+        needed = 2 + max(map(len, row))
+        if used + needed > width and number > start:
+            yield rows[start:number]
+            start = number
+            used = max(map(len, HEADER))
+        used += needed
+    yield rows[start:]

@@ -1,0 +1,102 @@
+"""The display of `elaswave top`: a row per rank, with unusual ones preferred when space is short."""
+
+from collections.abc import Mapping, Sequence
+
+from rich.console import Group
+from rich.table import Table
+from rich.text import Text
+
+from elaswave.base.formatting import duration, percent, size
+from elaswave.run.monitor.console import GAP, STATE_STYLES, STYLES, headline
+from elaswave.run.monitor.live_run import LiveRun
+from elaswave.run.monitor.recovery_text import recovery_line
+from elaswave.run.monitor.state import RankState
+
+OTHER_LINES = 12  # lines of the screen that don't show ranks
+RANKS_MIN = 4
+NEWS = 5  # number of shown messages
+COLUMNS = ("rank", "state", "step", "time", "stage", "layers", "parts", "device", "clock", "pid", "last news")
+LEFT = ("state", "layers", "device", "last news")  # left-aligned columns
+OMITTED_FIRST = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
+NO_CLOCK = "-"  # shown for a worker whose clock isn't set; the column is omitted if there are no others
+NEWS_WIDTH = 16  # minimum width of the last column
+
+
+def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120, *, over: bool = False) -> Group:
+    """The display of a run, for a screen of this size; `over`: all agents of the run have ended."""
+    state = run.state(over=over)
+    room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS, len(run.lines)))
+    news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
+    last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
+    title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
+    rows = [(slot, run.state_of(slot, now_t, ended=not state.goes_on)) for _, slot in sorted(run.slots.items())]
+    facts = Text("   ".join(_facts(run, over)), style="dim")
+    return Group(title, headline(run, 30), facts, Text(), _grid(rows, room, width), Text(), *last, *news[-NEWS:])
+
+
+def _facts(run: LiveRun, over: bool) -> list[str]:
+    facts = [] if over else [f"workers {len(run.ranks)}", f"spares waiting {len(run.spares)}"]
+    facts.append(f"view {run.epoch}")
+    if run.step_s is not None:
+        facts.append(f"a step takes {duration(run.step_s)}")
+    if run.goodput is not None:
+        facts.append(f"goodput {percent(run.goodput)}")
+    if run.mttrs_s:
+        facts.append(f"recoveries {len(run.mttrs_s)}, slowest {duration(max(run.mttrs_s))}")
+    if run.checkpoint_step:
+        facts.append(f"checkpoint {run.checkpoint_step}")
+    return facts
+
+
+def _grid(rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group:
+    """As many ranks as fit, in order of rank; prefers those that are not training normally."""
+    shown = rows
+    if len(rows) > room:
+        shown = sorted(rows, key=lambda row: (row[1] in ("training", "done"), row[0].rank))[: room - 1]
+    cells = [_cells(slot, state) for slot, state in sorted(shown, key=lambda row: row[0].rank)]
+    table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
+    columns = _columns_that_fit(cells, width)
+    for column, needed in columns.items():
+        side = "left" if column in LEFT else "right"
+        table.add_column(column, justify=side, no_wrap=True, overflow="ellipsis", width=needed)
+    for row in cells:
+        table.add_row(*(row[column] for column in columns))
+    hidden = len(rows) - len(shown)
+    return Group(table, *([Text(f"and {hidden} more that train", style="dim")] if hidden else []))
+
+
+def _columns_that_fit(rows: Sequence[Mapping[str, Text]], width: int) -> dict[str, int]:
+    """The columns that fit on the screen, with their widths; the last one gets the remaining space."""
+    *others, last = COLUMNS
+    needed = {column: max([len(column), *(len(row[column]) for row in rows)]) for column in others}
+    if all(row["clock"].plain == NO_CLOCK for row in rows):
+        del needed["clock"]
+
+    def left() -> int:
+        return width - sum(needed.values()) - GAP * (len(needed) + 1)
+
+    for column in OMITTED_FIRST:
+        if left() < NEWS_WIDTH:
+            needed.pop(column, None)
+    return {**needed, last: max(NEWS_WIDTH, left())}
+
+
+def _cells(slot: RankState, state: str) -> dict[str, Text]:
+    busy = "" if slot.device_busy is None else f" {slot.device_busy}%"
+    values = (
+        f"{slot.rank}",
+        state + (f" ({slot.slowdown:.2g}x)" if state == "slow" else ""),
+        f"{slot.step or '-'}",
+        duration(slot.step_s),
+        "-" if slot.stage is None else f"{slot.stage}",
+        ", ".join(str(a) if b == a + 1 else f"{a}-{b - 1}" for a, b in slot.layers) or "-",
+        "-" if slot.micro_batches is None else f"{slot.micro_batches}",
+        f"{slot.device} {size(slot.device_bytes)}{busy}" if slot.device else "cpu",
+        NO_CLOCK if slot.mhz is None else f"{slot.mhz} MHz",
+        "-" if slot.pid is None else f"{slot.pid}",
+        slot.remark,
+    )
+    style = "dim" if state == "free" else ""
+    row = {column: Text(value, style=style) for column, value in zip(COLUMNS, values, strict=True)}
+    row["state"].style = {"training": "green", "done": "green", "free": "dim", "ended": "dim"}.get(state, "yellow")
+    return row
