@@ -13,14 +13,13 @@ from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, 
 from elaswave.faults.scenario import Scenario
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.state import RankState
-from elaswave.state.zero import ring
 
 
 class Injector:
     """Called with (step, point, job) at every point that a fault may name.
 
     Each fault hits each of its victims once in the life of the run, whatever process holds the rank: claims are files,
-    so that a replacement that repeats the step is spared. The run folder may bring more faults, see `orders.send_order`.
+    so that a replacement that repeats the step is spared. The run folder may bring more: see `orders`.
     """
 
     def __init__(
@@ -103,6 +102,7 @@ def roles(job: Member) -> list[RankState]:
     """What every member does; empty while that is being decided."""
     from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
     from elaswave.engines.layers.holding import holders_of
+    from elaswave.state.zero import ring
 
     view = job.view
     if view is None:

@@ -148,7 +148,7 @@ LIMITS = {
     "cpu": {"cpu.cfs_quota_us": "50000", "cpu.max": "50000 100000"},
     "pids": {"pids.max": "70"},
 }
-LOOK = "from elaswave.cli import doctor as a; print(a.memory_bytes(), a.cores(), a.processes())"
+LOOK = "from elaswave.cli import machine as a; print(a.memory_bytes(), a.cores(), a.processes())"
 
 
 def test_limits_of_a_container_are_found(tmp_path: Path):

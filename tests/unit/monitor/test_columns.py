@@ -41,7 +41,7 @@ def test_workers_have_figures() -> None:
 def test_a_column_is_one_field() -> None:
     manual = (ROOT / "docs" / "extending.md").read_text().partition("## A column of the report")[2]
     field = re.search(r"```python\n(.*?)```", manual, re.DOTALL)[1]
-    source = (ROOT / "elaswave" / "event_fields.py").read_text()
+    source = (ROOT / "elaswave" / "run" / "event_fields.py").read_text()
     last = '    collectives: str = ""\n'
     assert source.count(last) == 1
     run = MadeUpRun(steps=3)
