@@ -2,12 +2,16 @@
 
 A process group is formed in the background. All members switch to it in the same step, once everyone's is ready. If a
 member is lost or an operation fails, the current step continues over the links at once.
+
+There are two ways to use it. `carry` returns a result that is right, for which the members meet before and after the
+operation, and the host waits for the device. `order` only queues the operation; a later vote tells whether it counts.
 """
 
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate, pairwise
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 
@@ -17,6 +21,7 @@ from elaswave.config import Collectives
 from elaswave.errors import DeadlineExceeded, PeerLost, ProtocolError
 from elaswave.links.device_group import DeviceGroup, HostStaging
 from elaswave.links.group import Group
+from elaswave.links.inbox import LEFT_BEHIND_S
 from elaswave.links.mesh import Mesh
 from elaswave.links.torch_group import FORMING_MAX, TorchGroup, check, resolve, why_slow
 from elaswave.run.event_fields import CommitFields, Error
@@ -88,8 +93,14 @@ Via = Callable[[Group], Carrying]  # group -> what transports its tensors
 
 FAILURES_MAX = 3  # failed process groups after which members stay with the links, until a worker joins or leaves
 SUCCESSES_TO_FORGET = 100  # successful operations in a row after which earlier failures are forgotten
+VIEW_S = 2 * LEFT_BEHIND_S  # how long a worker whose process group has failed waits to hear that a member is lost
 CLOSE_S = 2.0  # how long a closing worker waits for threads of torch
 LOOPBACK = "127.0.0.1"
+
+
+def _is_of_device(error: Exception) -> bool:
+    """Whether the device has failed, so that no other transport would help."""
+    return isinstance(error, getattr(torch, "AcceleratorError", ()))
 
 
 class Carrier:
@@ -104,10 +115,12 @@ class Carrier:
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
         self._staging: HostStaging | None = None
+        self._unconfirmed: list[TorchGroup] = []  # those that were in use since the last `confirm`
         self._agreed = False
         self._failures = 0
         self._successes = 0
         self._edits = -1
+        self._members: tuple[str, ...] = ()  # to whom the failures have happened
 
     def carry(
         self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
@@ -117,15 +130,65 @@ class Carrier:
         `work` does it, given a function from group to transport. It is called again after a process group failed, so it
         must start from the beginning.
         """
-        if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
-            self._recorder.emit(Error, message=why)
         self.used = Collectives.LINKS
-        self._kind = resolve(self._kind, device)
-        if self._kind is not Collectives.LINKS and everyone.size > 1:
-            self._form_and_agree(everyone, groups, device)
-            if self._agreed and (outcome := self._run_checked(everyone, device, work)):
-                return outcome[0]
+        if self._prepare(everyone, groups, device) and (outcome := self._run_checked(everyone, device, work)):
+            return outcome[0]
         return work(lambda group: self._for_device(group, device))
+
+    def order(
+        self, everyone: Group, groups: Sequence[Group], device: torch.device, work: Callable[[Via], Result]
+    ) -> Result:
+        """As `carry`, but once process groups have formed, without a message between hosts or a wait for the device.
+
+        `work` is called once, and queues its operations in the present stream. Its results count only after `confirm`
+        has returned here; and for the job, after a vote that every member casts behind its own `confirm`. Raises
+        PeerLost, also if a process group fails without a loss: then a view with the same members follows.
+        """
+        self.used = Collectives.LINKS
+        if not self._prepare(everyone, groups, device):
+            return work(lambda group: self._for_device(group, device))
+        self.used = self._kind
+        self._unconfirmed = self._unconfirmed or [*(self._groups or {}).values()]  # earlier ones may have failed
+        try:
+            return work(self._via_process_groups(device))
+        except PeerLost:
+            self.end()
+            raise
+        except (RuntimeError, DeadlineExceeded) as error:
+            self._interrupt_all(everyone, error)
+
+    def confirm(self, everyone: Group) -> None:
+        """Wait until all that was ordered has ended; raises PeerLost if any of it may be worthless.
+
+        Aborted operations seem to have worked. This sends nothing, and after a read from the device it doesn't wait.
+        """
+        if not self._unconfirmed or self._edits != self._mesh.edits:
+            return
+        try:
+            for process_group in self._unconfirmed:
+                process_group.confirm()
+        except RuntimeError as error:
+            self._interrupt_all(everyone, error)
+        self._unconfirmed = []
+        self._count_success()
+
+    def _interrupt_all(self, everyone: Group, error: Exception) -> NoReturn:
+        """An ordered operation has failed here, and others may go on, or wait in it: bring about a new view."""
+        if _is_of_device(error):
+            raise error
+        groups = self._unconfirmed
+        self.end()
+        with suppress(DeadlineExceeded):
+            self._await_view(everyone, VIEW_S)  # the usual cause is a lost member
+        if groups and not any(group.failure for group in groups):
+            groups[0].fail(f"{type(error).__name__}: {error}")
+            self._count_failure(groups[0].failure)
+        self._await_view(everyone)
+
+    def _await_view(self, everyone: Group, timeout_s: float | None = None) -> NoReturn:
+        what = "a view, after a process group has failed"
+        self._mesh.wait(lambda: False, timeout_s, what=lambda: what, needs=lambda: everyone.peers)
+        raise AssertionError("the wait ends with an error")
 
     def carry_on(self, everyone: Group, device: torch.device, work: Callable[[Via], Result]) -> Result:
         """The same for the new weights of a step, over the transport of its gradients."""
@@ -145,6 +208,24 @@ class Carrier:
         """Whether process groups have carried the gradients of this step, and the members are still the same."""
         return self.used is not Collectives.LINKS and self._edits == self._mesh.edits
 
+    def expects_nccl(self) -> bool:
+        """Whether NCCL carries this job's tensors, or will once it has formed; the same on all, after a `carry`."""
+        return self._kind is Collectives.NCCL and self._failures < FAILURES_MAX
+
+    def _prepare(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> bool:
+        """Whether all members use process groups for the next operation."""
+        if self._kind is Collectives.AUTO and everyone.size > 1 and everyone.rank == 0 and (why := why_slow(device)):
+            self._recorder.emit(Error, message=why)
+        self._kind = resolve(self._kind, device)
+        if self._kind is Collectives.LINKS or everyone.size == 1:
+            return False
+        self._form_and_agree(everyone, groups, device)
+        return self._agreed
+
+    def _via_process_groups(self, device: torch.device) -> Via:
+        groups = self._groups or {}
+        return lambda group: self._for_device(groups.get(group.members, group), device)
+
     def _for_device(self, group: Group | TorchGroup, device: torch.device) -> Carrying:
         """A group for tensors on this device, through one that may be limited to host memory."""
         if group.device == device:
@@ -162,22 +243,25 @@ class Carrier:
             self._fail(why)
             return None
         self.used = self._kind
-        self._successes = self._successes + 1
+        self._count_success()
+        return outcome
+
+    def _count_success(self) -> None:
+        self._successes += 1
         if self._successes >= SUCCESSES_TO_FORGET:
             self._failures = 0
-        return outcome
 
     def _attempt(self, device: torch.device, work: Callable[[Via], Result]) -> tuple[tuple[Result] | None, str]:
         groups = self._groups or {}
         try:
-            result = work(lambda group: self._for_device(groups.get(group.members, group), device))
+            result = work(self._via_process_groups(device))
             for process_group in groups.values():
                 process_group.finish()
         except PeerLost:
             self.end()
             raise
         except (RuntimeError, DeadlineExceeded) as error:
-            if isinstance(error, getattr(torch, "AcceleratorError", ())):
+            if _is_of_device(error):
                 raise
             self.end()  # frees members that wait for this worker in the process group
             return None, f"{type(error).__name__}: {error}"
@@ -186,13 +270,7 @@ class Carrier:
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
         """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
         if self._edits != self._mesh.edits:
-            self.end()
-            self._edits = self._mesh.edits
-            self._failures = 0
-            gpus = gather_json(everyone, serial(device)) if self._kind is Collectives.NCCL else []
-            if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
-                self._failures = FAILURES_MAX
-                self._fail("two workers share a GPU" if self._is_explicit else "")
+            self._begin_anew(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
             return
         if self._groups is None:
@@ -213,6 +291,21 @@ class Carrier:
             self._fail("; ".join(sorted(set(states) - {"", TorchGroup.READY})))
         self._agreed = self._groups is not None and all_states <= {TorchGroup.READY}
 
+    def _begin_anew(self, everyone: Group, device: torch.device) -> None:
+        """The groups were edited: agree on how often process groups of these very members have failed."""
+        self.end()
+        self._edits = self._mesh.edits
+        failures = self._failures if everyone.members == self._members else 0
+        rows = gather_json(everyone, [failures, serial(device) if self._kind is Collectives.NCCL else ""])
+        self._members = everyone.members
+        self._failures = max(failures for failures, _ in rows)
+        self._successes = 0
+        self._unconfirmed = []
+        gpus = [gpu for _, gpu in rows]
+        if len({*gpus}) < len(gpus) and all(gpus):  # NCCL needs one for each member
+            self._failures = FAILURES_MAX
+            self._fail("two workers share a GPU" if self._is_explicit else "")
+
     def _start_forming(self, groups: Sequence[Group], device: torch.device) -> None:
         """Start to form process groups, unless too many failed ones still have running threads."""
         self._ending = [group for group in self._ending if group.thread.is_alive()]
@@ -227,7 +320,10 @@ class Carrier:
     def _fail(self, why: str) -> None:
         self.end()
         self.used = Collectives.LINKS
-        self._failures = self._failures + 1
+        self._count_failure(why)
+
+    def _count_failure(self, why: str) -> None:
+        self._failures += 1
         self._successes = 0
         if why:
             then = "tries again" if self._failures < FAILURES_MAX else "stays with them until a worker comes or goes"
@@ -242,6 +338,8 @@ class Carrier:
         for group in (self._groups or {}).values():
             group.end()
             self._ending.append(group)
+            if group.failure:  # its guard has found that
+                self._count_failure(group.failure)
         self._groups = None
         self._agreed = False
 

@@ -111,6 +111,12 @@ class Liveness:
             for peer in peers[:NAMED_MAX]:
                 self._client.awaits(peer, f"{self._where} ({what})", quiet_s)
 
+    def stalls(self, suspect: str, what: str, stalled_s: float) -> None:
+        """The device waits in NCCL, and the main thread may wait for the device; see `links.guard.Guard`."""
+        self._client.waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
+        if self._settings.hang_factor and stalled_s >= COMPLAINT_SHARE * self._settings.hang_s:
+            self._client.awaits(suspect, f"{self._where} ({what})", stalled_s, is_guess=True)
+
     def goes_on(self) -> None:
         if self._waiting:
             self._waiting = False

@@ -283,8 +283,8 @@ class NodeClient(NodeClientCore):
         """Report that another worker doesn't respond; its node will check it."""
         self._post(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
 
-    def awaits(self, worker_id: str, why: str, waited_s: float) -> None:
-        self._post(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s))
+    def awaits(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
+        self._post(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess))
 
     def depart(self, *, replace: bool = False) -> None:
         """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""

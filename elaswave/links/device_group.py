@@ -14,11 +14,12 @@ from elaswave.base.device import HostCopies, pinned, record_event
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.mesh import Mesh
-from elaswave.links.spans import Spans, blocks, collect, equal_spans, spread
+from elaswave.links.spans import Messages, Spans, blocks, collect, equal_spans, spread
 from elaswave.links.torch_group import NoMemoryAccess, TorchGroup
 
 TRANSFER_BLOCK = 1 << 18  # limit of elements of each member in one block
 BLOCK_TOTAL = 1 << 22  # the same, of all members together
+SHIFT_BYTES = 8 << 20  # of each tensor in one round of a shift
 TURNS = 2  # buffers per direction: one is reduced while the other is copied
 _IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
 
@@ -47,6 +48,11 @@ class BounceBuffers:
         if len(self._buffers[turn]) < num_bytes:
             self._buffers[turn] = pinned(num_bytes, torch.uint8, device=self._device)
         return self._buffers[turn][:num_bytes].view(dtype)
+
+    def take_like(self, pieces: Sequence[torch.Tensor]) -> Sequence[torch.Tensor]:
+        """The next buffer, cut into pieces of as many bytes as these have."""
+        sizes = [piece.nbytes for piece in pieces]
+        return self.take(sum(sizes), torch.uint8).split_with_sizes(sizes)
 
     def release_after(self, copied: torch.Event) -> None:
         self._copied[self._turn] = copied
@@ -160,6 +166,26 @@ class DeviceGroup(NoMemoryAccess):
         finally:
             staging.copies.join()
 
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        """See `Group.shift`; in rounds, each with the next `SHIFT_BYTES` of every tensor."""
+        staging = self._staging
+        longest = max((tensor.nbytes for _, tensor in (*sends, *receives)), default=0)
+        try:
+            for start in range(0, longest, SHIFT_BYTES):
+                sources = _bytes_from(start, sends)
+                targets = _bytes_from(start, receives)
+                outgoing = staging.outgoing.take_like(sources)
+                incoming = staging.incoming.take_like(targets)
+                copied = staging.copies.begin(zip(outgoing, sources, strict=True))
+                staging.outgoing.release_after(copied)
+                staging.mesh.await_device(copied)
+                self._group.shift(_with_ranks(outgoing, sends), _with_ranks(incoming, receives))
+                for target, on_host in zip(targets, incoming, strict=True):
+                    target.copy_(on_host, non_blocking=True)
+                staging.incoming.release_after(record_event(self.device))
+        finally:
+            staging.copies.join()
+
     def _copy_to_host(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
         packed_spans = _packed(spans)
         on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)
@@ -176,6 +202,14 @@ class DeviceGroup(NoMemoryAccess):
         if out.is_cpu:
             self._staging.mesh.await_device(record_event(self.device))
         collect(x, spans, out)
+
+
+def _bytes_from(start: int, messages: Messages) -> list[torch.Tensor]:
+    return [tensor.view(-1).view(torch.uint8)[start : start + SHIFT_BYTES] for _, tensor in messages]
+
+
+def _with_ranks(tensors: Sequence[torch.Tensor], messages: Messages) -> Messages:
+    return [(rank, tensor) for (rank, _), tensor in zip(messages, tensors, strict=True)]
 
 
 def _packed(spans: Spans) -> list[list[tuple[int, int]]]:

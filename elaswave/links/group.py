@@ -16,13 +16,14 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.links import collectives
 from elaswave.links.inbox import Handle
-from elaswave.links.spans import Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
+from elaswave.links.spans import Messages, Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
 if TYPE_CHECKING:
     from elaswave.links.mesh import Mesh
 
 TAG_MAX = (1 << 31) - 1
 COLLECTIVE = 1 << 31
+SHIFT_TAG = 0x5A0F
 STAR_BYTES_MAX = 32 << 10
 IN_PLACE_BYTES_MIN = 1 << 20
 """Below this size, the three rounds of an in-place collective take longer than the copies that they save."""
@@ -95,6 +96,15 @@ class Group:
 
     def recv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> None:
         self.wait(self.irecv(tensor, src, tag))
+
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        """Send tensors to some members, and receive from some; all members call this.
+
+        Tensors between the same two members arrive in order. Each has the size and dtype of the one that it fills.
+        """
+        receiving = [self.irecv(tensor, rank, SHIFT_TAG) for rank, tensor in receives if tensor.numel()]
+        sending = [self.isend(tensor, rank, SHIFT_TAG) for rank, tensor in sends if tensor.numel()]
+        self.wait([*receiving, *sending])
 
     def _user(self, tag: int) -> int:
         if not 0 <= tag <= TAG_MAX:

@@ -13,6 +13,7 @@ import select
 import socket
 import struct
 from collections import deque
+from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -391,6 +392,11 @@ class Link:
         self._probe = data[-PROBE_BYTES:]
         self.up = True
         self._owner.came_up(self)
+
+    def shut_down(self) -> None:
+        """Break the connection, from any thread: both ends find it closed."""
+        with suppress(OSError):  # it is closed already
+            self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         self.dead = True

@@ -37,6 +37,10 @@ class Watcher(Protocol):
 
     def goes_on(self) -> None: ...
 
+    def stalls(self, suspect: str, what: str, stalled_s: float) -> None:
+        """Called every second, from another thread, while the device waits for a worker that may be `suspect`."""
+        ...
+
 
 class Mesh:
     """One process's links and groups; to be used by its main thread only.

@@ -6,6 +6,8 @@ import numpy as np
 import torch
 
 Spans = Sequence[Sequence[tuple[int, int]]]
+Messages = Sequence[tuple[int, torch.Tensor]]
+"""Contiguous tensors, each with the rank of the member that it goes to or comes from."""
 
 
 def equal_spans(num_elements: int, num_members: int) -> list[tuple[tuple[int, int]]]:

@@ -6,7 +6,6 @@ links, which have authenticated them. Sums are of integers, so they are bitwise 
 
 import base64
 import os
-import select
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
@@ -24,14 +23,14 @@ from elaswave.base.ranges import count
 from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.links.group import Group
-from elaswave.links.link import Link
-from elaswave.links.spans import Spans, blocks, collect, equal_spans, spread
+from elaswave.links.guard import Guard
+from elaswave.links.process_group import done as finished_work
+from elaswave.links.spans import Messages, Spans, blocks, collect, equal_spans, spread
 
 FORM_S = 60.0  # timeout for a process group to form
 OPERATION_S = 30.0  # timeout of one operation, from when all members have begun it
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
-GUARD_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
 POLL_S = 1e-3  # interval of checks whether an operation is complete
 BLOCK = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
@@ -47,6 +46,8 @@ NCCL_SETTINGS = {
     "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_S)),
     "NCCL_RUNTIME_CONNECT": "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
 }
+
+Launch = Callable[[], dist.Work]
 
 ALGORITHM = "NCCL_ALGO"
 _ENVIRONMENT_LOCK = threading.Lock()  # several groups form at once, and the environment is one
@@ -127,7 +128,13 @@ class NoMemoryAccess:
 
 
 class TorchGroup(NoMemoryAccess):
-    """Collectives for gradients and weights; `state`: empty while it forms, then `READY` or why it can't be used."""
+    """Collectives for gradients and weights. With NCCL they are queued in the present stream, and the host goes on.
+
+    Attributes:
+        state: empty while it forms, then `READY` or why it can't be used.
+        ended: set before it is aborted; from then on, results of earlier operations may be worthless.
+        failure: why it has ended although no member was lost; else empty.
+    """
 
     READY = "ready"
 
@@ -135,6 +142,7 @@ class TorchGroup(NoMemoryAccess):
         self.mesh = group.mesh
         self.rank = group.rank
         self.size = group.size
+        self._over_links = group
         self._edits = group.mesh.edits
         self.device = device if kind is Collectives.NCCL else CPU
         self._timeout_s = min(OPERATION_S, group.mesh.timeout_s / 4)  # others may wait for this member's timeout
@@ -146,34 +154,22 @@ class TorchGroup(NoMemoryAccess):
         make = partial(_nccl, device=device) if by_nccl else partial(_gloo, timeout=timeout, host=host)
         self._backend: Any = None
         self.state = ""
-        self._ended = threading.Event()
+        self.failure = ""
+        self.ended = threading.Event()
         self._ending = threading.Lock()  # taken for good by whoever ends the group first
+        self._guard = Guard(self, group.mesh, predecessor=group.members[group.rank - 1])
         self.thread = threading.Thread(
             target=self._form, args=(partial(make, self._store, self.rank, self.size),), daemon=True
         )
         self.thread.start()
         if by_nccl:
-            links = [*group.mesh.links.values()]
-            threading.Thread(target=self._guard, args=(links,), name="elaswave-nccl-guard", daemon=True).start()
-
-    def _guard(self, links: Sequence[Link]) -> None:
-        """End the group as soon as a link to any worker closes; this reads nothing, so the main thread may.
-
-        NCCL's kernels never end without a member. Once their stream is full, the main thread stands still in a launch
-        or an allocation, where it hears of no view. Members of other groups count, too, as ours may wait for them.
-        """
-        closed = select.poll()
-        for link in links:
-            closed.register(link.fd, select.POLLRDHUP)
-        while not self._ended.is_set():
-            if any(link.dead for link in links) or closed.poll(1e3 * GUARD_S):
-                self.end()
+            self._guard.start()
 
     @property
     def _live_backend(self) -> Any:
         """Raises RuntimeError if the group has ended: operations that were aborted seem to have worked."""
         backend = self._backend
-        if self._ended.is_set() or backend is None:
+        if self.ended.is_set() or backend is None:
             raise RuntimeError("the process group was aborted, as a link to a worker has closed")
         return backend
 
@@ -187,16 +183,21 @@ class TorchGroup(NoMemoryAccess):
             self._abort()
 
     def _connect(self) -> list[int]:
-        """Connect the members by first sums, on a stream of its own: they never end if one of them is lost."""
+        """Try each kind of operation once, on a stream of its own: they never end if a member is lost."""
         with nullcontext() if self.device == CPU else torch.Stream(self.device):
-            ones = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
-            gathered = ones.new_empty(self.size)
-            self._backend._allgather_base(gathered, self._sum(ones, lambda work: work.wait())).wait()
-            if self.device != CPU:
-                self._poll_until(
-                    record_event(self.device).query, FORM_S, "another member has not taken part in the first sum"
-                )
-            return gathered.tolist()
+            addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
+            sums = addends.new_empty(self.size)
+            part = self._sum(addends, lambda launch: launch().wait())
+            self._backend._allgather_base(sums, part).wait()
+            if self.device == CPU:
+                return sums.tolist()
+            shifted = torch.zeros_like(sums)
+            successor = (self.rank + 1) % self.size
+            predecessor = (self.rank - 1) % self.size
+            self._launch_shift([(successor, sums)], [(predecessor, shifted)]).wait()
+            done = record_event(self.device)
+            self._poll_until(done.query, FORM_S, "another member has not taken part in the first sum")
+            return shifted.tolist()
 
     def new_entries(self) -> dict[str, str]:
         """New entries of this member's store, to be sent to the others as JSON, who need the first ones to connect.
@@ -218,7 +219,7 @@ class TorchGroup(NoMemoryAccess):
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         if self._is_one_piece(x, out, spans):
-            self._wait(self._live_backend._reduce_scatter_base(out, x))
+            self._run(partial(self._live_backend._reduce_scatter_base, out, x))
             return
         at = 0
         for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK):
@@ -227,7 +228,7 @@ class TorchGroup(NoMemoryAccess):
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
             for row, cut in zip(rows, cuts, strict=True):
                 collect(x, cut, row)
-            part = self._sum(rows, self._wait)[:local_size]
+            part = self._sum(rows, self._run)[:local_size]
             if out.device != part.device:
                 self.finish()
             out[at : at + local_size].copy_(part)
@@ -239,18 +240,18 @@ class TorchGroup(NoMemoryAccess):
             return False
         return spans is None or [*map(tuple, spans)] == equal_spans(whole.numel(), self.size)
 
-    def _sum(self, rows: torch.Tensor, wait: Callable[[dist.Work], object]) -> torch.Tensor:
+    def _sum(self, rows: torch.Tensor, run: Callable[[Launch], object]) -> torch.Tensor:
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             received = torch.empty_like(rows)
-            wait(self._live_backend.alltoall_base(received.view(-1), rows.view(-1), [], []))
+            run(partial(self._live_backend.alltoall_base, received.view(-1), rows.view(-1), [], []))
             return torch.sum(received, 0, out=part)
-        wait(self._live_backend._reduce_scatter_base(part, rows.view(-1)))
+        run(partial(self._live_backend._reduce_scatter_base, part, rows.view(-1)))
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         if self._is_one_piece(out, x, spans):
-            self._wait(self._live_backend._allgather_base(out, x))
+            self._run(partial(self._live_backend._allgather_base, out, x))
             return
         at = 0
         for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK):
@@ -259,7 +260,7 @@ class TorchGroup(NoMemoryAccess):
             part = torch.empty(width, dtype=x.dtype, device=self.device)
             part[:local_size].copy_(x[at : at + local_size])
             rows = part.new_empty(self.size, width)
-            self._wait(self._live_backend._allgather_base(rows.view(-1), part))
+            self._run(partial(self._live_backend._allgather_base, rows.view(-1), part))
             for row, cut in zip(rows, cuts, strict=True):
                 spread(row, cut, out)
             at += local_size
@@ -269,16 +270,47 @@ class TorchGroup(NoMemoryAccess):
         remaining = iter(blocks)
         yield lambda out: self.reduce_scatter(x, out, next(remaining))
 
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        """See `Group.shift`."""
+        if self.device == CPU:  # gloo doesn't report the completion of a send, and is no faster than the links
+            self._over_links.shift(sends, receives)
+        else:
+            self._run(partial(self._launch_shift, sends, receives))
+
+    def _launch_shift(self, sends: Messages, receives: Messages) -> dist.Work:
+        """As one batch: single sends would wait for each other in a ring, and get a communicator for each pair."""
+        backend = self._live_backend
+        backend._start_coalescing()
+        try:
+            for operation, messages in ((backend.send, sends), (backend.recv, receives)):
+                for rank, tensor in messages:
+                    if tensor.numel():
+                        operation([tensor], rank, 0)
+        finally:
+            work = backend._end_coalescing()
+        return finished_work([]) if work is None else work  # torch makes none for an empty batch
+
     def finish(self) -> None:
+        """Wait for all that the present stream has to do; raises RuntimeError if the group was aborted meanwhile."""
         if self.device != CPU:
             self._wait_until(record_event(self.device).query)
             _ = self._live_backend
 
-    def _wait(self, work: dist.Work) -> None:
-        """Order later work on the device after an operation; for gloo, block until it is complete."""
+    def confirm(self) -> None:
+        """Wait for the newest operation, however late others begin it; raises RuntimeError as `finish` does."""
+        if (finished := self._guard.last_finished) is not None:
+            self.mesh.await_device(finished)
+        _ = self._live_backend
+
+    def _run(self, launch: Launch) -> None:
+        """Launch an operation, and order the present stream behind it; for gloo, block until it is complete."""
         if self.device == CPU:
+            work = launch()
             self._wait_until(work.is_completed)
-        work.wait()
+            work.wait()
+            return
+        with self._guard.launching():
+            launch().wait()
 
     def _wait_until(self, done: Callable[[], bool]) -> None:
         what = f"sums of {self.size} workers"
@@ -292,14 +324,31 @@ class TorchGroup(NoMemoryAccess):
         """Wait in a thread beside the main one, which alone may use the links."""
         deadline = Deadline(timeout_s)
         while not done():
-            if self._ended.wait(POLL_S) or self._edits != self.mesh.edits or deadline.passed():
+            if self.ended.wait(POLL_S) or self._edits != self.mesh.edits or deadline.passed():
                 raise DeadlineExceeded(what)
+
+    def backend_error(self) -> str:
+        """What NCCL has told torch's watchdog, as when a network has failed; empty if nothing."""
+        get_error = getattr(self._backend, "get_error", None)
+        name = "SUCCESS" if get_error is None else get_error().name
+        return "" if name == "SUCCESS" else name
+
+    def fail(self, why: str) -> None:
+        """End the group on all members although none is lost, from any thread.
+
+        Others may stand still in NCCL, where only a closed link reaches them. So this worker closes all of its links;
+        the nodes answer that with a view in which they are opened again.
+        """
+        self.failure = why
+        self.end()
+        for link in [*self.mesh.links.values()]:
+            link.shut_down()
 
     def end(self) -> None:
         """Abort the process group in a thread of its own, as one may finish only together with others on the device."""
         if not self._ending.acquire(blocking=False):
             return
-        self._ended.set()
+        self.ended.set()
         forming = self.thread
         ending = threading.Thread(target=lambda: (forming.join(), self._abort()), daemon=True)
         ending.start()

@@ -47,6 +47,10 @@ class Twins:
         collect(torch.full_like(out, -1), spans[1], out[spans[1][0][0] :])
         self._told.append("gathered")
 
+    def shift(self, sends: Sequence[Any], receives: Sequence[Any]) -> None:
+        for (_, sent), (_, room) in zip(sends, receives, strict=True):
+            room.copy_(sent)
+
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> list[str]:
@@ -60,14 +64,23 @@ def group(told: list[str]) -> DeviceGroup:
         event.synchronize()
 
     staging = HostStaging(DEVICE, SimpleNamespace(await_device=await_device))  # type: ignore[arg-type]
-    begin = staging.leaving.begin
+    begin = staging.copies.begin
 
     def leave(pairs: Any) -> torch.Event:
         told.append("leaves")
         return begin(pairs)
 
-    staging.leaving.begin = leave  # type: ignore[method-assign]
+    staging.copies.begin = leave  # type: ignore[method-assign]
     return DeviceGroup(Twins(told), staging)  # type: ignore[arg-type]
+
+
+def test_tensors_are_shifted_through_the_host_in_rounds(group: DeviceGroup, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr(device_group, "SHIFT_BYTES", 100)
+    on_host = [torch.arange(SIZE), torch.empty(0), torch.randn(3, 7).bfloat16()]
+    sends = [(1, tensor.to(DEVICE)) for tensor in on_host]
+    receives = [(1, torch.empty_like(tensor)) for _, tensor in sends]
+    group.shift(sends, receives)
+    torch.testing.assert_close([tensor.cpu() for _, tensor in receives], on_host, rtol=0, atol=0)
 
 
 def is_ahead(told: Sequence[str], done: str) -> bool:
@@ -79,7 +92,7 @@ def is_ahead(told: Sequence[str], done: str) -> bool:
 
 def room(group: DeviceGroup) -> int:
     """Bytes of pinned memory."""
-    return sum(len(one) for bounce in (group._ways.out, group._ways.home) for one in bounce._buffers)
+    return sum(len(one) for bounce in (group._staging.outgoing, group._staging.incoming) for one in bounce._buffers)
 
 
 def test_a_block_leaves_while_the_one_before_is_reduced(group: DeviceGroup, told: list[str]):

@@ -5,10 +5,12 @@ The other member has the same gradients. The device fails where somebody does no
 
 import ctypes
 import os
+import queue
 import socket
 import threading
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from itertools import chain
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
@@ -18,6 +20,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
+from torch._C._distributed_c10d import ErrorType
 from torch.utils.data import DataLoader
 
 import elaswave as ew
@@ -26,7 +29,8 @@ from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
 from elaswave.engines.loop.step import Step
 from elaswave.job import Job
-from elaswave.links.torch_group import BLOCK, GUARD_S, TorchGroup, resolve, why_slow
+from elaswave.links import guard
+from elaswave.links.torch_group import BLOCK, TorchGroup, resolve, why_slow
 from elaswave.script.kept import Kept
 from elaswave.state.numerics.sums import Sums
 
@@ -54,6 +58,7 @@ class Nccl:
         def __init__(self) -> None:
             self.config = SimpleNamespace(blocking=1)
 
+    error = ErrorType.SUCCESS
     made: list[Any] = []  # noqa: RUF012
     awaited_on: list[torch.Stream] = []  # noqa: RUF012
 
@@ -85,6 +90,23 @@ class Nccl:
     def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Work:
         return self._later(lambda: rows.copy_(part.repeat(2)), rows, part)
 
+    def _start_coalescing(self) -> None:
+        self._sent, self._rooms = [], []
+
+    def send(self, tensors: list[torch.Tensor], rank: int, tag: int) -> None:
+        self._sent += tensors
+
+    def recv(self, tensors: list[torch.Tensor], rank: int, tag: int) -> None:
+        self._rooms += tensors
+
+    def _end_coalescing(self) -> Work | None:
+        pairs = [*zip(self._rooms, self._sent, strict=True)]
+        del self._rooms, self._sent
+        return self._later(lambda: [room.copy_(sent) for room, sent in pairs], *chain(*pairs)) if pairs else None
+
+    def get_error(self) -> ErrorType:
+        return self.error
+
 
 @pytest.fixture
 def job() -> Iterator[Job]:
@@ -96,7 +118,7 @@ def job() -> Iterator[Job]:
 def members(job: Job, monkeypatch: pytest.MonkeyPatch) -> Any:
     monkeypatch.setattr(dist, "ProcessGroupNCCL", Nccl, raising=False)
     monkeypatch.setattr(torch.cuda, "set_device", lambda device: None)
-    return SimpleNamespace(mesh=job.member.mesh, rank=0, size=2, peers=("another",))
+    return SimpleNamespace(mesh=job.member.mesh, rank=0, size=2, members=("this", "another"))
 
 
 @pytest.fixture
@@ -149,12 +171,46 @@ def test_a_link_that_closes_aborts_the_group_while_the_main_thread_hears_nothing
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         far.send(b"a message")
-        assert not Nccl.made[-1].ended.wait(3 * GUARD_S)
+        assert not Nccl.made[-1].ended.wait(3 * guard.POLL_S)
         far.close()
         assert Nccl.made[-1].ended.wait(30)
         assert near.recv(9) == b"a message"
     with pytest.raises(RuntimeError, match="aborted"):
         group.finish()
+
+
+def test_a_shift_is_one_batch_in_the_present_stream(group: TorchGroup):
+    sent = torch.arange(5.0).to(DEVICE)
+    received = torch.empty_like(sent)
+    with pretend.no_waits():
+        group.shift([(1, sent), (1, sent[:0])], [(1, received), (1, received[:0])])
+        group.shift([], [])
+        doubled = 2 * received
+    group.confirm()
+    assert doubled.tolist() == [0, 2, 4, 6, 8]
+
+
+def test_an_operation_that_does_not_end_is_reported_and_an_error_of_nccl_closes_the_links(
+    members: Any, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(guard, "REPORT_S", 0.01)
+    suspects = queue.SimpleQueue()
+    monkeypatch.setattr(members.mesh, "watcher", SimpleNamespace(stalls=lambda suspect, *_: suspects.put(suspect)))
+    here, there = socket.socketpair()
+    was_shut_down = threading.Event()
+    link = SimpleNamespace(fd=here.fileno(), dead=False, unanswered=False, shut_down=was_shut_down.set)
+    with here, there, patch.dict(members.mesh.links, another=link):
+        group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
+        group.thread.join(30)
+        torch.accelerator.synchronize()
+        with group._guard.launching():  # the stream is full
+            assert suspects.get(timeout=30) == "another"
+            Nccl.made[-1].error = ErrorType.COMM_ERROR
+            assert was_shut_down.wait(30)
+    assert Nccl.made[-1].ended.wait(30)
+    assert "COMM_ERROR" in group.failure
+    with pytest.raises(RuntimeError, match="aborted"):
+        group.confirm()
 
 
 @pytest.mark.parametrize("hears", ["at once", "at the next step"])

@@ -115,6 +115,24 @@ def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(job: TrainJ
     assert violations(check(job.run_folder)) == []
 
 
+@pytest.mark.slow
+def test_a_worker_that_hangs_while_the_others_stand_still_in_nccl_is_replaced(job: TrainJob, tmp_path: Path):
+    order = tmp_path / "hang"
+    environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": "apart", "HANGS_IN_NCCL": str(order)}
+    settings = ["--training.device=pretend", "--elasticity.hang_s=4", "--elasticity.hang_factor=2"]
+    agent = job.torchrun(3, command=[SCRIPT, "distill", *settings], environment=environment)
+    job.wait("step_committed", collectives="nccl")
+    job.wait("step_committed", job.poll(), collectives="nccl")
+    order.touch()
+    death = job.wait("death")
+    assert death["rank"] == 1
+    assert "hangs" in death["evidence"]
+    job.hurry()
+    assert job.ended(agent) == 0, job.story()
+    assert len([event for event in job.events if event["kind"] == "death"]) == 1
+    assert bits(job.output(agent)) == bits(alone("distill")), job.story()
+
+
 def test_workers_that_leave_together_hand_over_the_state_that_only_they_have(job: TrainJob):
     leaving = {"COPIES": "1", "LEAVERS": "01", "STOP_AT": "3"}
     agent = job.torchrun(3, command=[SCRIPT, "distill"], environment=leaving)

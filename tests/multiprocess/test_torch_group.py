@@ -105,3 +105,45 @@ def test_links_do_what_a_process_group_fails_to_do():
         assert "'gloo' fails: RuntimeError: out of order. The job goes on over its links, and tries again" in told[0]
         assert "stays with them until a worker comes or goes" in told[2]
         ranks.result(1)
+
+
+def test_an_ordered_operation_that_fails_on_one_member_interrupts_all(monkeypatch: pytest.MonkeyPatch):
+    """Nobody asks around it, so the other member learns of the failure by its link."""
+    monkeypatch.setattr("elaswave.core.carrier.VIEW_S", 0.01)
+    monkeypatch.setattr("elaswave.core.carrier.FAILURES_MAX", 1)
+
+    def body(me: Rank) -> None:
+        group = me.enter()
+        carrier = Carrier(Collectives.GLOO, me.mesh, Recorder())
+        steps(me, carrier, group, Collectives.GLOO)
+        rounds = group._sequence
+        total = carrier.order(group, [group], CPU, partial(add_up, group, numbers(me.rank)))
+        carrier.confirm(group)
+        assert torch.equal(total, numbers(0) + numbers(1))
+        assert group._sequence == rounds, "no message over the links"
+
+        received = torch.empty(SIZE, dtype=torch.int64)
+        messages = [(1 - me.rank, numbers(me.rank))], [(1 - me.rank, received)]
+        carrier.order(group, [group], CPU, lambda via: via(group).shift(*messages))
+        assert torch.equal(received, numbers(1 - me.rank))
+
+        def fails(via: Via) -> None:
+            if me.rank == 0:
+                raise RuntimeError("out of order")
+
+        with pytest.raises(PeerLost):  # noqa: PT012
+            carrier.order(group, [group], CPU, fails)
+            carrier.confirm(group)
+            group.barrier()  # the vote
+        me.tell(interrupted=True)
+        group = me.enter()
+        carrier.carry(group, [group], CPU, lambda via: None)
+        assert carrier._groups is None, "both know of the failure, and stay with the links"
+        carrier.close()
+
+    with start(2, body) as ranks:
+        ranks.view(range(2))
+        assert [ranks.read(rank) for rank in range(2)] == [{"interrupted": True}] * 2
+        ranks.view(range(2))
+        for rank in range(2):
+            ranks.result(rank)

@@ -2,7 +2,11 @@
 
 The workers of local ranks 0 and 1 share a GPU, until one of them is replaced, unless GLOO_FOR_NCCL is "apart".
 As with NCCL, an operation that lacks a member never fails: it holds up its caller, as a full stream does, until
-`abort()`, and then seems to have worked. Once the file DIES_IN_NCCL exists, one member dies behind its part of a sum.
+`abort()`, and then seems to have worked. Once the file that one of these variables names exists, member 1 removes it:
+
+    DIES_IN_NCCL    and dies behind its part of a sum
+    HANGS_IN_NCCL   and stands still before it begins a sum, with open links and live heartbeats
+    FAILS_IN_NCCL   and gets an error from a batch of sends and receives, for which the others go on waiting
 """
 
 import os
@@ -10,6 +14,7 @@ import signal
 import threading
 from collections.abc import Callable
 from datetime import timedelta
+from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,7 +23,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.core import carrier
-from elaswave.links import torch_group
+from elaswave.links import guard, torch_group
 
 
 class Nccl:
@@ -27,9 +32,18 @@ class Nccl:
             self.config = SimpleNamespace(blocking=1)
 
     def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
-        self._gloo, self._size = torch_group._gloo(store, rank, size, timedelta(seconds=60), "127.0.0.1"), size
+        self._gloo = torch_group._gloo(store, rank, size, timedelta(seconds=60), "127.0.0.1")
+        self._size = size
         self._rank = rank
-        self._aborted, self._maker = threading.Event(), threading.current_thread()
+        self._aborted = threading.Event()
+        self._maker = threading.current_thread()
+
+    def _is_due(self, variable: str) -> bool:
+        order = Path(os.environ.get(variable, "/"))
+        if self._rank != 1 or threading.current_thread() is self._maker or not order.is_file():
+            return False
+        order.unlink()
+        return True
 
     def abort(self) -> None:
         self._aborted.set()
@@ -39,15 +53,38 @@ class Nccl:
         near = rows.cpu()
         theirs = torch.empty_like(near)
         work = self._gloo.alltoall_base(theirs, near, [], [])
-        if self._rank == 1 and (order := Path(os.environ.get("DIES_IN_NCCL", "/"))).is_file():
+        if self._is_due("DIES_IN_NCCL"):
             work.wait()
-            order.unlink()
             os.kill(os.getpid(), signal.SIGKILL)
         return self._then(work, lambda: out.copy_(theirs.view(self._size, -1).sum(0)))
 
     def _allgather_base(self, rows: torch.Tensor, part: torch.Tensor) -> Any:
         near = torch.empty(rows.shape, dtype=rows.dtype)
         return self._then(self._gloo._allgather_base(near, part.cpu()), lambda: rows.copy_(near))
+
+    def _start_coalescing(self) -> None:
+        self._sends = [[] for _ in range(self._size)]
+        self._receives = [[] for _ in range(self._size)]
+
+    def send(self, tensors: list[torch.Tensor], rank: int, tag: int) -> None:
+        self._sends[rank].append(tensors[0].view(-1).view(torch.uint8))
+
+    def recv(self, tensors: list[torch.Tensor], rank: int, tag: int) -> None:
+        self._receives[rank].append(tensors[0].view(-1).view(torch.uint8))
+
+    def _end_coalescing(self) -> Any:
+        if self._is_due("FAILS_IN_NCCL"):
+            raise RuntimeError("NCCL error: remote process exited or there was a network error")
+        sizes = [[sum(map(len, tensors)) for tensors in side] for side in (self._receives, self._sends)]
+        sent = torch.cat([torch.empty(0, dtype=torch.uint8), *(tensor.cpu() for tensor in chain(*self._sends))])
+        received = torch.empty(sum(sizes[0]), dtype=torch.uint8)
+        targets = [*chain(*self._receives)]
+
+        def deliver() -> None:
+            for target, piece in zip(targets, received.split_with_sizes([*map(len, targets)]), strict=True):
+                target.copy_(piece)
+
+        return self._then(self._gloo.alltoall_base(received, sent, *sizes), deliver)
 
     def _then(self, work: dist.Work, do: Callable[[], object]) -> Any:
         def wait() -> None:
@@ -75,3 +112,13 @@ dist.ProcessGroupNCCL = Nccl
 torch.cuda.set_device = lambda device: None
 torch_group._problem = lambda kind, device: ""
 carrier.serial = _serial
+_launching = guard.Guard.launching
+
+
+def _launch_unless_hanging(self: guard.Guard) -> Any:
+    if self._group._backend is not None and self._group._backend._is_due("HANGS_IN_NCCL"):
+        threading.Event().wait()
+    return _launching(self)
+
+
+guard.Guard.launching = _launch_unless_hanging

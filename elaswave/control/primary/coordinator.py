@@ -199,7 +199,8 @@ class Coordinator:
                 self._forward(view, message, actions)
             case msg.Await() if view is not None:
                 self._forward(view, message, actions)
-                self._look_for_deadlock(now, view, message, actions)
+                if not message.is_guess:
+                    self._look_for_deadlock(now, view, message, actions)
             case msg.Failed():
                 expected = sum(node.report.expected_workers for _, node in self._registry.connected())
                 if (reason := self._failures.add(view, message, expected)) is not None:

@@ -77,6 +77,7 @@ class Await(Message):
     why: str  # the operation in which it waits
     waited_s: float  # time since the last message between the two
     by: str = ""  # the waiting worker, filled in by its node
+    is_guess: bool = False  # it may wait for another member instead, so this is no part of a deadlock
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -69,7 +69,9 @@ def formed() -> tuple[World, list[str], list[str]]:
     return world, names, [member.worker_id for member in world.view(names[0]).members]
 
 
-def complain(world: World, workers: list[str], *pairs: tuple[int, int], hung: int | None = None) -> None:
+def complain(
+    world: World, workers: list[str], *pairs: tuple[int, int], hung: int | None = None, is_guess=False
+) -> None:
     """Waiters say for whom they wait, and one worker stands still, for 12 seconds."""
     for waiter, _ in pairs:
         world.workers[workers[waiter]].pulse = Pulse(points=1, patience_s=5.0, waiting=True)
@@ -78,7 +80,9 @@ def complain(world: World, workers: list[str], *pairs: tuple[int, int], hung: in
     for second in range(12):
         for waiter, awaited in pairs:
             if not world.workers[workers[waiter]].dead:
-                told = Await(worker_id=workers[awaited], by="forged", why="reduce", waited_s=2.0 + second)
+                told = Await(
+                    worker_id=workers[awaited], by="forged", why="reduce", waited_s=2.0 + second, is_guess=is_guess
+                )
                 world.say(workers[waiter], told)
         world.run(1.0)
 
@@ -90,6 +94,12 @@ def test_a_worker_that_does_not_go_on_is_taken_out_wherever_it_is_and_those_who_
     assert view.ranks() == (0, 1, 2)
     assert "lost rank 3: it hangs" in view.reason
     assert "since forward of step 7 began" in view.reason
+
+
+def test_guesses_find_a_worker_that_hangs_but_make_no_deadlock():
+    world, names, workers = formed()
+    complain(world, workers, (0, 1), (1, 0), (2, 3), hung=3, is_guess=True)
+    assert world.view(names[0]).ranks() == (0, 1, 2)
 
 
 def test_a_worker_that_nobody_waits_for_may_take_its_time():

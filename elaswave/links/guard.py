@@ -1,0 +1,126 @@
+"""A thread that watches over the operations of an NCCL process group, as the main thread can't.
+
+NCCL's kernels never end without a member. The main thread then stands still in CUDA: in `loss.item()`, in an
+allocation, or in a launch once the stream is full. There it hears of no view, and tells nobody that it waits.
+"""
+
+import select
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Protocol
+
+import torch
+
+from elaswave.base.clock import SYSTEM, Deadline
+from elaswave.base.device import record_event
+from elaswave.links.mesh import REPORT_S, Mesh
+
+POLL_S = 0.05  # longest time until a guard hears of a link that the main thread has closed
+
+
+class Guarded(Protocol):
+    """The process group, as far as its guard calls it."""
+
+    device: torch.device
+    ended: threading.Event
+
+    def backend_error(self) -> str: ...
+
+    def end(self) -> None: ...
+
+    def fail(self, why: str) -> None: ...
+
+
+@dataclass(slots=True)
+class Exchange:
+    """An operation in a stream, between two events; `finished` is None while the host is still launching it."""
+
+    number: int
+    started: torch.Event
+    finished: torch.Event | None = None
+    stalled_since_s: float | None = None  # when the guard first saw it running
+
+
+class Guard:
+    """Aborts a group when a link to any worker closes, and reports an operation that doesn't end.
+
+    NCCL doesn't tell which member is missing, so each stalled member names its `predecessor` in the group. Those that
+    report are known to wait. A member that hangs reports nothing and is named by its successor, so its node ends it.
+
+    Attributes:
+        last_finished: completes with the newest operation; None before the first.
+    """
+
+    def __init__(self, group: Guarded, mesh: Mesh, predecessor: str) -> None:
+        self._group = group
+        self._mesh = mesh
+        self._predecessor = predecessor
+        self._links = [*mesh.links.values()]  # also to members of other groups, as ours may wait for them
+        self._pending = deque[Exchange]()
+        self._launched = 0
+        self.last_finished: torch.Event | None = None
+
+    def start(self) -> None:
+        threading.Thread(target=self._watch, name="elaswave-nccl-guard", daemon=True).start()
+
+    @contextmanager
+    def launching(self) -> Iterator[None]:
+        """Around the launch of an operation, and the `wait()` that orders the present stream behind it."""
+        self._launched += 1
+        exchange = Exchange(self._launched, record_event(self._group.device))
+        self._pending.append(exchange)
+        try:
+            yield
+        finally:
+            exchange.finished = record_event(self._group.device)
+            self.last_finished = exchange.finished
+
+    def _watch(self) -> None:
+        """Reads nothing from the links, so the main thread may."""
+        closed = select.poll()
+        for link in self._links:
+            closed.register(link.fd, select.POLLRDHUP)
+        next_check = Deadline(REPORT_S)
+        while not self._group.ended.is_set():
+            if any(link.dead for link in self._links) or closed.poll(1e3 * POLL_S):
+                self._group.end()
+            elif next_check.passed():
+                next_check = Deadline(REPORT_S)
+                try:
+                    self._check_progress()
+                except (RuntimeError, OSError):  # of the device, or of a closed link: the main thread gets it, too
+                    self._group.end()
+
+    def _check_progress(self) -> None:
+        exchange = self._running_exchange()
+        if exchange is None:
+            return
+        now = SYSTEM.monotonic()
+        if exchange.stalled_since_s is None:
+            exchange.stalled_since_s = now
+            return
+        stalled_s = now - exchange.stalled_since_s
+        what = f"exchange {exchange.number} of an NCCL group"
+        if error := self._group.backend_error():
+            self._group.fail(f"{what} has ended with {error}")
+        elif stalled_s >= self._mesh.timeout_s:
+            self._group.fail(f"{what} has not ended within {self._mesh.timeout_s:g} s")
+        elif unreachable := [link for link in self._links if link.unanswered]:  # a lost host closes nothing
+            for link in unreachable:
+                link.shut_down()
+        elif (watcher := self._mesh.watcher) is not None:
+            watcher.stalls(self._predecessor, what, stalled_s)
+
+    def _running_exchange(self) -> Exchange | None:
+        """The oldest operation that hasn't finished; None also if the device still computes what comes before it."""
+        if self._pending:
+            torch.accelerator.set_device_index(self._group.device.index)  # a new thread would begin to use device 0
+        while self._pending:
+            oldest = self._pending[0]
+            if oldest.finished is None or not oldest.finished.query():
+                return oldest if oldest.started.query() else None
+            self._pending.popleft()
+        return None
