@@ -64,7 +64,7 @@ class JobSpec:
         return ",".join(f"{address(host)}:{self.port}" for host in range(min(SEEDS_MAX, self.hosts.router.hosts)))
 
 
-def share(workers: int, agents: int) -> tuple[int, ...]:
+def workers_per_agent(workers: int, agents: int) -> tuple[int, ...]:
     return tuple(workers // agents + (n < workers % agents) for n in range(agents))
 
 
@@ -100,7 +100,7 @@ class Agents:
         environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_PROCESS}
         environment |= variables_on_one_machine()
         environment |= {**job.environment, bootstrap.PARENT_PID: str(os.getpid())}
-        environment |= bootstrap.variables(environment)  # workers may be forked from an agent that has them
+        environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
         if job.hosts is not None:
             environment[bootstrap.EMULATED] = "1"
         for index in range(len(job.workers)):
@@ -145,33 +145,33 @@ class Agents:
         """Handle stop signals while the agents run; yields a descriptor that becomes readable at a signal."""
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
-        before = {number: signal.signal(number, self._on_signal) for number in notices.of_launchers()}
-        previous = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        replaced_handlers = {number: signal.signal(number, self._on_signal) for number in notices.launcher_signals()}
+        previous_wakeup = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         try:
             yield reader
         finally:
-            signal.set_wakeup_fd(previous)
-            for number, handler in before.items():
+            signal.set_wakeup_fd(previous_wakeup)
+            for number, handler in replaced_handlers.items():
                 signal.signal(number, handler)
             os.close(reader)
             os.close(writer)
 
     def _on_signal(self, number: int, _frame: FrameType | None) -> None:
-        first = self._notice.signal is None
-        if self._notice.take(number):
+        is_first = self._notice.signal is None
+        if self._notice.record(number):
             self._kill_at_s = SYSTEM.monotonic()
-        if first:
+        if is_first:
             self._kill_at_s = SYSTEM.monotonic() + self._leave_s
             when = " after the current step" if self._has_steps() else ""
             self._say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
-            self._send(notices.passed_on(number))
+            self._send(notices.forwarded_signal(number))
 
     def _send(self, number: int) -> None:
         for process in self._processes.values():
             process.send_signal(number)
 
 
-class Onlooker:
+class RunObserver:
     """Follows the events of a live run: prints its progress, and injects faults from outside the job."""
 
     def __init__(self, config: Config, folder: Path, faults: str | None) -> None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
-from elaswave.cli.agents import Agents, JobSpec, Onlooker, share
+from elaswave.cli.agents import Agents, JobSpec, RunObserver, workers_per_agent
 from elaswave.cli.arguments import Parser, whole_from
 from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, check_file, load
@@ -33,7 +33,8 @@ OTHER_KINDS = {
     ".yml": "configs are TOML, such as configs/train/gpt_tiny.toml",
 }
 """Remedies for other kinds of files that are passed as a config, by suffix."""
-STARTED, SCENARIO = "started.toml", "scenario.toml"  # copies of config and scenario in the run folder
+CONFIG_COPY = "started.toml"  # in the run folder
+SCENARIO_COPY = "scenario.toml"
 TICK_S = 0.1
 STOP_MARGIN_S = 10.0  # time for the processes to exit after a planned leave
 
@@ -70,7 +71,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         overrides = [*overrides_of(arguments.deepspeed, arguments.workers), *overrides]
     config = load(arguments.config, overrides)
     preflight.check_config(config)
-    overrides = [*overrides, *resolved(config)]
+    overrides = [*overrides, *_resume_override(config)]
     if arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
@@ -80,11 +81,11 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         folder = run_folder.create(Path(config.run.folder), config.run.name, space_bytes=space_needed(config))
         if hosts is not None:
             hosts.router.keep(folder)
-        started = _keep(arguments.config, folder / STARTED)
-        faults = None if arguments.faults is None else _keep(arguments.faults, folder / SCENARIO)
+        started = _copy_into_run(arguments.config, folder / CONFIG_COPY)
+        faults = None if arguments.faults is None else _copy_into_run(arguments.faults, folder / SCENARIO_COPY)
         job = JobSpec(
             run_id=folder.name,
-            workers=share(arguments.workers, agents),
+            workers=workers_per_agent(arguments.workers, agents),
             port=port,
             log_dir=str(folder / "logs"),
             command=("-m", WORKER_MODULE, "--config", started, *overrides),
@@ -93,7 +94,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
         )
         _say(f"run folder {os.path.relpath(folder)}; starting {arguments.workers} workers")
         if arguments.workers < config.elasticity.min_workers:
-            _say(_too_few(config, job, arguments.workers))
+            _say(_describe_shortage(config, job, arguments.workers))
         return Outcome(status=run_to_end(config, job, folder, faults, brief=brief), folder=folder)
 
 
@@ -106,16 +107,16 @@ def run_to_end(
     brief: bool,
     has_steps: Callable[[], bool] = lambda: True,
 ) -> int:
-    onlooker = Onlooker(config, folder, faults)
+    observer = RunObserver(config, folder, faults)
     status = None
     agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, _say, has_steps)
     try:
-        status = agents.wait(onlooker.tick, TICK_S)
+        status = agents.wait(observer.tick, TICK_S)
     finally:
         agents.kill()
-        onlooker.finish(status, table=not brief)
+        observer.finish(status, table=not brief)
     if status > 128:
-        saved = onlooker.newest_checkpoint and _short(folders.at(onlooker.newest_checkpoint))
+        saved = observer.newest_checkpoint and _short_path(folders.at(observer.newest_checkpoint))
         if any(folder.parent.glob(f"{folder.name}{run_folder.LATER}*")):
             saved = folders.AUTO  # each training of the script finds its own
         hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""
@@ -140,7 +141,7 @@ def _check_files(arguments: argparse.Namespace) -> None:
         check_file("--deepspeed", arguments.deepspeed, like=".json")
 
 
-def _keep(file: str, copy: Path) -> str:
+def _copy_into_run(file: str, copy: Path) -> str:
     """Copy a user's file into the run folder: replacements need the original text, even if the user edits the file."""
     copy.write_text(read_text(path_or_bundled(file)), encoding="utf-8")
     return str(copy)
@@ -161,7 +162,7 @@ def _parser() -> Parser:
     return parser
 
 
-def resolved(config: Config) -> tuple[str, ...]:
+def _resume_override(config: Config) -> tuple[str, ...]:
     """The checkpoint to resume from, as an override with its real path, as `latest` will soon point to this run."""
     if config.checkpoint.resume in ("", folders.AUTO):
         return ()
@@ -169,16 +170,16 @@ def resolved(config: Config) -> tuple[str, ...]:
     if not folders.is_remote(wanted) and (wanted / "latest_universal").exists():
         return (f"--checkpoint.resume={os.path.abspath(config.checkpoint.resume)}",)  # DeepSpeed's; workers check it
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
-    found = folders.read_manifest(folder)
-    changed = folders.check_manifest(found, config, folder)
-    _say(f"resuming after step {found.step} of {config.training.steps}, from {_short(folder)}")
+    manifest = folders.read_manifest(folder)
+    changed = folders.check_manifest(manifest, config, folder)
+    _say(f"resuming after step {manifest.step} of {config.training.steps}, from {_short_path(folder)}")
     for text in changed:
         _say(f"a setting differs from the checkpoint's, so the bits will differ: {text}")
     return (f"--checkpoint.resume={folder}",)
 
 
-def _short(place: Path) -> str:
-    return str(place) if folders.is_remote(place) else os.path.relpath(place)
+def _short_path(path: Path) -> str:
+    return str(path) if folders.is_remote(path) else os.path.relpath(path)
 
 
 def space_needed(config: Config) -> int:
@@ -204,7 +205,7 @@ def _environment(config: Config, folder: Path, faults: str | None, *, alone: boo
     return variables
 
 
-def _too_few(config: Config, job: JobSpec, workers: int) -> str:
+def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:
     wait_s = config.elasticity.wait_for_workers_s
     torchrun = shutil.which("torchrun", path=os.path.dirname(sys.executable)) or "torchrun"
     return (

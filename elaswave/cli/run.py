@@ -21,7 +21,7 @@ from elaswave.launch import launch_settings
 from elaswave.run import run_folder
 from elaswave.run.run_folder import EVENTS_FOLDER
 
-FEW = 2  # default number of workers without accelerators: the job can continue when one is lost
+DEFAULT_WORKERS = 2  # default number of workers without accelerators: the job can continue when one is lost
 ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
 SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
@@ -48,25 +48,25 @@ signal N."""
 
 
 def run(argv: Sequence[str]) -> int:
-    given = _parser().parse_args(argv)
-    command = _command(given)
-    workers = usual_workers() if given.workers is None else given.workers
-    preflight.check_size(workers, given.spares)
-    faults = None if given.faults is None else str(path_or_bundled(given.faults))
+    arguments = _parser().parse_args(argv)
+    command = _command(arguments)
+    workers = usual_workers() if arguments.workers is None else arguments.workers
+    preflight.check_size(workers, arguments.spares)
+    faults = None if arguments.faults is None else str(path_or_bundled(arguments.faults))
     if faults is not None:
-        limits = scenario.limits_of(SILENT, given.runs, workers, 1, 0)
+        limits = scenario.limits_of(SILENT, arguments.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
-    checkpoints = _checkpoint_variables(given)
-    port = preflight.usable_port(given.port)
-    folder = run_folder.create(given.runs, given.name or Path(given.script).stem, option="--runs")
+    checkpoints = _checkpoint_variables(arguments)
+    port = preflight.usable_port(arguments.port)
+    folder = run_folder.create(arguments.runs, arguments.name or Path(arguments.script).stem, option="--runs")
     job = JobSpec(
         run_id=folder.name,
         workers=(workers,),
         port=port,
         log_dir=str(folder / "logs"),
         command=command,
-        environment=_environment(folder, given.spares, faults) | checkpoints,
+        environment=_environment(folder, arguments.spares, faults) | checkpoints,
     )
     print(f"elaswave: run folder {os.path.relpath(folder)}; starting {workers} workers", flush=True)
     unedited = importlib.import_module(UNEDITED_SCRIPTS)
@@ -78,20 +78,22 @@ def run(argv: Sequence[str]) -> int:
             print(f"elaswave: {told}{'; faults are only for jobs: none came' if faults else ''}", flush=True)
         else:
             problem = f"has ended without elaswave.join(): if it trains, each of {workers} workers did so on its own"
-            raise ConfigError("SCRIPT", given.script, f"{problem}; see docs/loop.md")
+            raise ConfigError("SCRIPT", arguments.script, f"{problem}; see docs/loop.md")
     return status
 
 
-def _command(given: argparse.Namespace) -> tuple[str, ...]:
-    if given.module:
-        if not _is_module(given.script):
-            raise ConfigError("-m", given.script, "there is no such module; run it where `python -m` finds it")
-        return ("-m", given.script, *given.arguments)
-    script = Path(given.script)
+def _command(arguments: argparse.Namespace) -> tuple[str, ...]:
+    if arguments.module:
+        if not _is_module(arguments.script):
+            raise ConfigError("-m", arguments.script, "there is no such module; run it where `python -m` finds it")
+        return ("-m", arguments.script, *arguments.script_arguments)
+    script = Path(arguments.script)
     if script.suffix.lower() == ".toml" and not script.is_dir():
-        raise ConfigError("SCRIPT", given.script, f"is a config; start it with: elaswave launch {script} --workers 4")
+        raise ConfigError(
+            "SCRIPT", arguments.script, f"is a config; start it with: elaswave launch {script} --workers 4"
+        )
     check_file("SCRIPT", script, once=False)
-    return (given.script, *given.arguments)
+    return (arguments.script, *arguments.script_arguments)
 
 
 def _is_module(name: str) -> bool:
@@ -99,12 +101,12 @@ def _is_module(name: str) -> bool:
     sys.path.insert(0, os.getcwd())  # as `python -m` does
     try:
         top, *inner = name.split(".")
-        found = importlib.util.find_spec(top)
+        spec = importlib.util.find_spec(top)
         path = top
         for part in inner:
             path = f"{path}.{part}"
-            found = found and PathFinder.find_spec(path, found.submodule_search_locations or [])
-        return bool(found or importlib.util.find_spec(name))
+            spec = spec and PathFinder.find_spec(path, spec.submodule_search_locations or [])
+        return bool(spec or importlib.util.find_spec(name))
     except Exception:  # its package may raise anything
         return False
     finally:
@@ -114,15 +116,15 @@ def _is_module(name: str) -> bool:
 def usual_workers(devices: Path = Path("/dev")) -> int:
     """One for each accelerator. torch counts them, but takes seconds to import: not where the kernel shows none."""
     if not any(any(devices.glob(name)) for name in ACCELERATORS):
-        return FEW
+        return DEFAULT_WORKERS
     import torch
 
-    return torch.accelerator.device_count() or FEW
+    return torch.accelerator.device_count() or DEFAULT_WORKERS
 
 
-def _checkpoint_variables(given: argparse.Namespace) -> dict[str, str]:
+def _checkpoint_variables(arguments: argparse.Namespace) -> dict[str, str]:
     """The options `--checkpoint.KEY`, for scripts that don't read settings from their own arguments."""
-    values = {key: value for key in CHECKPOINT_OPTIONS if (value := getattr(given, f"checkpoint.{key}"))}
+    values = {key: value for key in CHECKPOINT_OPTIONS if (value := getattr(arguments, f"checkpoint.{key}"))}
     from_mapping({"checkpoint": values})  # raises for a wrong one
     return {launch_settings.CHECKPOINT + key.upper(): value for key, value in values.items()}
 
@@ -142,7 +144,7 @@ def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[s
 
 def _parser() -> Parser:
     parser = Parser("run", "Run a training script on this machine; lost workers are replaced.", EPILOG)
-    parser.number("--workers", "N", f"number of workers (default: one per accelerator, or {FEW})")
+    parser.number("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
     parser.number("--spares", "S", "number of spares, which replace lost workers (default 1)")
     parser.add_argument("--faults", metavar="FILE", help="scenario of faults to inject, such as configs/faults/x.toml")
     parser.add_argument("--name", help="part of the run folder's name (default: the script's name)")
@@ -154,5 +156,5 @@ def _parser() -> Parser:
         parser.add_argument(f"--checkpoint.{key}", metavar=metavar, help=f"{about}, unless the script sets it")
     parser.add_argument("-m", dest="module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="Python file, such as one for torchrun")
-    parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")
+    parser.add_argument("script_arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")
     return parser

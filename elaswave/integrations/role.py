@@ -23,7 +23,7 @@ from elaswave.core.joining import Stay, current_stay
 from elaswave.engines.loop.loop import Loop
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
-from elaswave.launch.bootstrap import is_own_worker
+from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import LOOK_S, Mesh
 from elaswave.script.variables import openings
 
@@ -144,7 +144,7 @@ class Role:
 
     def _position(self) -> bytes | None:
         """None where the workers don't run through the same lines: in a batch, in a new worker, in another thread."""
-        is_child = os.getpid() != self._pid and not is_own_worker()  # the copy of a spare is a worker itself
+        is_child = os.getpid() != self._pid and not is_worker_itself()  # the copy of a spare is a worker itself
         if self._is_alone or is_child or threading.current_thread() is not threading.main_thread():
             return None
         stay = current_stay()

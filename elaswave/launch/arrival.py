@@ -13,7 +13,7 @@ from elaswave.run.run_folder import began, current_run_folder, of_first_training
 SPARE = "ELASWAVE_SPARE"
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
 ON_HOST = "ELASWAVE_UNDERSTUDY_ON_HOST"
-LOOK_S = 0.05
+POLL_S = 0.05
 
 
 def is_spare() -> bool:
@@ -75,4 +75,4 @@ def wait_for_first_step() -> None:
     The node ends a process that takes longer than `elasticity.start_timeout_s` to get ready.
     """
     while (folder := _first_folder()) is not None and not began(folder):
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)

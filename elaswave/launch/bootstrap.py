@@ -24,11 +24,22 @@ EXIT_DIFFERS = 68
 PARENT_PID = "ELASWAVE_PARENT_PID"
 WORKER_PID = "ELASWAVE_WORKER_PID"
 """The process that is the worker: the first one below an agent that uses ElasWave. Its children inherit this."""
+WORKER_ID = "ELASWAVE_WORKER_ID"  # new for every process, also for one that takes over a rank
 SUPERVISE = "ELASWAVE_SUPERVISE"
 SUPERVISED = "ELASWAVE_SUPERVISED"
 EMULATED = "ELASWAVE_EMULATED_HOSTS"  # set where several hosts are emulated on one machine
 
 _PR_SET_PDEATHSIG = 1
+
+# Turns glibc's per-thread cache off: its small freed blocks keep the free memory around them from being merged. Without
+# it a worker's heap is smaller by about a tenth of the training state, and steps take as long.
+# https://sourceware.org/glibc/manual/latest/html_node/Memory-Allocation-Tunables.html
+TUNABLES = "GLIBC_TUNABLES"
+_THREAD_CACHE = "glibc.malloc.tcache_count"
+
+# The order of a set of strings depends on this seed, and scripts number their labels by `list(set(names))`. A constant
+# is the same on all hosts, and in a run that resumes.
+HASH_SEED = "PYTHONHASHSEED"
 
 
 def start() -> None:
@@ -50,20 +61,20 @@ def die_with_parent(pid: int | None = None, number: int = signal.SIGKILL) -> Non
     if not parent.isdigit():
         return
     ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_PDEATHSIG, number, 0, 0, 0)
-    if not _is_below(int(parent)):
+    if not _descends_from(int(parent)):
         os._exit(EXIT_ORPHAN)
 
 
-def is_own_worker() -> bool:
+def is_worker_itself() -> bool:
     """Whether this process is the worker itself, and not a child process of it."""
-    claimed = os.environ.get(WORKER_PID)
+    worker_pid = os.environ.get(WORKER_PID)
     parent = os.environ.get(PARENT_PID, "")
-    if claimed is None and parent.isdigit() and _is_below(int(parent)):
-        claimed = os.environ[WORKER_PID] = str(os.getpid())
-    return claimed == str(os.getpid())
+    if worker_pid is None and parent.isdigit() and _descends_from(int(parent)):
+        worker_pid = os.environ[WORKER_PID] = str(os.getpid())
+    return worker_pid == str(os.getpid())
 
 
-def _is_below(ancestor: int) -> bool:
+def _descends_from(ancestor: int) -> bool:
     from elaswave.base.processes import parent_pid  # after the kernel has been asked
 
     pid = os.getppid()
@@ -75,12 +86,12 @@ def _is_below(ancestor: int) -> bool:
 @contextlib.contextmanager
 def without_collections() -> Iterator[None]:
     """For imports: what they make is no garbage, and to look for some would take a sixth of their time."""
-    before = gc.isenabled()
+    was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
-        if before:
+        if was_enabled:
             gc.enable()
 
 
@@ -96,24 +107,12 @@ def main() -> None:
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 
 
-# Turns glibc's per-thread cache off: its small freed blocks keep the free memory around them from being merged. Without
-# it a worker's heap is smaller by about a tenth of the training state, and steps take as long.
-# https://sourceware.org/glibc/manual/latest/html_node/Memory-Allocation-Tunables.html
-
-VARIABLE = "GLIBC_TUNABLES"
-_TUNABLE = "glibc.malloc.tcache_count"
-
-# The order of a set of strings depends on this seed, and scripts number their labels by `list(set(names))`. A constant
-# is the same on all hosts, and in a run that resumes.
-HASH_SEED = "PYTHONHASHSEED"
-
-
-def variables(environment: Mapping[str, str]) -> dict[str, str]:
+def worker_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Variables to add to the environment that a worker inherits; what the user has set stays."""
     added = {} if environment.get(HASH_SEED) else {HASH_SEED: "0"}
-    tunables = environment.get(VARIABLE, "")
-    if _TUNABLE not in tunables:
-        added[VARIABLE] = ":".join(filter(None, (tunables, f"{_TUNABLE}=0")))
+    tunables = environment.get(TUNABLES, "")
+    if _THREAD_CACHE not in tunables:
+        added[TUNABLES] = ":".join(filter(None, (tunables, f"{_THREAD_CACHE}=0")))
     return added
 
 

@@ -21,6 +21,11 @@ from elaswave.base.clock import SYSTEM
 from elaswave.base.files import write_file
 from elaswave.launch import bootstrap, seal
 
+ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
+TEXT_MAX = 2000
+TRACE_MAX = 20_000
+FILE_MAX = 1 << 20
 _LASTING = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
 _LASTING |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
 """Errors that a restarted worker would hit again: a wrong setting, a job that refuses this worker or has failed, lost
@@ -57,13 +62,6 @@ class WorkerStatus:
 this_worker = WorkerStatus()
 
 
-ERROR_FILE = "TORCHELASTIC_ERROR_FILE"  # torchrun's variable that names a worker's error file
-NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
-TEXT_MAX = 2000
-TRACE_MAX = 20_000
-FILE_MAX = 1 << 20
-
-
 @dataclass(slots=True, kw_only=True)
 class ExitReport(WorkerStatus):
     error: str  # the last line of the traceback; for an ElasWave error, only the message
@@ -73,24 +71,24 @@ class ExitReport(WorkerStatus):
 
 def is_worker() -> bool:
     """Whether this process is a worker, and not a child process of one."""
-    return NODE_SOCKET in os.environ and bootstrap.is_own_worker()
+    return NODE_SOCKET in os.environ and bootstrap.is_worker_itself()
 
 
 def install() -> None:
     """In a worker, report uncaught errors of the script to the agent; does nothing in any other process."""
     if is_worker() and getattr(sys.excepthook, "__module__", "") != __name__:
-        sys.excepthook = _hook(sys.excepthook)
+        sys.excepthook = _reporting_hook(sys.excepthook)
 
 
-def _hook(
-    before: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
+def _reporting_hook(
+    previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any],
 ) -> Callable[[type[BaseException], BaseException, TracebackType | None], None]:
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         seal.show_output()
         status = exit_status_of(error)
         if status is None:
             if not send(error):
-                before(kind, error, trace)
+                previous_hook(kind, error, trace)
             return
         if status and not send(error):
             # torch's process groups collect what hooks print, and lose it when one exits
@@ -121,8 +119,8 @@ def exit_with(error: BaseException) -> None:
     status: object = 1
     try:
         sys.excepthook(type(error), error, error.__traceback__)
-    except SystemExit as given:
-        status = given.code
+    except SystemExit as chosen_exit:
+        status = chosen_exit.code
     finally:
         sys.stdout.flush()
         sys.stderr.flush()
@@ -145,11 +143,11 @@ def _write(path: Path, report: ExitReport) -> None:
 
 def _shares_stderr() -> bool:
     try:
-        own = os.fstat(2)
-        theirs = os.stat(f"/proc/{os.getppid()}/fd/2")
+        our_stderr = os.fstat(2)
+        agent_stderr = os.stat(f"/proc/{os.getppid()}/fd/2")
     except OSError:
         return False
-    return (own.st_dev, own.st_ino) == (theirs.st_dev, theirs.st_ino)
+    return os.path.samestat(our_stderr, agent_stderr)
 
 
 def read(path: str) -> ExitReport | None:

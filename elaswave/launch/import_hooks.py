@@ -11,15 +11,15 @@ from typing import Any
 
 
 class AfterImport(importlib.abc.MetaPathFinder):
-    """Calls `then` once with the name of each of these modules, in their order, when it has been imported.
+    """Calls `on_import` once with the name of each of these modules, in their order, when it has been imported.
 
     The modules import each other, so calls wait until none of them is half done.
     """
 
-    def __init__(self, names: Sequence[str], then: Callable[[str], None]) -> None:
+    def __init__(self, names: Sequence[str], on_import: Callable[[str], None]) -> None:
         self._waiting = list(dict.fromkeys(names))
-        self._then = then
-        self._sought: set[str] = set()  # the other finders are looking for these
+        self._on_import = on_import
+        self._being_found: set[str] = set()  # the other finders are looking for these
         self._unfinished = 0  # imports and calls that are under way
 
     def begin(self) -> None:
@@ -29,13 +29,13 @@ class AfterImport(importlib.abc.MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if fullname not in self._waiting or fullname in self._sought:
+        if fullname not in self._waiting or fullname in self._being_found:
             return None
-        self._sought.add(fullname)
+        self._being_found.add(fullname)
         try:
             spec = importlib.util.find_spec(fullname)
         finally:
-            self._sought.discard(fullname)
+            self._being_found.discard(fullname)
         loader: Any = spec and spec.loader
         if loader is None:
             return spec
@@ -61,7 +61,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
         while not self._unfinished and (imported := [name for name in self._waiting if name in sys.modules]):
             self._waiting.remove(imported[0])
             with self._under_way():
-                self._then(imported[0])
+                self._on_import(imported[0])
 
 
 def replace_everywhere(replacements: Mapping[int, object]) -> None:

@@ -16,9 +16,9 @@ from typing import Any
 
 COMPILER = "torch._dynamo"
 OPTIMIZERS = "torch.optim"
-KEPT = "__dynamo_disable"
+CACHED_CALLEE = "__dynamo_disable"
 """Where the wrapper of a method keeps what it calls. If torch renames it, the compiler is imported as before."""
-STEPPING = "_use_grad"  # the name of the wrapper of `step`, which also sets whether gradients are recorded
+STEP_WRAPPER = "_use_grad"  # the name of the wrapper of `step`, which also sets whether gradients are recorded
 
 
 def install() -> None:
@@ -58,26 +58,26 @@ class _Finder(MetaPathFinder):
 def _unwrap(optimizers: ModuleType) -> None:
     for wrapper in vars(optimizers.Optimizer).values():
         method = getattr(wrapper, "__wrapped__", None)
-        if method is not None and not hasattr(method, KEPT):
-            setattr(method, KEPT, _method(method, wrapper))
+        if method is not None and not hasattr(method, CACHED_CALLEE):
+            setattr(method, CACHED_CALLEE, _bypassing_method(method, wrapper))
     for kind in vars(optimizers).values():
         step = vars(kind).get("step") if isinstance(kind, type) else None
         inner = getattr(step, "__wrapped__", None)
-        if inner is not None and isinstance(step, FunctionType) and step.__code__.co_name == STEPPING:
-            kind.step = _step(inner, step)
+        if inner is not None and isinstance(step, FunctionType) and step.__code__.co_name == STEP_WRAPPER:
+            kind.step = _bypassing_step(inner, step)
 
 
-def _method(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+def _bypassing_method(method: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     def call(*args: Any, **kwargs: Any) -> Any:
         if COMPILER not in sys.modules:
             return method(*args, **kwargs)
-        delattr(method, KEPT)
+        delattr(method, CACHED_CALLEE)
         return wrapper(*args, **kwargs)
 
     return call
 
 
-def _step(step: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
+def _bypassing_step(step: Callable[..., Any], wrapper: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(step)
     def call(self: Any, *args: Any, **kwargs: Any) -> Any:
         if COMPILER in sys.modules:

@@ -98,25 +98,25 @@ def _first_ephemeral() -> int:
 
 def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
     """An agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
-    given: dict[str, Any] = {}
+    values: dict[str, Any] = {}
     if command and command[0] == TRAINER:
-        given.update(load_command(command[1:], TRAINER).elasticity.model_dump(exclude_unset=True))
-    given.update(_in_environment(environ))
+        values.update(load_command(command[1:], TRAINER).elasticity.model_dump(exclude_unset=True))
+    values.update(_in_environment(environ))
     for key, value in conf.items():
         if key in Elasticity.model_fields:
-            given[key] = value
+            values[key] = value
         elif key not in TORCH_CONF_KEYS:
-            known = ", ".join(sorted(Elasticity.model_fields))
-            raise ConfigError(f"--rdzv-conf {key}", value, f"unknown key; use one of {known}")
+            known_keys = ", ".join(sorted(Elasticity.model_fields))
+            raise ConfigError(f"--rdzv-conf {key}", value, f"unknown key; use one of {known_keys}")
     if environ.get(SPARES):
-        given["spares"] = environ[SPARES]
-    return _checked(given)
+        values["spares"] = environ[SPARES]
+    return _validated(values)
 
 
 def for_workers(settings: Elasticity) -> dict[str, str]:
     """Environment variables that pass an agent's settings on to its workers; see `as_launched`."""
-    given = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
-    return {SETTINGS: json.dumps(given)} if given else {}
+    values = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
+    return {SETTINGS: json.dumps(values)} if values else {}
 
 
 def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
@@ -126,12 +126,14 @@ def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
     default, so that one recipe serves scripts that have chosen and scripts that have not.
     """
     if checkpoint := _checkpoint_in(environ):
-        chosen = config.checkpoint.model_dump(exclude_defaults=True)
-        config = config.model_copy(update={"checkpoint": from_mapping({"checkpoint": checkpoint | chosen}).checkpoint})
-    if not (given := _in_environment(environ)):
+        script_choices = config.checkpoint.model_dump(exclude_defaults=True)
+        config = config.model_copy(
+            update={"checkpoint": from_mapping({"checkpoint": checkpoint | script_choices}).checkpoint}
+        )
+    if not (values := _in_environment(environ)):
         return config
-    known = config.elasticity.model_dump(mode="json", exclude_unset=True)
-    return config.model_copy(update={"elasticity": _checked({**known, **given})})
+    script_values = config.elasticity.model_dump(mode="json", exclude_unset=True)
+    return config.model_copy(update={"elasticity": _validated({**script_values, **values})})
 
 
 def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
@@ -147,7 +149,7 @@ def _in_environment(environ: Mapping[str, str]) -> dict[str, Any]:
         raise ConfigError(SETTINGS, text, f"must be a JSON object: {error}") from None
 
 
-def _checked(given: Mapping[str, Any]) -> Elasticity:
+def _validated(values: Mapping[str, Any]) -> Elasticity:
     # nobody uses these batch sizes: they only have to pass validation for any number of workers
     training = {"train_batch_size": 2**30, "micro_batch_size": 1}
-    return from_mapping({"elasticity": given, "training": training}).elasticity
+    return from_mapping({"elasticity": values, "training": training}).elasticity

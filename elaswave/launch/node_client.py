@@ -21,7 +21,19 @@ from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
 from elaswave.launch.arrival import is_on_host, is_spare, take_over
-from elaswave.launch.exit_report import this_worker
+from elaswave.launch.bootstrap import WORKER_ID
+from elaswave.launch.exit_report import NODE_SOCKET, this_worker
+
+RUN_ID = "ELASWAVE_RUN_ID"
+NODE_ID = "ELASWAVE_NODE_ID"
+BIND = "ELASWAVE_BIND"
+"""The address on which a worker listens for other workers: the node's own, configured or detected."""
+LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
+"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it."""
+SPARE_POLL_S = 1.0
+CLOSE_TIMEOUT_S = 1.0
+WHY_MAX = 256
+ERROR_MAX = 2000
 
 
 @dataclass(slots=True, eq=False)
@@ -70,30 +82,16 @@ class NodeClientCore:
             self.on_view(view)
 
 
-NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
-RUN_ID = "ELASWAVE_RUN_ID"
-NODE_ID = "ELASWAVE_NODE_ID"
-WORKER_ID = "ELASWAVE_WORKER_ID"
-BIND = "ELASWAVE_BIND"
-"""The address on which a worker listens for other workers: the node's own, configured or detected."""
-LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
-"""Replaces torchrun's `LOCAL_RANK` where that is hidden from a framework that would act on it."""
-SPARE_POLL_S = 1.0
-CLOSE_TIMEOUT_S = 1.0
-WHY_MAX = 256
-ERROR_MAX = 2000
-
-
 def given_local_rank() -> str:
     return os.environ.get(LOCAL_RANK) or os.environ.get("LOCAL_RANK", "")
 
 
 def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str]:
     """The rank variables of a spare that takes over `local_rank`; it is started with those of another one."""
-    before = int(environ.get("LOCAL_RANK", "0"))
+    old_local_rank = int(environ.get("LOCAL_RANK", "0"))
     changed = {name: str(local_rank) for name in (LOCAL_RANK, "LOCAL_RANK") if name in environ}
     if "RANK" in environ:
-        changed["RANK"] = str(int(environ["RANK"]) - before + local_rank)
+        changed["RANK"] = str(int(environ["RANK"]) - old_local_rank + local_rank)
     return changed
 
 
@@ -142,7 +140,7 @@ class NodeClient(NodeClientCore):
 
     def _introduce(self, deadline: Deadline) -> None:
         while not self._stream.channel.ready:
-            self._pump(deadline, "authenticate")
+            self._exchange_messages(deadline, "authenticate")
         spare = is_spare()
         local_rank = given_local_rank()
         hello = msg.WorkerHello(
@@ -154,7 +152,7 @@ class NodeClient(NodeClientCore):
         self._flush_all(deadline)
         socket.send_fds(self._stream.socket, [self._stream.channel.frame(hello)], [self._life.descriptor])
         while not self.node_id:
-            self._pump(deadline, "accept this worker")
+            self._exchange_messages(deadline, "accept this worker")
 
     def _flush_all(self, deadline: Deadline) -> None:
         """Send everything queued, so that the descriptor travels with the first byte of the hello."""
@@ -164,18 +162,18 @@ class NodeClient(NodeClientCore):
             if self._stream.unsent:
                 self._wait(deadline, select.POLLOUT, "read its messages")
 
-    def _pump(self, deadline: Deadline, what: str) -> None:
+    def _exchange_messages(self, deadline: Deadline, expected_action: str) -> None:
         with self._lock:
             self._send_queued()
         if not self._inbox:
-            self._wait(deadline, select.POLLIN, what)
+            self._wait(deadline, select.POLLIN, expected_action)
         self.on_readable()
 
-    def _wait(self, deadline: Deadline, events: int, what: str) -> None:
+    def _wait(self, deadline: Deadline, events: int, expected_action: str) -> None:
         poll = select.poll()
         poll.register(self._stream.fileno(), events)
         if not poll.poll(deadline.left_s() * 1000):
-            raise DeadlineExceeded(f"the node did not {what} within {deadline.timeout_s:g} s")
+            raise DeadlineExceeded(f"the node did not {expected_action} within {deadline.timeout_s:g} s")
 
     def _send_queued(self) -> None:
         try:
@@ -197,7 +195,7 @@ class NodeClient(NodeClientCore):
             self._wait_activated()
             deadline = Deadline(deadline.timeout_s)
         while self.view is None:
-            self._pump(deadline, "report a view with this worker in it")
+            self._exchange_messages(deadline, "report a view with this worker in it")
         return self.view
 
     def wait_for_local_rank(self, until: Callable[[], bool] = lambda: False) -> tuple[int, bool]:
@@ -225,7 +223,7 @@ class NodeClient(NodeClientCore):
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
         while self.local_rank is None and not until():
             with contextlib.suppress(DeadlineExceeded):
-                self._pump(Deadline(SPARE_POLL_S), "need this spare")
+                self._exchange_messages(Deadline(SPARE_POLL_S), "need this spare")
 
     @property
     def newest(self) -> View:
@@ -255,13 +253,13 @@ class NodeClient(NodeClientCore):
         super().handle(message)
         if isinstance(message, msg.WorkerWelcome) and self._heartbeats is None:
             self._heartbeats = threading.Thread(
-                target=self._beat, args=(message.heartbeat_s,), name="elaswave-heartbeat", daemon=True
+                target=self._send_heartbeats, args=(message.heartbeat_s,), name="elaswave-heartbeat", daemon=True
             )
             self._heartbeats.start()
 
     def wait_view(self, newer_than: int, deadline: Deadline) -> View:
         while self.view is None or self.view.epoch <= newer_than:
-            self._pump(deadline, f"report a view newer than {newer_than}")
+            self._exchange_messages(deadline, f"report a view newer than {newer_than}")
         return self.view
 
     def progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
@@ -292,13 +290,21 @@ class NodeClient(NodeClientCore):
 
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
-        self.leaving = self.was_signalled = True
+        self.leaving = True
+        self.was_signalled = True
         self.is_interrupted |= signal == SIGINT
 
     def report_error(self, error: str, *, lasting: bool = False) -> None:
         """Tell the other workers the error with which this one is about to exit; `lasting`: the job can't continue."""
-        failed = {"error": error[:ERROR_MAX], "step": this_worker.step, "epoch": this_worker.epoch}
-        self._post(msg.Failed(worker_id=self.worker_id, lasting=lasting, **failed))
+        self._post(
+            msg.Failed(
+                worker_id=self.worker_id,
+                error=error[:ERROR_MAX],
+                step=this_worker.step,
+                epoch=this_worker.epoch,
+                lasting=lasting,
+            )
+        )
 
     def finish(self) -> None:
         """Report that this worker has done all its steps; from now on no lost worker is replaced."""
@@ -321,7 +327,7 @@ class NodeClient(NodeClientCore):
                 self._stream.close()
         self._life.release()
 
-    def _beat(self, interval_s: float) -> None:
+    def _send_heartbeats(self, interval_s: float) -> None:
         """Send heartbeats from a separate thread, so that a long computation doesn't look like a dead process."""
         while not self._stopping.wait(interval_s):
             with self._lock:

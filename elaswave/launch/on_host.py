@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from elaswave.base import device as devices
 from elaswave.base.device import CPU, VISIBLE
 
-IS_ELSEWHERE = "_elaswave_is_on_device"  # attribute of a storage
+ON_DEVICE_MARK = "_elaswave_is_on_device"  # attribute of a storage
 
 
 class DeviceNeeded(BaseException):
@@ -35,36 +35,36 @@ class OnHost(TorchFunctionMode):
         self.patches = ExitStack()
         self.before_move: Callable[[], None] = lambda: devices.enter(device, exactly=False, replaces=True)
         answers = {"device": device, "is_cpu": False, "is_cuda": device.type == "cuda"}
-        self._answers = {getattr(torch.Tensor, name).__get__: answer for name, answer in answers.items()}
+        self._pretended_attributes = {getattr(torch.Tensor, name).__get__: answer for name, answer in answers.items()}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
         name = getattr(func, "__name__", "")
-        if func in self._answers and _is_marked(args[0]):
-            return self._answers[func]
+        if func in self._pretended_attributes and _is_marked(args[0]):
+            return self._pretended_attributes[func]
         if func in (torch.Tensor.backward, torch.autograd.backward):  # autograd would start threads for the device
             return None
         if func is torch.autograd.grad:
-            return tuple(self.__torch_function__(torch.zeros_like, (), (one,)) for one in tree_leaves(args[1]))
+            return tuple(self.__torch_function__(torch.zeros_like, (), (leaf,)) for leaf in tree_leaves(args[1]))
         if name == "pin_memory":
             return args[0]
         if name in ("to", "type_as", "cpu", self.device.type) and isinstance(args[0], torch.Tensor):
             return self._converted(name, args[0], args[1:], kwargs)
         if func is torch.device or name in ("__get__", "__set__", "_parse_to"):
             return func(*args, **kwargs)
-        inputs = [one for one in tree_leaves((args, kwargs)) if isinstance(one, torch.Tensor)]
-        is_elsewhere = any(map(_is_marked, inputs))
-        if kwargs.get("device") is not None and (is_elsewhere := self._is_named(kwargs["device"])):
+        inputs = [leaf for leaf in tree_leaves((args, kwargs)) if isinstance(leaf, torch.Tensor)]
+        is_on_device = any(map(_is_marked, inputs))
+        if kwargs.get("device") is not None and (is_on_device := self._means_device(kwargs["device"])):
             kwargs["device"] = CPU
         results = func(*args, **kwargs)
-        return _marked(results, inputs) if is_elsewhere else results
+        return _marked(results, inputs) if is_on_device else results
 
-    def _is_named(self, device: Any) -> bool:
+    def _means_device(self, device: Any) -> bool:
         return isinstance(device, int) or torch.device(device).type == self.device.type
 
     def _converted(self, name: str, tensor: torch.Tensor, args: Any, kwargs: dict[str, Any]) -> torch.Tensor:
         """A tensor on another device or of another type; between host and device, that is a copy."""
-        other = next((one for one in (*args, *kwargs.values()) if isinstance(one, torch.Tensor)), None)
+        other = next((value for value in (*args, *kwargs.values()) if isinstance(value, torch.Tensor)), None)
         if name in ("cpu", self.device.type):
             target = CPU if name == "cpu" else self.device
             dtype = None
@@ -73,11 +73,11 @@ class OnHost(TorchFunctionMode):
             dtype = other.dtype
         else:
             target, dtype, *_ = torch._C._nn._parse_to(*args, **{key: kwargs[key] for key in kwargs if key != "copy"})
-        is_elsewhere = _is_marked(tensor) if target is None else self._is_named(target)
-        copies = kwargs.get("copy", False) or is_elsewhere != _is_marked(tensor)
-        form = kwargs.get("memory_format", torch.preserve_format)
-        result = tensor.to(CPU if is_elsewhere else target, dtype, copy=copies, memory_format=form)
-        return _marked(result, [tensor]) if is_elsewhere else result
+        is_on_device = _is_marked(tensor) if target is None else self._means_device(target)
+        must_copy = kwargs.get("copy", False) or is_on_device != _is_marked(tensor)
+        memory_format = kwargs.get("memory_format", torch.preserve_format)
+        result = tensor.to(CPU if is_on_device else target, dtype, copy=must_copy, memory_format=memory_format)
+        return _marked(result, [tensor]) if is_on_device else result
 
 
 def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage | None:
@@ -86,16 +86,16 @@ def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage | None:
 
 
 def _is_marked(tensor: torch.Tensor) -> bool:
-    return hasattr(_storage_of(tensor), IS_ELSEWHERE)
+    return hasattr(_storage_of(tensor), ON_DEVICE_MARK)
 
 
 def _marked(results: Any, inputs: list[torch.Tensor]) -> Any:
     """New memory is on the device; that of an input, as in `on_cpu.copy_(on_device)`, stays where it is."""
-    given = [_storage_of(tensor) for tensor in inputs]
+    input_storages = [_storage_of(tensor) for tensor in inputs]
     for tensor in tree_leaves(results):
         storage = _storage_of(tensor) if isinstance(tensor, torch.Tensor) else None
-        if storage is not None and not any(storage is other for other in given):
-            setattr(storage, IS_ELSEWHERE, True)
+        if storage is not None and not any(storage is other for other in input_storages):
+            setattr(storage, ON_DEVICE_MARK, True)
     return results
 
 
@@ -110,10 +110,10 @@ def begin() -> None:
     """Call this in an understudy as soon as torch is imported; without an accelerator it does nothing."""
     global _mode
     os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # else `is_available` starts CUDA
-    found = torch.accelerator.current_accelerator(check_available=True)
-    if found is None or (found.type != "cuda" and torch.accelerator.device_count() > 1):
+    accelerator = torch.accelerator.current_accelerator(check_available=True)
+    if accelerator is None or (accelerator.type != "cuda" and torch.accelerator.device_count() > 1):
         return  # only with CUDA can any device get the number 0, which the script has seen
-    _mode = OnHost(torch.device(found.type, 0))
+    _mode = OnHost(torch.device(accelerator.type, 0))
     for owner, name, stand_in in [
         (torch.cuda, "_lazy_init", _refuse_device),
         (torch.optim.Optimizer, "_accelerator_graph_capture_health_check", lambda _: None),  # asks for a stream
@@ -147,7 +147,11 @@ def end(local_rank: int) -> None:
     if mode.count > 1:
         os.environ[VISIBLE] = devices.visible_device_name(mode.visible, mode.count, local_rank)
     mode.before_move()
-    tensors = [thing for thing in gc.get_objects() if issubclass(type(thing), torch.Tensor) and _is_marked(thing)]
+    tensors = [
+        candidate
+        for candidate in gc.get_objects()
+        if issubclass(type(candidate), torch.Tensor) and _is_marked(candidate)
+    ]
     gradients = [(tensor, tensor.grad) for tensor in tensors if tensor.is_leaf and tensor.grad is not None]
     moved = dict[int, Any]()  # by the id of a storage: itself, so that the id stays its own, and its copy
     for tensor in {id(tensor): tensor for tensor in (*tensors, *(gradient for _, gradient in gradients))}.values():
@@ -161,10 +165,10 @@ def _move(tensor: torch.Tensor, device: torch.device, moved: dict[int, Any]) -> 
     storage = tensor.untyped_storage()
     if id(storage) not in moved:
         moved[id(storage)] = storage, torch.empty(0, dtype=torch.uint8).set_(storage).to(device).untyped_storage()
-    there = torch.empty(0, dtype=tensor.dtype, device=device)
-    there.set_(moved[id(storage)][1], tensor.storage_offset(), tensor.shape, tensor.stride())
+    on_device = torch.empty(0, dtype=tensor.dtype, device=device)
+    on_device.set_(moved[id(storage)][1], tensor.storage_offset(), tensor.shape, tensor.stride())
     hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
-    torch._C._swap_tensor_impl(tensor, there.requires_grad_(tensor.requires_grad))
+    torch._C._swap_tensor_impl(tensor, on_device.requires_grad_(tensor.requires_grad))
     if hooks[0] is not None:
         tensor._backward_hooks = hooks[0]
     if hooks[1] is not None:

@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 WORKERS_PER_NODE = "ELASWAVE_WORKERS_PER_NODE"  # workers of this node, where torchrun's command line does not tell
 WORKERS = "ELASWAVE_WORKERS"
 """For workers: how many workers the job starts with. Unlike WORLD_SIZE it is the same for workers that join later."""
-LOOK_S = 0.2
-SEARCH_TOLD_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
+POLL_S = 0.2
+SEARCH_REPORTED_S = 5.0  # a node that has not found its job says why after this time, and each time it has doubled
 SINGLE_NODE_GRACE_S = 0.05  # how long the node of a single-node job waits for an existing primary
 
 log = logging.getLogger("elaswave.launch")
@@ -71,12 +71,12 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     if params.min_nodes > 1 and are_loopback(handler.seeds):
         remedy = "unless all run on this one, name a host that all can reach"
         log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
-    found = torch_contract.problems()
-    if not found:
+    problems = torch_contract.problems()
+    if not problems:
         from elaswave.launch.launcher import fork_server, local_agent
 
         os.environ.pop(bootstrap.SUPERVISE, None)
-        if params.max_nodes > 1 and not handler.is_below:  # `elaswave run` has one node, whatever it allows
+        if params.max_nodes > 1 and not handler.has_parent_launcher:  # `elaswave run` has one node, whatever it allows
             os.environ[RANKS_PENDING] = "1"
         local_agent.install()
         fork_server.start(command)
@@ -87,7 +87,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     log.warning(
         "elaswave: torchrun's agent cannot be replaced; each worker gets a supervisor instead "
         "(start your own scripts with -m elaswave.launch.supervise): %s",
-        "; ".join(found),
+        "; ".join(problems),
     )
     return handler
 
@@ -99,7 +99,7 @@ class ElasticRendezvous(RendezvousHandler):
         local_world_size: workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
         leaving: SIGTERM arrived: this node leaves, and the job continues.
         supervised: torchrun's own agent runs the workers, and supervisors replace them.
-        is_below: another process of ElasWave runs this agent, and tells the user about signals.
+        has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.
     """
 
     def __init__(self, params: RendezvousParameters, settings: "Elasticity", seeds: list[tuple[str, int]]) -> None:
@@ -110,7 +110,7 @@ class ElasticRendezvous(RendezvousHandler):
         self.local_world_size: int | None = None
         self.leaving = False
         self.supervised = False
-        self.is_below = bootstrap.PARENT_PID in os.environ
+        self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
         self._params = params
         self._service: NodeService | None = None
         self._events = JsonlSink()
@@ -179,12 +179,12 @@ class ElasticRendezvous(RendezvousHandler):
 
     def _await_admission(self, service: "NodeService") -> bool:
         """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
-        silence = Deadline(SEARCH_TOLD_S)
-        while not service.wait_admitted(Deadline(LOOK_S)):
+        next_report = Deadline(SEARCH_REPORTED_S)
+        while not service.wait_admitted(Deadline(POLL_S)):
             if self.leaving:
                 return False
-            if silence.passed():
-                silence = Deadline(2 * silence.timeout_s)
+            if next_report.passed():
+                next_report = Deadline(2 * next_report.timeout_s)
                 log.warning("elaswave: %s", service.waits_for())
         return True
 
@@ -198,7 +198,7 @@ class ElasticRendezvous(RendezvousHandler):
     def wait_for_others(self, deadline: Deadline) -> None:
         """After the end of this node's workers, wait until the view has no members, or this node leaves the job."""
         while not (self.leaving or deadline.passed()):
-            view = self.node().wait_empty(Deadline(LOOK_S))
+            view = self.node().wait_empty(Deadline(POLL_S))
             if view is None or not view.members or self.node().error is not None:
                 return
 
@@ -276,9 +276,8 @@ def _workers_per_node() -> int:
     """`--nproc-per-node` of the running torchrun, parsed again as torchrun doesn't pass it to handlers."""
     from torch.distributed import run
 
-    given = os.environ.get(WORKERS_PER_NODE)
-    if given:
-        return int(given)
+    if configured := os.environ.get(WORKERS_PER_NODE):
+        return int(configured)
     try:
         return int(str(run.determine_local_world_size(run.parse_args(sys.argv[1:]).nproc_per_node)))
     except (SystemExit, ValueError, AttributeError) as error:
@@ -290,17 +289,17 @@ def _command_of_workers() -> list[str]:
     from torch.distributed import run
 
     try:
-        given = run.parse_args(sys.argv[1:])
-        if given.no_python or "PYTHON_EXEC" in os.environ:
+        arguments = run.parse_args(sys.argv[1:])
+        if arguments.no_python or "PYTHON_EXEC" in os.environ:
             return []
-        return [*["-m"] * given.module, given.training_script, *given.training_script_args]
+        return [*["-m"] * arguments.module, arguments.training_script, *arguments.training_script_args]
     except (SystemExit, AttributeError):
         return []
 
 
 def _show_our_errors_plainly() -> None:
     """Print ElasWave errors and failed workers' errors without torchrun's traceback, and nothing about signals."""
-    before = sys.excepthook
+    previous_hook = sys.excepthook
 
     def show(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if issubclass(kind, ElasWaveError):
@@ -310,6 +309,6 @@ def _show_our_errors_plainly() -> None:
         elif kind.__name__ == "SignalException":  # it came before the workers had started
             raise SystemExit(128 + error.sigval)  # type: ignore[attr-defined]
         else:
-            before(kind, error, trace)
+            previous_hook(kind, error, trace)
 
     sys.excepthook = show

@@ -12,7 +12,7 @@ from urllib.parse import urlsplit
 ASK_EVERY_S = 1.0  # Google and Azure give 30 s of notice
 TIMEOUT_S = 2.0
 ANSWER_BYTES_MAX = 1 << 16
-FAILURES_TOLD = 5  # the user is told after this many failures in a row
+FAILURES_UNTIL_WARNING = 5  # the user is told after this many failures in a row
 
 log = logging.getLogger("elaswave.launch")
 
@@ -72,7 +72,7 @@ def _ask(cloud: str, url: str, notice: threading.Event) -> None:
             failures = 0
         except (OSError, HTTPException, ValueError, LookupError, TypeError) as error:
             failures += 1
-            if failures == FAILURES_TOLD:
+            if failures == FAILURES_UNTIL_WARNING:
                 remedy = "a notice would be missed; check elasticity.spot_cloud"
                 log.warning("elaswave: %s does not answer as %s does (%s): %s", url, cloud, error, remedy)
         time.sleep(ASK_EVERY_S)

@@ -136,7 +136,7 @@ class Supervisor:
             os.remove(file)  # the previous worker's error report
         environment = {
             **os.environ,
-            **bootstrap.variables(os.environ),
+            **bootstrap.worker_variables(os.environ),
             bootstrap.SUPERVISED: "1",
             bootstrap.PARENT_PID: str(os.getpid()),
             "ELASWAVE_WORKER_ID": secrets.token_hex(6),

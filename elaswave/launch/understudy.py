@@ -24,67 +24,67 @@ from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.launch import arrival, bootstrap, seal
 from elaswave.run.run_folder import VARIABLE
 
-DOOR = "ELASWAVE_UNDERSTUDY_DOOR"  # name of the socket at which the agent adopts copies
+ADOPTION_SOCKET = "ELASWAVE_ADOPTION_SOCKET"  # name of the socket at which the agent adopts copies
 ADOPTION_S = 30.0
-LOOK_S = 0.002
+POLL_S = 0.002
 SHARED_BYTES_MAX = 256 << 20  # of shared memory, of which a copy gets one of its own
 HARMLESS_THREADS = ("elaswave-heartbeat", "tqdm_monitor")
 MAP_FIXED = 0x10
-TOLD = "no-copies"  # a file in the run folder: the user knows why there are none
+NO_COPIES_MARK = "no-copies"  # a file in the run folder: the user knows why there are none
 
-_door: socket.socket | None = None
+_agent_connection: socket.socket | None = None
 
 
 def announce() -> None:
     """Tell the agent that this spare will leave a copy, or close the connection if it can't."""
-    global _door
-    if _door is None and DOOR in os.environ:
-        _door = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        _door.settimeout(ADOPTION_S)
+    global _agent_connection
+    if _agent_connection is None and ADOPTION_SOCKET in os.environ:
+        _agent_connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        _agent_connection.settimeout(ADOPTION_S)
         try:
-            _door.connect("\0" + os.environ[DOOR])
+            _agent_connection.connect("\0" + os.environ[ADOPTION_SOCKET])
         except OSError:
-            _door.close()
-            del os.environ[DOOR]
-            _door = None
+            _agent_connection.close()
+            del os.environ[ADOPTION_SOCKET]
+            _agent_connection = None
 
 
-def leave_copy(prepare: Callable[[], str], let_go: Callable[[], None]) -> bool:
+def leave_copy(prepare: Callable[[], str], close_connections: Callable[[], None]) -> bool:
     """This spare has got a rank: fork the next one. True in that copy, once the agent has adopted it.
 
     Args:
         prepare: makes the process fit for a fork; returns why it isn't, or nothing.
-        let_go: closes the connections of the job in the copy, without a word to their peers.
+        close_connections: closes the connections of the job in the copy, without a word to their peers.
     """
-    global _door
-    door = _door
-    _door = None
-    if door is None:
+    global _agent_connection
+    agent_connection = _agent_connection
+    _agent_connection = None
+    if agent_connection is None:
         return False
-    with door:
+    with agent_connection:
         shared = _shared_memory()
         if why := _why_no_copy(shared) or prepare():
-            _tell_once(f"further lost workers will run the script from its first line, as {why}")
+            _print_once(f"further lost workers will run the script from its first line, as {why}")
             return False
         contents = {start: ctypes.string_at(start, size) for start, size in shared}
-        positions = _positions()
-        drawn = random.getstate()  # Python seeds this generator anew in a fork
+        positions = _file_positions()
+        random_state = random.getstate()  # Python seeds this generator anew in a fork
         try:
-            first_fork = _fork()
+            intermediate_pid = _fork()
         except OSError as error:
-            _tell_once(f"further lost workers will run the script from its first line, as a fork has failed: {error}")
+            _print_once(f"further lost workers will run the script from its first line, as a fork has failed: {error}")
             return False
-        if first_fork:
-            threading.Thread(target=_reap, args=(first_fork,), name="elaswave-reaper", daemon=True).start()
+        if intermediate_pid:
+            threading.Thread(target=_reap, args=(intermediate_pid,), name="elaswave-reaper", daemon=True).start()
             return False
         try:
             os.setsid()
-            let_go()
-            _part_from_original(door, positions, contents)
-            _be_adopted(door)
+            close_connections()
+            _separate_from_original(agent_connection, positions, contents)
+            _be_adopted(agent_connection)
         except BaseException:
             os._exit(bootstrap.EXIT_ORPHAN)
-    random.setstate(drawn)
+    random.setstate(random_state)
     return True
 
 
@@ -112,9 +112,9 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
     return ""
 
 
-def _tell_once(text: str) -> None:
+def _print_once(text: str) -> None:
     with contextlib.suppress(KeyError, OSError):
-        Path(os.environ[VARIABLE], TOLD).touch(exist_ok=False)
+        Path(os.environ[VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
         seal.print_line(text)
 
 
@@ -129,46 +129,50 @@ def _shared_memory() -> list[tuple[int, int]]:
     return ranges
 
 
-def _positions() -> dict[int, int]:
+def _file_positions() -> dict[int, int]:
     files = [descriptor for descriptor, status in seal.open_descriptors() if stat.S_ISREG(status.st_mode)]
     return {descriptor: os.lseek(descriptor, 0, os.SEEK_CUR) for descriptor in files}
 
 
-def _part_from_original(door: socket.socket, positions: dict[int, int], contents: dict[int, bytes]) -> None:
+def _separate_from_original(
+    agent_connection: socket.socket, positions: dict[int, int], contents: dict[int, bytes]
+) -> None:
     """Share nothing with the worker: no position in a file, no connection, no memory."""
     for descriptor, status in seal.open_descriptors():
         if descriptor in positions:
             flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)
             with contextlib.suppress(OSError):
-                again = posix.open(f"/proc/self/fd/{descriptor}", flags)
-                os.lseek(again, positions[descriptor], os.SEEK_SET)
-                seal.replace_descriptor(descriptor, again)
-        elif (stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)) and descriptor != door.fileno():
+                reopened = posix.open(f"/proc/self/fd/{descriptor}", flags)
+                os.lseek(reopened, positions[descriptor], os.SEEK_SET)
+                seal.replace_descriptor(descriptor, reopened)
+        elif (
+            stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
+        ) and descriptor != agent_connection.fileno():
             near, far = socket.socketpair()  # a pool of connections finds it closed, and makes another
             far.close()
             seal.replace_descriptor(descriptor, near.detach())
     map_memory = ctypes.CDLL(None).mmap
     map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     for start, content in contents.items():
-        kind = mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_FIXED
-        map_memory(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE, kind, -1, 0)
+        flags = mmap.MAP_SHARED | mmap.MAP_ANONYMOUS | MAP_FIXED
+        map_memory(start, len(content), mmap.PROT_READ | mmap.PROT_WRITE, flags, -1, 0)
         ctypes.memmove(start, content, len(content))
 
 
-def _be_adopted(door: socket.socket) -> None:
+def _be_adopted(agent_connection: socket.socket) -> None:
     """Fork once more: when the process in between has ended, the kernel makes the agent the parent."""
     agent = int(os.environ[bootstrap.PARENT_PID])
     deadline = Deadline(ADOPTION_S)
-    send_message(door, {})
-    request, (stdout, stderr) = receive_message(door)
+    send_message(agent_connection, {})
+    request, (stdout, stderr) = receive_message(agent_connection)
     if _fork():
         os._exit(0)
     while os.getppid() != agent:
         if deadline.passed():
             raise TimeoutError
-        time.sleep(LOOK_S)
+        time.sleep(POLL_S)
     os.setsid()
     bootstrap.die_with_parent(agent)
     os.environ.update({**request, arrival.SPARE: "1", bootstrap.WORKER_PID: str(os.getpid())})
     seal.begin_copy(stdout, stderr)
-    send_message(door, {"pid": os.getpid()})
+    send_message(agent_connection, {"pid": os.getpid()})

@@ -75,7 +75,7 @@ def server(folder: Path) -> Iterator[ForkServer]:
 
 def environment(**others: str) -> dict[str, str]:
     """As a worker's, which knows who its agent is."""
-    known = {**os.environ, "OMP_NUM_THREADS": "1", **bootstrap.variables(os.environ)}
+    known = {**os.environ, "OMP_NUM_THREADS": "1", **bootstrap.worker_variables(os.environ)}
     known.pop("PYTEST_CURRENT_TEST", None)
     return {**known, bootstrap.PARENT_PID: str(os.getpid()), **others}
 

@@ -36,7 +36,7 @@ def is_spare(event: Event) -> bool:
 def test_one_node_replaces_only_the_dead_worker(job: ToyJob, tmp_path: Path):
     agent = job.torchrun(4, options=[*FAST, "--tee=3"])
     first = job.wait_joined(range(4))
-    assert bootstrap.variables({}).items() <= environment_of(first[0]).items()
+    assert bootstrap.worker_variables({}).items() <= environment_of(first[0]).items()
 
     mark = job.mark()
     os.kill(first[1], signal.SIGKILL)

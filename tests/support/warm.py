@@ -19,7 +19,7 @@ TORCHRUN_THERE = str(TESTS / "support" / "torchrun_there.py")
 ENVIRONMENT = {
     "PYTHONPATH": f"{TESTS.parent}:{TESTS}",
     "OMP_NUM_THREADS": "1",
-    **bootstrap.variables({}),  # as `elaswave run` sets them, so that workers are forked from their agent
+    **bootstrap.worker_variables({}),  # as `elaswave run` sets them, so that workers are forked from their agent
 }
 """What a program needs to be forked; those with other such variables get an interpreter of their own."""
 FIRST = {**first_environment(), "CUDA_VISIBLE_DEVICES": ""}

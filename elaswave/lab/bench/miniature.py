@@ -44,7 +44,7 @@ class Starter:
 
     def __init__(self, *modules: str, **variables: str) -> None:
         own = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
-        self._environment = {**os.environ, **bootstrap.variables(os.environ), **own, **variables}
+        self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **own, **variables}
         self._server = ForkServer(["-m", TRAINER], [STACKS, *modules], self._environment)
 
     def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:

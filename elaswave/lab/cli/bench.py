@@ -48,7 +48,7 @@ class Stopped(KeyboardInterrupt):
 def run(argv: Sequence[str]) -> int:
     """Run a benchmark and print its results; returns 0 if it was measured, 128+N if signal N has stopped it."""
     args = _parse(argv)
-    added = bootstrap.variables(os.environ)
+    added = bootstrap.worker_variables(os.environ)
     if added and sys.argv[1:] == ["bench", *argv]:  # else this process does more than to run this benchmark
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})  # for all contenders
     from rich.console import Console

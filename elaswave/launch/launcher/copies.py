@@ -17,14 +17,16 @@ CREDENTIALS = struct.Struct("3i")  # process, user and group
 
 
 class Copies:
-    """Attributes:
-    door: name of the socket at which an understudy announces itself; its copy inherits that connection.
+    """Listens for understudies, and holds a connection to each.
+
+    Attributes:
+        socket_name: where an understudy announces itself; its copy inherits that connection.
     """
 
     def __init__(self) -> None:
-        self.door = f"elaswave-understudy-{secrets.token_hex(12)}"
+        self.socket_name = f"elaswave-understudy-{secrets.token_hex(12)}"
         self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        self._listener.bind("\0" + self.door)
+        self._listener.bind("\0" + self.socket_name)
         self._listener.listen(CONNECTIONS_MAX)
         self._connections: dict[int, socket.socket] = {}  # by the process that has made each
 
@@ -39,17 +41,17 @@ class Copies:
             else:
                 connection.close()
 
-    def coming(self, spares: Collection[int]) -> list[socket.socket]:
-        """Connections of the understudies that have got a rank, and have not answered; `spares`: pids of the others."""
+    def pending(self, spare_pids: Collection[int]) -> list[socket.socket]:
+        """Connections of the understudies that are no spares any more, and whose copies are not adopted yet."""
         self._accept()
         for pid, connection in [*self._connections.items()]:
             if _is_readable(connection) and not _has_message(connection):  # no copy will come
                 self._connections.pop(pid).close()
-        return [connection for pid, connection in self._connections.items() if pid not in spares]
+        return [connection for pid, connection in self._connections.items() if pid not in spare_pids]
 
-    def take_ready(self, spares: Collection[int]) -> socket.socket | None:
+    def take_ready(self, spare_pids: Collection[int]) -> socket.socket | None:
         """The connection of a copy that waits to be adopted; it ends if that is closed."""
-        ready = next(filter(_is_readable, self.coming(spares)), None)
+        ready = next(filter(_is_readable, self.pending(spare_pids)), None)
         self._connections = {
             pid: connection for pid, connection in self._connections.items() if connection is not ready
         }
@@ -76,9 +78,9 @@ def adopt(
 
 
 def _is_readable(connection: socket.socket) -> bool:
-    watched = select.poll()
-    watched.register(connection, select.POLLIN)
-    return bool(watched.poll(0))
+    poller = select.poll()
+    poller.register(connection, select.POLLIN)
+    return bool(poller.poll(0))
 
 
 def _has_message(connection: socket.socket) -> bool:

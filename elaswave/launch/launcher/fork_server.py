@@ -55,6 +55,21 @@ READ_LATE = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
 AGENT_ENDS_S = 1.0  # within this time a killed agent is gone, after its workers
 PID_BYTES = 4
 COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
+SIGNAL_HANDLERS = {
+    signal.SIGINT: signal.default_int_handler,
+    signal.SIGTERM: signal.SIG_DFL,
+    signal.SIGHUP: signal.SIG_DFL,
+    signal.SIGUSR1: signal.SIG_DFL,
+}
+"""Python's defaults."""
+_ARG_START = 45  # indices of fields of /proc/self/stat, counted from the state
+_ARG_END = 46
+SWITCH = "ELASWAVE_FORK_SERVER"  # 0 disables the fork server
+STARTS_MAX = 3
+IMPORT_TIMEOUT_S = 120.0
+FORK_TIMEOUT_S = 15.0
+STOP_TIMEOUT_S = 5.0
+_PR_SET_CHILD_SUBREAPER = 36
 
 
 class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
@@ -77,7 +92,7 @@ class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
 
 def import_early(imports: ScriptImports) -> frozenset[str]:
     """Import what the workers need. Returns the names of the environment variables that this has read."""
-    before = type(os.environ)
+    plain_class = type(os.environ)
     os.environ.__class__ = _WatchedEnvironment
     os.environ[COUNTS_WITH_NVML] = "1"
     try:
@@ -87,7 +102,7 @@ def import_early(imports: ScriptImports) -> frozenset[str]:
             for name in imports.modules:
                 _import_name(name)
     finally:
-        os.environ.__class__ = before
+        os.environ.__class__ = plain_class
     return frozenset(_WatchedEnvironment.names - {NODE_SOCKET})  # `become_worker` does what depends on it
 
 
@@ -119,28 +134,20 @@ def _import_name(name: str) -> None:
             importlib.import_module(name)
 
 
-def affects_imports(name: str, read: frozenset[str]) -> bool:
+def affects_imports(name: str, variables_read: frozenset[str]) -> bool:
     """Whether the result of imports, which were seen to read some variables, may depend on an environment variable."""
-    return name == UNKNOWN or name in read or (name.startswith(READ_EARLY) and not name.startswith(READ_LATE))
+    return name == UNKNOWN or name in variables_read or (name.startswith(READ_EARLY) and not name.startswith(READ_LATE))
 
 
-def differ(one: Mapping[str, str], other: Mapping[str, str], read: frozenset[str]) -> bool:
-    return any(one.get(name) != other.get(name) and affects_imports(name, read) for name in one.keys() | other.keys())
+def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], variables_read: frozenset[str]) -> bool:
+    """Whether two environments differ in a variable that the result of imports may depend on."""
+    changed_names = (name for name in first.keys() | second.keys() if first.get(name) != second.get(name))
+    return any(affects_imports(name, variables_read) for name in changed_names)
 
 
 def first_environment() -> dict[str, str]:
     words = Path("/proc/self/environ").read_bytes().split(b"\0")
     return dict(os.fsdecode(word).split("=", 1) for word in words if b"=" in word)
-
-
-SIGNAL_HANDLERS = {
-    signal.SIGINT: signal.default_int_handler,
-    signal.SIGTERM: signal.SIG_DFL,
-    signal.SIGHUP: signal.SIG_DFL,
-    signal.SIGUSR1: signal.SIG_DFL,
-}
-"""Python's defaults."""
-_ARG_START, _ARG_END = 45, 46  # indices of the fields of /proc/self/stat, counted from the state
 
 
 def become_worker(
@@ -179,7 +186,7 @@ def show_command(words: Sequence[str]) -> None:
         ctypes.memmove(start, text.ljust(end - start, b"\0"), end - start)
 
 
-def end(error: BaseException | None) -> NoReturn:
+def exit_as_python_would(error: BaseException | None) -> NoReturn:
     """Show the exception that has ended a worker's code, if any, and end this process.
 
     Python does the same, and then slowly cleans up memory that the kernel frees anyway.
@@ -190,11 +197,12 @@ def end(error: BaseException | None) -> NoReturn:
         if isinstance(error.code, str):
             sys.stderr.write(error.code + "\n")
     elif error is not None:
-        status, sys.last_value = 1, error  # as Python sets it
+        status = 1
+        sys.last_value = error  # as Python sets it
         try:
             sys.excepthook(type(error), error, error.__traceback__)
-        except SystemExit as chosen:
-            status = chosen.code if isinstance(chosen.code, int) else 1
+        except SystemExit as chosen_exit:
+            status = chosen_exit.code if isinstance(chosen_exit.code, int) else 1
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):
@@ -215,25 +223,25 @@ class Server:
         for number in SIGNAL_HANDLERS:
             signal.signal(number, signal.SIG_IGN)
         self._environment = first_environment()
-        told = self._receive()[0]
-        words = told["words"]
+        setup = self._receive()[0]
+        words = setup["words"]
         is_script = words[0].lower().endswith(".py")
         sys.path[0] = os.path.dirname(os.path.realpath(words[0])) if is_script else os.getcwd()
         imports = started_script.read(words, sys.path)
         keep_unions_as_written()
-        self._read = import_early(imports)
-        self._usable = (
+        self._variables_read = import_early(imports)
+        self._is_usable = (
             (is_script or words[0] == "-m")
             and not sys.flags.safe_path
             and threading.active_count() == 1
             and not has_used_accelerator()
-            and not any(affects_imports(name, self._read) for name in imports.variables)
+            and not any(affects_imports(name, self._variables_read) for name in imports.variables)
         )
-        for name in told["modules"]:
+        for name in setup["modules"]:
             _import_name(name)
-        for one in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
-            if (known := one.peek()) and known[1].__module__ == "torch.library":
-                one.atexit = False  # each worker would take back all operators of torch as it ends
+        for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
+            if (registration := finalizer.peek()) and registration[1].__module__ == "torch.library":
+                finalizer.atexit = False  # each worker would take back all operators of torch as it ends
         self._answer(ready=1)
 
     def serve(self) -> Sequence[str]:
@@ -249,7 +257,9 @@ class Server:
                 for worker in self._workers.values():
                     kill_session(worker)
                 raise
-            if self._usable and not differ(self._environment, request["environment"], self._read):
+            if self._is_usable and not imports_would_differ(
+                self._environment, request["environment"], self._variables_read
+            ):
                 if self._fork():
                     self._channel.close()
                     for descriptor in self._workers:
@@ -302,7 +312,7 @@ class Server:
         if worker and parent_pid(worker) != self._agent:  # not supported by this kernel
             os.kill(worker, signal.SIGKILL)
             worker = 0
-            self._usable = False
+            self._is_usable = False
         self._answer(pid=worker)
         if worker:
             if (descriptor := open_process(worker)) is not None:
@@ -338,7 +348,7 @@ def serve(channel: socket.socket, agent: int) -> NoReturn:
         started_script.run(Server(agent, channel).serve())
     except BaseException as raised:
         error = raised
-    end(error)
+    exit_as_python_would(error)
 
 
 class AdoptedProcess(subprocess.Popen[bytes]):
@@ -354,14 +364,6 @@ class AdoptedProcess(subprocess.Popen[bytes]):
         self._sigint_wait_secs = 0.0
 
 
-VARIABLE = "ELASWAVE_FORK_SERVER"  # 0 disables the fork server
-STARTS_MAX = 3
-IMPORT_TIMEOUT_S = 120.0
-FORK_TIMEOUT_S = 15.0
-STOP_TIMEOUT_S = 5.0
-_PR_SET_CHILD_SUBREAPER = 36
-
-
 class ForkServer:
     """Starts the fork server, which imports in the background, and restarts it when it has died.
 
@@ -374,7 +376,7 @@ class ForkServer:
     def __init__(
         self, words: Sequence[str], modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
     ) -> None:
-        self._told = {"words": list(words), "modules": list(modules)}
+        self._setup = {"words": list(words), "modules": list(modules)}
         self._environment = environment
         self._folder = os.getcwd()
         self._starts = 0
@@ -383,32 +385,32 @@ class ForkServer:
 
     def _start(self) -> None:
         self._starts = self._starts + 1
-        self._ready = False
+        self._is_ready = False
         if self._starts > STARTS_MAX:
             return  # `fork` would not use it
-        self._socket, theirs = socket.socketpair()
+        self._socket, server_end = socket.socketpair()
         self._socket.settimeout(FORK_TIMEOUT_S)
         agent = os.getpid()
-        environment = {**self._environment, **bootstrap.variables(self._environment)}
+        environment = {**self._environment, **bootstrap.worker_variables(self._environment)}
         with adopting():
             if _can_serve(environment):
                 pid = os.fork()
                 if pid == 0:
                     self._socket.close()
-                    serve(theirs, agent)
+                    serve(server_end, agent)
                 self._process: subprocess.Popen[bytes] = AdoptedProcess(pid, [])
             else:
-                room = "." * len(" ".join(self._told["words"]))  # workers overwrite the server's command line
+                padding = "." * len(" ".join(self._setup["words"]))  # workers overwrite the server's command line
                 self._process = subprocess.Popen(
-                    [*PYTHON, "-m", __name__, str(theirs.fileno()), str(agent), room],
+                    [*PYTHON, "-m", __name__, str(server_end.fileno()), str(agent), padding],
                     env=environment,
                     cwd=self._folder,
                     stdin=subprocess.DEVNULL,
-                    pass_fds=[theirs.fileno()],
+                    pass_fds=[server_end.fileno()],
                     start_new_session=True,
                 )
-        theirs.close()
-        send_message(self._socket, self._told)
+        server_end.close()
+        send_message(self._socket, self._setup)
 
     def fork(
         self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
@@ -419,10 +421,10 @@ class ForkServer:
         patience_s = IMPORT_TIMEOUT_S if self._is_first else 0.0
         self._is_first = False
         try:
-            if not self._ready:
+            if not self._is_ready:
                 if not select.select([self._socket], [], [], patience_s)[0]:
                     return None
-                self._ready = bool(receive_message(self._socket)[0]["ready"])
+                self._is_ready = bool(receive_message(self._socket)[0]["ready"])
             request = {"words": list(words), "environment": dict(environment), "folder": os.getcwd()}
             with adopting():
                 send_message(self._socket, request, [0, stdout, stderr])
@@ -442,8 +444,8 @@ class ForkServer:
 
 def _can_serve(environment: Mapping[str, str]) -> bool:
     """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread."""
-    same = not differ(first_environment(), environment, frozenset())
-    return same and "torch" in sys.modules and threading.active_count() == 1
+    is_alike = not imports_would_differ(first_environment(), environment, frozenset())
+    return is_alike and "torch" in sys.modules and threading.active_count() == 1
 
 
 @contextlib.contextmanager
@@ -462,7 +464,7 @@ _server: ForkServer | None = None
 
 def start(words: Sequence[str]) -> None:
     global _server
-    if _server is None and words and os.environ.get(VARIABLE) != "0":
+    if _server is None and words and os.environ.get(SWITCH) != "0":
         _server = ForkServer(words)
 
 

@@ -60,7 +60,7 @@ class ElasticAgent(LocalElasticAgent):
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
-        self._notices = notices.of_launchers()
+        self._notices = notices.launcher_signals()
         self._spot_notice = threading.Event()
         self._why_leaving = ""  # if not for a signal
         notices.outlast_terminal()
@@ -93,7 +93,7 @@ class ElasticAgent(LocalElasticAgent):
 
     def _on_notice(self, number: int, _frame: FrameType | None) -> None:
         """Leave at the next check; a second signal kills all workers of this node at once."""
-        if not self._notice.take(number):
+        if not self._notice.record(number):
             self._handler.leaving = True
             return
         if isinstance(self._pcontext, PerRankContext):
@@ -166,13 +166,13 @@ class ElasticAgent(LocalElasticAgent):
     def _leave(self, context: PerRankContext) -> None:
         timeout_s = self._handler.settings.leave_timeout_s
         name = (self._notice.signal or signal.SIGTERM).name
-        if not self._handler.is_below:
+        if not self._handler.has_parent_launcher:
             when = "" if context.workers.own_processes else " after the current step"
             hint = "" if self._why_leaving else "; repeat it to end at once"
             log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", self._why_leaving or name, when, timeout_s, hint)
         if self._handler.settings.stop_together:
             self._handler.node().stop_job()
-        context.workers.ask_to_end(notices.passed_on(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
+        context.workers.ask_to_end(notices.forwarded_signal(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
         context.workers.end_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()

@@ -28,10 +28,10 @@ from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_ORPHAN, EX
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
 from elaswave.launch.launch_settings import JOURNAL
 from elaswave.launch.launcher import copies, fork_server, started_script
-from elaswave.launch.launcher.output import Destination, ToldErrors, WaitNotice, WorkerLogs
+from elaswave.launch.launcher.output import Destination, ErrorPrinter, WaitNotice, WorkerLogs
 from elaswave.launch.launcher.started_script import PYTHON, StartedScript
 from elaswave.launch.supervise import FAILURES_MAX, Action, Death, History, decide, describe_exit
-from elaswave.launch.understudy import DOOR
+from elaswave.launch.understudy import ADOPTION_SOCKET
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -45,7 +45,7 @@ class WorkerHandler(SubprocessHandler):
         """
         self._copy = copy
         env |= {
-            **bootstrap.variables(os.environ),
+            **bootstrap.worker_variables(os.environ),
             JOURNAL: _journal_path(),
             WORKER_ID: env.get(WORKER_ID) or new_worker_id(),
         }
@@ -134,7 +134,7 @@ class LocalWorkers:
         self._spares_started = 0
         self._spare_history = History()
         self._job_failed = self._failed_at_the_end = False
-        self._errors = ToldErrors()
+        self._errors = ErrorPrinter()
         self.reason = ""
         self._notice = notice
         self._epoch, self._settled_s = -1, self._now()
@@ -151,7 +151,7 @@ class LocalWorkers:
         if running:
             self._check_spares()
             service = self._service
-            line = self._notice.look(self._now(), service.view, service.waits_for)
+            line = self._notice.next_line(self._now(), service.view, service.waits_for)
             if line and self.needs_job:
                 log.warning("elaswave: %s", line)
             return None
@@ -391,7 +391,7 @@ class LocalWorkers:
 
     def _spare_is_near(self, waited_s: float) -> bool:
         """Whether a lost worker is replaced sooner by a spare that isn't ready yet than by a new process."""
-        is_coming = self._adopts_copies and self._can_restart and self._copies.coming(self._spare_pids)
+        is_coming = self._adopts_copies and self._can_restart and self._copies.pending(self._spare_pids)
         is_training = self._service.view is not None and not self._service.view.paused
         return bool(is_coming) or any(
             spare.is_copy or (is_training and waited_s < SPARE_WAIT_S) for spare in self._spares
@@ -439,7 +439,7 @@ class LocalWorkers:
     def _is_spare_due(self) -> bool:
         view = self._service.view
         is_first = self._spares_started < self._spares_wanted
-        if not self._can_restart or (self._adopts_copies and self._copies.coming(self._spare_pids)):
+        if not self._can_restart or (self._adopts_copies and self._copies.pending(self._spare_pids)):
             return False
         if view is None:
             return is_first and self._is_elastic and not self.own_processes
@@ -455,7 +455,7 @@ class LocalWorkers:
         destination = self._logs.for_spare(self._spares_started)
         worker_id = new_worker_id()
         last = max(self._context.envs)  # scripts do more on rank 0
-        env = {**self._context.envs[last], SPARE: "1", WORKER_ID: worker_id, DOOR: self._copies.door}
+        env = {**self._context.envs[last], SPARE: "1", WORKER_ID: worker_id, ADOPTION_SOCKET: self._copies.socket_name}
         try:
             handler = self._spawn(last, env, destination, copy)
         except OSError as error:

@@ -19,6 +19,15 @@ from elaswave.base.topology import View
 from elaswave.launch.exit_report import ExitReport
 
 TERMINAL = ""  # torch's value for "not redirected"
+KINDS_MAX = 50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
+FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
+PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
+EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
+STOP_TIMEOUT_S = 5.0
+SUPERVISOR_VARIABLES = (
+    "ELASWAVE_SUPERVISE",
+    "ELASWAVE_SUPERVISED",
+)  # variables that would turn the process into a supervisor
 
 
 class Destination(NamedTuple):
@@ -46,23 +55,25 @@ class WorkerLogs:
         if str(error_file) != os.devnull:
             error_file = error_file.parent.parent / f"spare{count}" / "error.json"
         stdout, stderr = (error_file.with_name(name) for name in ("stdout.log", "stderr.log"))
-        return _writable(Destination(_like(context.stdouts, stdout), _like(context.stderrs, stderr), str(error_file)))
+        return _writable(
+            Destination(_log_of_spare(context.stdouts, stdout), _log_of_spare(context.stderrs, stderr), str(error_file))
+        )
 
-    def switch(self, local_rank: int, to: Destination) -> None:
-        for paths, path in ((self._context.stdouts, to.stdout), (self._context.stderrs, to.stderr)):
-            before = paths[local_rank]
+    def switch(self, local_rank: int, destination: Destination) -> None:
+        for paths, path in ((self._context.stdouts, destination.stdout), (self._context.stderrs, destination.stderr)):
+            old_path = paths[local_rank]
             paths[local_rank] = path
-            if before != path and before not in (TERMINAL, os.devnull):
-                self._retail(local_rank, before, path)
-        self._context.error_files[local_rank] = to.error_file
+            if old_path != path and old_path not in (TERMINAL, os.devnull):
+                self._follow_new_file(local_rank, old_path, path)
+        self._context.error_files[local_rank] = destination.error_file
 
     def stop(self) -> None:
         for tail in self._tails:
             tail.stop()
 
-    def _retail(self, local_rank: int, before: str, path: str) -> None:
+    def _follow_new_file(self, local_rank: int, old_path: str, path: str) -> None:
         for tail in [*_tails_of(self._context), *self._tails]:
-            if tail._log_files.get(local_rank) != before:
+            if tail._log_files.get(local_rank) != old_path:
                 continue
             tail._finished_events[local_rank].set()
             successor = TailLog(
@@ -104,14 +115,11 @@ def _numbered(path: str, count: int) -> str:
     return os.path.join(os.path.dirname(path), f"{stem}.r{count}.{suffix}")
 
 
-def _like(paths: dict[int, str], path: Path) -> str:
+def _log_of_spare(paths: dict[int, str], path: Path) -> str:
     """`path` if any rank logs to a file, as a spare may replace any of them."""
     if set(paths.values()) - {TERMINAL, os.devnull}:
         return str(path)
     return os.devnull if set(paths.values()) == {os.devnull} else TERMINAL
-
-
-KINDS_MAX = 50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
 
 
 def kind_of(error: str) -> str:
@@ -120,80 +128,72 @@ def kind_of(error: str) -> str:
 
 
 @dataclass(slots=True)
-class ToldErrors:
+class ErrorPrinter:
     _counts: Counter[str] = field(default_factory=Counter)
 
-    def line(self, who: str, words: ExitReport) -> str:
-        kind = kind_of(words.error)
+    def line(self, who: str, report: ExitReport) -> str:
+        kind = kind_of(report.error)
         self._counts[kind] += 1
         count = self._counts[kind]
         if count > 1:
             return f"{who} ended with the same error ({count} times now)"
         if len(self._counts) > KINDS_MAX:
-            return f"{who} ended with an error: {words.error}"
-        return f"{who} ended with an error:\n{words.trace or words.error}".rstrip()
+            return f"{who} ended with an error: {report.error}"
+        return f"{who} ended with an error:\n{report.trace or report.error}".rstrip()
 
-    def show(self, who: str, words: ExitReport) -> None:
-        sys.stderr.write(f"elaswave: {self.line(who, words)}\n")
+    def show(self, who: str, report: ExitReport) -> None:
+        sys.stderr.write(f"elaswave: {self.line(who, report)}\n")
         sys.stderr.flush()
-
-
-FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
-PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
-EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
 
 
 @dataclass(slots=True)
 class WaitNotice:
-    now: float  # when the agent started
+    started_s: float  # when the agent started
     min_workers: int  # with fewer the job pauses
     wait_s: float  # how long the job waits for missing workers before it fails
     max_nodes: int = 1  # limit of the job
-    start_s: float = 0.0  # how long it waits for workers that start up
+    start_timeout_s: float = 0.0  # how long it waits for workers that start up
     _next_forming_s: float = FORMING_S
     _reported_paused: int | None = None
     _paused_since: float | None = None
 
-    def look(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
+    def next_line(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
         """A line for the user, or None; `waits_for` tells what a job that does not form lacks, if this node knows.
 
         Each pause gives one, and another when the number of workers changes. A job that does not form gives one each
         time it has taken twice as long.
         """
         if view is None:
-            if now - self.now < self._next_forming_s:
+            if now - self.started_s < self._next_forming_s:
                 return None
             self._next_forming_s *= 2
             return (
                 f"the job has not begun yet: {waits_for() or 'some nodes or workers are not ready'}. It waits "
-                f"{self.wait_s:g} s for missing ones, and {self.start_s:g} s for those that download or load something"
+                f"{self.wait_s:g} s for missing ones, and {self.start_timeout_s:g} s for those that download "
+                "or load something"
             )
         self._next_forming_s = math.inf  # a node that joins again has no view for a moment, but the job has begun
         if not view.paused:
-            resumed = self._reported_paused is not None and not view.finished
+            has_resumed = self._reported_paused is not None and not view.finished
             self._reported_paused = None
             self._paused_since = None
-            return f"the job resumes with {len(view.members)} workers" if resumed else None
+            return f"the job resumes with {len(view.members)} workers" if has_resumed else None
         self._paused_since = now if self._paused_since is None else self._paused_since
         patience_s = PAUSED_S if view.members else EMPTY_S
         if now - self._paused_since < patience_s or self._reported_paused == len(view.members):
             return None
         self._reported_paused = len(view.members)
-        room = len({member.node_id for member in view.members}) < self.max_nodes > 1
+        has_room = len({member.node_id for member in view.members}) < self.max_nodes > 1
         return (
             f"the job is paused and waits {self.wait_s:g} s for more workers: it has {len(view.members)}, "
             f"elasticity.min_workers = {self.min_workers}; "
             + (
                 "start another torchrun with the same --rdzv-id and endpoint "
                 f"(the job takes up to {self.max_nodes} nodes, --nnodes)"
-                if room
+                if has_room
                 else "restart it with more workers"
             )
         )
-
-
-STOP_TIMEOUT_S = 5.0
-REMOVED = ("ELASWAVE_SUPERVISE", "ELASWAVE_SUPERVISED")  # variables that would turn the process into a supervisor
 
 
 class Monitor:
@@ -208,7 +208,7 @@ class Monitor:
         if not self._listen:
             return
         command = ["-m", "elaswave.launch.bootstrap", "elaswave.cli.main", "serve", str(run_folder)]
-        environment = {name: value for name, value in os.environ.items() if name not in REMOVED}
+        environment = {name: value for name, value in os.environ.items() if name not in SUPERVISOR_VARIABLES}
         self._process = subprocess.Popen(
             [sys.executable, *command, "--patient", "--listen", self._listen],
             env={**environment, "ELASWAVE_PARENT_PID": str(os.getpid())},

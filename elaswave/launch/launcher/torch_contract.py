@@ -89,17 +89,17 @@ def problems(requirements: tuple[Requirement, ...] = REQUIREMENTS) -> list[str]:
 def _check(requirement: Requirement) -> str | None:
     where = f"torch {torch.__version__}: {requirement.module}.{requirement.path}"
     try:
-        found: Any = importlib.import_module(requirement.module)
+        attribute: Any = importlib.import_module(requirement.module)
         for part in requirement.path.split("."):
-            found = getattr(found, part)
+            attribute = getattr(attribute, part)
     except (ImportError, AttributeError):
         return f"{where} is gone"
     if requirement.parameters:
-        has = inspect.signature(found).parameters
-        missing = [name for name in requirement.parameters if name not in has]
+        parameters = inspect.signature(attribute).parameters
+        missing = [name for name in requirement.parameters if name not in parameters]
         if missing:
             return f"{where} no longer takes {', '.join(missing)}"
-    names = _names_used(found) if requirement.source else set()
+    names = _names_used(attribute) if requirement.source else set()
     missing = [name for name in requirement.source if name not in names]
     if missing:
         return f"{where} no longer uses {', '.join(missing)}"

@@ -26,9 +26,9 @@ _locks: dict[int, int] = {}  # descriptors of real files that are locked, by tha
 
 def _open_descriptor(rules: Rules, real: Function, path: Any, flags: int, *more: Any, **options: Any) -> int:
     if flags & CHANGING and not getattr(_thread, "is_free", False):
-        place = absolute(path, options.get("dir_fd"))
-        if not is_special(place) and not rules.allows(place):
-            return descriptors.stand_in(place, flags)
+        full_path = absolute(path, options.get("dir_fd"))
+        if not is_special(full_path) and not rules.allows(full_path):
+            return descriptors.stand_in(full_path, flags)
     return real(path if flags & CHANGING else descriptors.to_read(path, options.get("dir_fd")), flags, *more, **options)
 
 
@@ -61,11 +61,11 @@ def _change(rules: Rules, real: Function, path: Any, *more: Any, **options: Any)
 
 
 def _remove(rules: Rules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
-    place = absolute(path, dir_fd)
-    descriptors.forget([place])
-    if rules.owns(place):
+    full_path = absolute(path, dir_fd)
+    descriptors.forget([full_path])
+    if rules.owns(full_path):
         real(path, dir_fd=dir_fd)
-        rules.forget(place)
+        rules.forget(full_path)
 
 
 def _rename(rules: Rules, real: Function, src: Any, dst: Any, **options: Any) -> None:
@@ -84,11 +84,11 @@ def _rename(rules: Rules, real: Function, src: Any, dst: Any, **options: Any) ->
 def _make_temporary(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
     _thread.is_free = True
     try:
-        made = real(*arguments, **options)
+        temporary = real(*arguments, **options)
     finally:
         _thread.is_free = False
-    rules.temporary.add(absolute(made[1] if isinstance(made, tuple) else made))
-    return made
+    rules.temporary.add(absolute(temporary[1] if isinstance(temporary, tuple) else temporary))
+    return temporary
 
 
 def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
@@ -110,12 +110,12 @@ def _status(_: Rules, real: Function, fd: int) -> os.stat_result:
     status = real(fd)
     if status.st_nlink or descriptors.real_path(fd) is None:
         return status
-    fields, further = status.__reduce__()[1]
-    return os.stat_result((*fields[: stat.ST_NLINK], 1, *fields[stat.ST_NLINK + 1 :]), further)
+    fields, named_fields = status.__reduce__()[1]
+    return os.stat_result((*fields[: stat.ST_NLINK], 1, *fields[stat.ST_NLINK + 1 :]), named_fields)
 
 
 def _start_program(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
-    return programs.started(rules, partial(real, *arguments, **options))
+    return programs.start_restricted(rules, partial(real, *arguments, **options))
 
 
 def _open_torch_archive(rules: Rules, real: Function, target: Any) -> Any:

@@ -19,7 +19,7 @@ RECENT_MAX = 8
 BUFFERED = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 NEW_OR_EMPTIED = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 
-_numbers: dict[str, int] = {}  # of the paths that have had a stand-in; the name of a stand-in ends with it
+_path_numbers: dict[str, int] = {}  # of the paths that have had a stand-in; the name of a stand-in ends with it
 _recent: dict[str, int] = {}  # descriptors of the newest stand-ins that were written anew, by path
 
 
@@ -49,7 +49,7 @@ def stand_in(path: str, flags: int) -> int:
         os.stat(path)  # raises what `open` would
     if is_read and os.path.getsize(path) > COPIED_MAX:
         return posix.open(path, flags & ~NEW_OR_EMPTIED)
-    memory = os.memfd_create(f"{STAND_IN}{_numbers.setdefault(path, len(_numbers))}")
+    memory = os.memfd_create(f"{STAND_IN}{_path_numbers.setdefault(path, len(_path_numbers))}")
     try:
         if is_read:
             with open(path, "rb") as real, open(memory, "wb", closefd=False) as copy:
@@ -63,7 +63,7 @@ def stand_in(path: str, flags: int) -> int:
 
 def _remember(path: str, descriptor: int) -> None:
     forget([path])
-    forget([old for old, held in _recent.items() if posix.fstat(held).st_size > COPIED_MAX // RECENT_MAX])
+    forget([old_path for old_path, memory in _recent.items() if posix.fstat(memory).st_size > COPIED_MAX // RECENT_MAX])
     _recent[path] = descriptor
     forget([*_recent][:-RECENT_MAX])
 
@@ -86,10 +86,10 @@ def to_read(path: Any, dir_fd: int | None = None) -> Any:
 def real_path(descriptor: int) -> str | None:
     """The path in whose place a descriptor was opened; None if it is no stand-in."""
     _, is_stand_in, rest = os.readlink(link_of(descriptor)).partition(STAND_IN)
-    return [*_numbers][int(rest.split()[0])] if is_stand_in else None
+    return [*_path_numbers][int(rest.split()[0])] if is_stand_in else None
 
 
-def _written(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
+def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
     """Paths of the files that are open for writing only, as logs are, by descriptor."""
     paths = dict[int, str]()
     for descriptor, status in open_descriptors():
@@ -103,16 +103,16 @@ def _written(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
 
 def _flush(descriptors: dict[int, str]) -> None:
     """Write what Python has buffered for these files, before it would go to another file or position."""
-    for thing in gc.get_objects() if descriptors else ():
-        if issubclass(type(thing), BUFFERED):
+    for file in gc.get_objects() if descriptors else ():
+        if issubclass(type(file), BUFFERED):
             with contextlib.suppress(OSError, ValueError):
-                if thing.fileno() in descriptors:
-                    thing.flush()
+                if file.fileno() in descriptors:
+                    file.flush()
 
 
 def divert(is_left_alone: Callable[[int, str], bool]) -> None:
     """Give stand-ins to the files that are open already."""
-    paths = _written(is_left_alone)
+    paths = _open_logs(is_left_alone)
     _flush(paths)
     for descriptor, path in paths.items():
         memory = stand_in(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_CREAT)
@@ -124,7 +124,7 @@ def restore() -> None:
     """Put the real files in the place of all stand-ins, at the position that the other workers have in them."""
     paths = (
         {descriptor: path for descriptor, _ in open_descriptors() if (path := real_path(descriptor))}
-        if _numbers
+        if _path_numbers
         else {}
     )
     _flush(paths)
@@ -143,7 +143,7 @@ def move_to_ends() -> None:
         appends = fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_APPEND
         return bool(appends) or os.lseek(descriptor, 0, os.SEEK_CUR) >= os.fstat(descriptor).st_size
 
-    paths = _written(is_at_end)
+    paths = _open_logs(is_at_end)
     _flush(paths)  # such as a header, which belongs where the lost worker has written the same
     for descriptor in paths:
         os.lseek(descriptor, 0, os.SEEK_END)

@@ -16,29 +16,37 @@ from typing import TypeVar
 
 from elaswave.launch.seal.rules import Rules
 
-CREATE_RULESET, ADD_RULE, RESTRICT_SELF = 444, 445, 446  # system calls, the same on all architectures
-ASK_VERSION = PATH_BENEATH = 1
+CREATE_RULESET = 444  # numbers of system calls, the same on all architectures
+ADD_RULE = 445
+RESTRICT_SELF = 446
+ASK_VERSION = 1
+PATH_BENEATH = 1
 PR_SET_NO_NEW_PRIVS = 38
-WRITE_FILE, REMOVE_DIR, REMOVE_FILE, MAKE_DIR, MAKE_FILE, TRUNCATE = (1 << bit for bit in (1, 4, 5, 7, 8, 14))
+WRITE_FILE = 1 << 1
+REMOVE_DIR = 1 << 4
+REMOVE_FILE = 1 << 5
+MAKE_DIR = 1 << 7
+MAKE_FILE = 1 << 8
+TRUNCATE = 1 << 14
 TRUNCATE_SINCE = 3  # version of Landlock
 
 Result = TypeVar("Result")
 
 
-def started(rules: Rules, start: Callable[[], Result]) -> Result:
+def start_restricted(rules: Rules, start: Callable[[], Result]) -> Result:
     """Call what starts a program; unrestricted where the kernel has no Landlock."""
     denied = REMOVE_DIR | REMOVE_FILE | TRUNCATE
     if not rules.may_create:
         denied |= WRITE_FILE | MAKE_DIR | MAKE_FILE
-    free = ["/dev", *filter(os.path.isdir, rules.temporary)]
-    shared = os.path.join(os.path.realpath(tempfile.gettempdir()), "")
-    if not os.path.join(os.getcwd(), "").startswith(shared):  # compilers need it; but it may hold the results
-        free.append(shared)
-    with ThreadPoolExecutor(1, initializer=_restrict_thread, initargs=(denied, free)) as thread:
+    free_folders = ["/dev", *filter(os.path.isdir, rules.temporary)]
+    temporary_folder = os.path.join(os.path.realpath(tempfile.gettempdir()), "")
+    if not os.path.join(os.getcwd(), "").startswith(temporary_folder):  # compilers need it; but it may hold the results
+        free_folders.append(temporary_folder)
+    with ThreadPoolExecutor(1, initializer=_restrict_thread, initargs=(denied, free_folders)) as thread:
         return thread.submit(start).result()
 
 
-def _restrict_thread(denied: int, free: list[str]) -> None:
+def _restrict_thread(denied: int, free_folders: list[str]) -> None:
     libc = ctypes.CDLL(None)
     version = libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION)
     if version < 1:
@@ -48,7 +56,7 @@ def _restrict_thread(denied: int, free: list[str]) -> None:
     ruleset = libc.syscall(CREATE_RULESET, struct.pack("Q", denied), 8, 0)
     if ruleset < 0:
         return
-    for folder in free:
+    for folder in free_folders:
         with contextlib.suppress(OSError):
             descriptor = posix.open(folder, os.O_PATH)
             libc.syscall(ADD_RULE, ruleset, PATH_BENEATH, struct.pack("=Qi", denied, descriptor), 0)

@@ -87,9 +87,9 @@ def replace(plain: type, elastic: type) -> None:
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
             if value is plain and not name.startswith(f"{INTEGRATIONS}."):
                 setattr(module, attribute, elastic)
-    own = f"{INTEGRATIONS}.", f"{plain.__module__.partition('.')[0]}."
+    exempt_packages = f"{INTEGRATIONS}.", f"{plain.__module__.partition('.')[0]}."
     for child in plain.__subclasses__():
-        if not child.__module__.startswith(own):
+        if not child.__module__.startswith(exempt_packages):
             child.__bases__ = tuple(elastic if base is plain else base for base in child.__bases__)
 
 

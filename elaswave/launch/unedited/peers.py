@@ -15,7 +15,7 @@ from elaswave.launch.unedited.rounds import Announcement, Nodes
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
 
-END_TOLD_S = 2.0  # how long a node that ends the job waits until the primary has told all
+END_SPREADS_S = 2.0  # how long a node that ends the job waits until the primary has told all
 
 
 class NoPeers:
@@ -87,7 +87,7 @@ class Peers:
     def end_job(self, error: str) -> None:
         self._service.failed(Failed(worker_id=self.node_id, error=error, lasting=True))
         with contextlib.suppress(ElasWaveError):
-            self._service.wait(lambda: False, Deadline(END_TOLD_S), "end the job")
+            self._service.wait(lambda: False, Deadline(END_SPREADS_S), "end the job")
 
 
 def announcements_in(view: View) -> Nodes:

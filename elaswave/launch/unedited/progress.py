@@ -38,11 +38,11 @@ def watch() -> None:
         if event != "open" or arguments[2] & os.O_ACCMODE != os.O_RDONLY or isinstance(arguments[0], int):
             return
         with contextlib.suppress(OSError, ValueError):
-            state = os.stat(arguments[0])
-            is_new = stat.S_ISREG(state.st_mode) and state.st_size and first_s <= state.st_mtime < last_s
-            if is_new and (state.st_dev, state.st_ino) not in seen:
-                seen.add((state.st_dev, state.st_ino))  # first, as reading it below is such an event, too
-                _note(notes, arguments[0], state.st_size)
+            status = os.stat(arguments[0])
+            is_new = stat.S_ISREG(status.st_mode) and status.st_size and first_s <= status.st_mtime < last_s
+            if is_new and (status.st_dev, status.st_ino) not in seen:
+                seen.add((status.st_dev, status.st_ino))  # first, as reading it below is such an event, too
+                _note(notes, arguments[0], status.st_size)
 
     sys.addaudithook(on_event)
 

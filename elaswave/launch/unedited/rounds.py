@@ -94,17 +94,17 @@ def all_done(nodes: Nodes) -> bool:
     return all(node.phase is Phase.DONE for node in nodes.values())
 
 
-def cause_of(before: Nodes, nodes: Nodes) -> Loss | None:
-    """The loss that has ended the round of the nodes `before`; None if a node has come or gone."""
-    if before.keys() != nodes.keys():
+def cause_of(old_nodes: Nodes, nodes: Nodes) -> Loss | None:
+    """The loss that has ended the round of the nodes `old_nodes`; None if a node has come or gone."""
+    if old_nodes.keys() != nodes.keys():
         return None
     losses = [node.loss for node in nodes.values() if node.loss is not None]
     return min(losses, key=lambda loss: loss.order, default=None)
 
 
-def describe_change(before: Nodes, nodes: Nodes) -> str:
-    gone = [f"the node on {node.host} is gone" for node_id, node in before.items() if node_id not in nodes]
-    new = [f"a node on {node.host} has joined" for node_id, node in nodes.items() if node_id not in before]
+def describe_change(old_nodes: Nodes, nodes: Nodes) -> str:
+    gone = [f"the node on {node.host} is gone" for node_id, node in old_nodes.items() if node_id not in nodes]
+    new = [f"a node on {node.host} has joined" for node_id, node in nodes.items() if node_id not in old_nodes]
     return ", ".join([*gone, *new]) or "another node has stopped its processes"
 
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from elaswave.errors import ConfigError
-from elaswave.launch import notices
+from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
 from elaswave.script.data.epochs import DATA, Place, seed_all
 from elaswave.script.data.generators import GLOBAL, OwnGenerators, restoring, state_text
@@ -43,11 +43,11 @@ class Tied:
         self._begin = begin
         self._parent = os.getpid()
         self._flushes = are_flushed()
-        self._worker = notices.worker()
+        self._worker = child_signals.log_of_worker()
 
     def __call__(self, number: int) -> None:
         die_with_parent(self._parent)
-        notices.follow(self._worker)  # torch has replaced the handler of SIGTERM
+        child_signals.follow(self._worker)  # torch has replaced the handler of SIGTERM
         if self._flushes:  # a process that is no fork has not inherited it
             flush(True)
         if self._begin is not None:

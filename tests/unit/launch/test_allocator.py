@@ -15,12 +15,12 @@ from elaswave.launch import bootstrap
     ],
 )
 def test_what_the_user_has_set_stays(given: str | None, wanted: str | None):
-    inherited = {} if given is None else {bootstrap.VARIABLE: given}
-    added = bootstrap.variables(inherited)
-    assert added.get(bootstrap.VARIABLE) == wanted
-    assert bootstrap.variables({**inherited, **added}) == {}
+    inherited = {} if given is None else {bootstrap.TUNABLES: given}
+    added = bootstrap.worker_variables(inherited)
+    assert added.get(bootstrap.TUNABLES) == wanted
+    assert bootstrap.worker_variables({**inherited, **added}) == {}
 
 
 @pytest.mark.parametrize(("given", "wanted"), [("", "0"), ("7", None), ("random", None)])
 def test_all_workers_order_their_sets_alike(given: str, wanted: str | None):
-    assert bootstrap.variables({bootstrap.HASH_SEED: given}).get(bootstrap.HASH_SEED) == wanted
+    assert bootstrap.worker_variables({bootstrap.HASH_SEED: given}).get(bootstrap.HASH_SEED) == wanted

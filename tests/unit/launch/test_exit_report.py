@@ -11,7 +11,7 @@ import pytest
 from elaswave.launch import exit_report
 from elaswave.launch.bootstrap import EXIT_REFUSED, PARENT_PID
 from elaswave.launch.exit_report import ERROR_FILE, NODE_SOCKET, ExitReport
-from elaswave.launch.launcher.output import ToldErrors
+from elaswave.launch.launcher.output import ErrorPrinter
 
 BUG = "import elaswave\nnothing_of_that_name"
 SETTING = "import elaswave\nelaswave.load_config(None, ['--training.steps=0'])"
@@ -73,7 +73,7 @@ def test_what_cannot_be_read_says_nothing(tmp_path: Path, text: str):
 
 
 def test_errors_that_differ_in_numbers_are_shown_once():
-    told = ToldErrors()
+    told = ErrorPrinter()
     first = told.line(
         "rank 0", ExitReport(error="OSError: row 7 at 0xab1", trace="Traceback\nOSError: row 7 at 0xab1\n")
     )

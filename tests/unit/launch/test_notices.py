@@ -49,12 +49,12 @@ def test_the_first_signal_asks_for_a_leave_and_the_second_ends(arguments: list[s
 
 HELPERS = """
 import multiprocessing, os, signal, sys
-from elaswave.launch import notices
+from elaswave.launch import child_signals, notices
 from elaswave.launch.exit_report import this_worker
 
 def work(started, told, answer):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as torch does in a loader's process
-    notices.follow(told)
+    child_signals.follow(told)
     started.set()
     answer.recv()
     answer.send("works")
@@ -65,7 +65,7 @@ if __name__ == "__main__":
     notices.leave_at_notice(lambda number: None)
     this_worker.epoch = 1
     started, (ours, theirs) = context.Event(), context.Pipe()
-    helper = context.Process(target=work, args=(started, notices.worker(), theirs), daemon=True)
+    helper = context.Process(target=work, args=(started, child_signals.log_of_worker(), theirs), daemon=True)
     helper.start()
     assert started.wait(60)
     for pid in (helper.pid, os.getpid()):
@@ -96,9 +96,9 @@ class Clock:
 def test_a_later_signal_insists():
     clock = Clock()
     notice = Notice(clock)
-    assert [notice.take(number) for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT)] == [False, False, True]
+    assert [notice.record(number) for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGINT)] == [False, False, True]
     clock.now += ONE_NOTICE_S
-    assert notice.take(signal.SIGTERM)
+    assert notice.record(signal.SIGTERM)
     assert notice.signal == signal.SIGTERM
 
 

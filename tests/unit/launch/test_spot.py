@@ -15,7 +15,7 @@ def test_only_the_notice_for_this_machine_counts(cloud):
 
 
 def test_a_service_that_fails_is_named_once_and_asked_again(monkeypatch, caplog):
-    answers = iter([*[OSError("no route")] * (2 * spot.FAILURES_TOLD), True])
+    answers = iter([*[OSError("no route")] * (2 * spot.FAILURES_UNTIL_WARNING), True])
 
     def has_notice(_url: str) -> bool:
         if isinstance(answer := next(answers), OSError):

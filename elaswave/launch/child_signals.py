@@ -1,0 +1,98 @@
+"""Signals to the script's own processes, such as those of loaders and pools.
+
+Schedulers and terminals may signal all processes of a job at once, but the worker needs these to finish its step. So
+they ignore a signal that the worker has got as well, and obey all others, such as that of `terminate()`.
+"""
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Callable, Iterable
+from functools import cache
+from pathlib import Path
+from types import FrameType
+from typing import NamedTuple
+
+from elaswave.base.clock import SYSTEM
+
+TOGETHER_S = 0.2  # a signal to all processes reaches them within this time
+POLL_S = 0.01
+LINGER_S = 60.0  # after such a signal a process of the script ends by itself, if the worker has not ended it by then
+
+
+class SignalLog(NamedTuple):
+    path: str = ""  # of the file to which a worker's signals are written
+    numbers: tuple[int, ...] = ()  # of the signals that it handles
+
+
+_worker_log = SignalLog()
+_ignored_counts: dict[int, int] = {}  # how many signals this process has ignored, by number
+
+
+def record(numbers: Iterable[int]) -> Callable[[], None]:
+    """Begin to write down the signals of this process, for those that it starts; returns a function that ends this."""
+    global _worker_log
+    descriptor = os.memfd_create("elaswave-signals")
+    os.set_blocking(descriptor, False)
+    previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
+    if previous >= 0:
+        signal.set_wakeup_fd(previous)  # of an event loop of the script
+    _follow_after_forks()
+    _worker_log = SignalLog(f"/proc/{os.getpid()}/fd/{descriptor}", tuple(numbers))
+
+    def stop_recording() -> None:
+        global _worker_log
+        if _worker_log.numbers:
+            _worker_log = SignalLog()
+            if previous < 0:
+                signal.set_wakeup_fd(-1)
+            os.close(descriptor)
+
+    return stop_recording
+
+
+def log_of_worker() -> SignalLog:
+    """What a process that this one starts must pass to `follow`."""
+    return _worker_log
+
+
+@cache
+def _follow_after_forks() -> None:
+    os.register_at_fork(after_in_child=lambda: follow(_worker_log))
+
+
+def follow(worker_log: SignalLog) -> None:
+    """In a process of the script: ignore the signals that the worker gets, too; does nothing if it handles none."""
+    global _worker_log
+    if worker_log.numbers:
+        signal.set_wakeup_fd(-1)
+        _worker_log = worker_log
+        _ignored_counts.clear()
+        for number in worker_log.numbers:
+            signal.signal(number, _on_signal)
+
+
+def _on_signal(number: int, frame: FrameType | None) -> None:
+    for _ in range(round(TOGETHER_S / POLL_S)):
+        if _has_reached_worker(number):
+            _ignored_counts[number] = _ignored_counts.get(number, 0) + 1
+            timer = threading.Timer(LINGER_S, os._exit, [128 + number])
+            timer.daemon = True
+            timer.start()
+            return
+        time.sleep(POLL_S)
+    if number == signal.SIGINT:
+        signal.default_int_handler(number, frame)
+    signal.signal(number, signal.SIG_DFL)
+    os.kill(os.getpid(), number)
+
+
+def _has_reached_worker(number: int) -> bool:
+    try:
+        worker_signals = Path(_worker_log.path).read_bytes()
+        last_signal_s = os.stat(_worker_log.path).st_mtime
+    except OSError:
+        return False
+    is_new = worker_signals.count(number) > _ignored_counts.get(number, 0)
+    return is_new and SYSTEM.wall() - last_signal_s < TOGETHER_S
