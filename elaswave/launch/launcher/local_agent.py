@@ -29,7 +29,7 @@ from elaswave.launch.launcher.output import WaitNotice
 if TYPE_CHECKING:
     from elaswave.launch.rendezvous import ElasticRendezvous
 
-ANY_WORKERS = "elaswave.launch.unedited.workers"
+ANY_WORKERS = "elaswave.launch.launcher.round_runner"
 """`LocalWorkers` that also serve scripts without elaswave. Found by name, as it stands above this package."""
 SPARE_DELAY = "ELASWAVE_SPARE_DELAY_S"
 DEFAULT_SPARE_DELAY_S = 3.0

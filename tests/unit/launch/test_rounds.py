@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from elaswave.launch.launcher import rounds
+from elaswave.launch.launcher.rounds import Announcement, Loss, Phase
 from elaswave.launch.supervise import Action
-from elaswave.launch.unedited import rounds
-from elaswave.launch.unedited.rounds import Announcement, Loss, Phase
 
 
 def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> Loss:

@@ -21,12 +21,13 @@ from elaswave.errors import LaunchError
 from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING, free_port
+from elaswave.launch.launcher import rounds
 from elaswave.launch.launcher.local_workers import LocalWorkers, end, wait_end
+from elaswave.launch.launcher.peers import NoPeers, Peers, announcements_in
+from elaswave.launch.launcher.rounds import Announcement, Loss, Nodes, Past, Phase
 from elaswave.launch.supervise import Action, describe_exit
-from elaswave.launch.unedited import progress, rounds
+from elaswave.launch.unedited import progress
 from elaswave.launch.unedited.frameworks import GROUP, mark_of
-from elaswave.launch.unedited.peers import NoPeers, Peers, announcements_in
-from elaswave.launch.unedited.rounds import Announcement, Loss, Nodes, Past, Phase
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService

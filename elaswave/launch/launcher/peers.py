@@ -9,8 +9,8 @@ from elaswave.base.topology import View
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.control.protocol.messages import Failed, Fate
 from elaswave.errors import ElasWaveError, ProtocolError
-from elaswave.launch.unedited import rounds
-from elaswave.launch.unedited.rounds import Announcement, Nodes
+from elaswave.launch.launcher import rounds
+from elaswave.launch.launcher.rounds import Announcement, Nodes
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
