@@ -14,36 +14,53 @@ from support.training import MiniJob, Starter, digests, fault
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
 
-STEPS = 25
+STEPS = 17
 """Enough for a process group of torch to form behind the first ones, whose members are lost one after the other."""
 
 
 @pytest.fixture(scope="module")
-def there() -> Iterator[Starter]:
+def failure(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """NCCL fails once when this file exists."""
+    return tmp_path_factory.mktemp("nccl") / "fail"
+
+
+@pytest.fixture(scope="module")
+def there(failure: Path) -> Iterator[Starter]:
     """A warm process that knows the device."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", pretended.environment()["PYTHONPATH"])
-        process = Starter("support.small_device")
+        patch.setenv("GLOO_FOR_NCCL", "apart")
+        patch.setenv("FAILS_IN_NCCL", str(failure))
+        patch.setenv("FAILS_AFTER", "4")  # no group lasts so long among the first faults
+        process = Starter("support.small_device", "support.gloo_for_nccl")
         yield process
         process.close()
 
 
-def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(there: Starter, tmp_path: Path):
+def test_layers_with_lost_workers_and_flipped_bits_have_the_bits_of_the_cpu(
+    there: Starter, failure: Path, tmp_path: Path
+):
+    """Two are lost behind a commit, before their state is sent: while NCCL forms, and while it is used."""
     with MiniJob(there, tmp_path / "cpu", workers=1, steps=STEPS, overrides=["--training.device=cpu"]) as job:
         expected = digests(job.wait())
     faults = [
         fault([0], "forward", 2, "flip"),
         fault([2], "backward", 3, "flip", target="weights"),
-        fault([1], "backward", 4),
-        fault([3], "commit", 5),
+        fault([1], "snapshot", 4),
+        fault([3], "commit", 6),
+        fault([2], "snapshot", STEPS - 1),
     ]
-    overrides = ["--parallelism.stages=2", "--elasticity.collectives=gloo"]
+    failure.touch()
+    overrides = ["--parallelism.stages=2", "--elasticity.collectives=nccl"]
     with MiniJob(there, tmp_path / "far", steps=STEPS, faults="".join(faults), overrides=overrides) as job:
         history = job.wait()
     assert digests(history) == expected
     assert len(history.faults) == len(faults)
     events = Follower(tmp_path / "far").drain()
-    assert any(event.get("collectives") == "gloo" for event in events)
+    assert any(event.get("collectives") == "nccl" for event in events)
+    assert any("network error" in event["message"] for event in events if event["kind"] == Kind.ERROR)
+    restored = {recovery.lost[0]: recovery.step for recovery in history.recovered if recovery.lost}
+    assert (restored[1], restored[2]) == (3, STEPS - 2), "no committed step is computed again"
     causes = {event["cause"] for event in events if event["kind"] == Kind.RECOVERY}
     assert any("the live state of shards [0] of step 1" in cause for cause in causes)
     assert any("units of the weights of step 2 are damaged" in cause for cause in causes)

@@ -49,7 +49,7 @@ class Held:
 
     def copy(self, shard: int) -> Copy:
         ranges = self.layout.ranges(shard)
-        return Copy(ranges, RULE.schema.kinds, lambda slots: ShardedOptimizer(RULE, ranges, slots=slots))
+        return Copy(ranges, RULE.schema.kinds, RULE)
 
     def catch_up(self) -> None:
         for copy in self.pool.copies.values():

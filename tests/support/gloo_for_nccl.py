@@ -6,9 +6,11 @@ As with NCCL, an operation that lacks a member never fails: it holds up its call
 
     DIES_IN_NCCL    and dies behind its part of a sum
     HANGS_IN_NCCL   and stands still before it begins a sum, with open links and live heartbeats
-    FAILS_IN_NCCL   and gets an error from a batch of sends and receives, for which the others go on waiting
+    FAILS_IN_NCCL   and gets an error from a batch of sends and receives, for which the others go on waiting;
+                    not in the first FAILS_AFTER batches of a group
 """
 
+import ctypes
 import os
 import signal
 import threading
@@ -34,6 +36,7 @@ class Nccl:
     def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
         self._gloo = torch_group._gloo(store, rank, size, timedelta(seconds=60), "127.0.0.1")
         self._size = size
+        self._batches = 0
         self._rank = rank
         self._aborted = threading.Event()
         self._maker = threading.current_thread()
@@ -48,6 +51,7 @@ class Nccl:
     def abort(self) -> None:
         self._aborted.set()
         self._gloo.abort()
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._gloo))  # unlike NCCL's, its end waits for open operations
 
     def _reduce_scatter_base(self, out: torch.Tensor, rows: torch.Tensor) -> Any:
         near = rows.cpu()
@@ -73,7 +77,8 @@ class Nccl:
         self._receives[rank].append(tensors[0].view(-1).view(torch.uint8))
 
     def _end_coalescing(self) -> Any:
-        if self._is_due("FAILS_IN_NCCL"):
+        self._batches += 1
+        if self._batches > int(os.environ.get("FAILS_AFTER", "0")) and self._is_due("FAILS_IN_NCCL"):
             raise RuntimeError("NCCL error: remote process exited or there was a network error")
         sizes = [[sum(map(len, tensors)) for tensors in side] for side in (self._receives, self._sends)]
         sent = torch.cat([torch.empty(0, dtype=torch.uint8), *(tensor.cpu() for tensor in chain(*self._sends))])

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import CPU, Read, Scalars, Slot, fetch_all
+from elaswave.base.device import Read, Scalars, Slot, fetch_all
 from elaswave.base.ranges import Range, join
 from elaswave.config import Config, Snapshot, SnapshotMode
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -25,8 +25,8 @@ from elaswave.links.group import Group
 from elaswave.state.numerics.digests import Digests, combine, digest
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout, addends
-from elaswave.state.zero.optimizer import ShardedOptimizer, as_float
-from elaswave.state.zero.pool import Pool
+from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer, as_float
+from elaswave.state.zero.pool import DeviceExchange, Pool
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 
@@ -74,6 +74,12 @@ def proofs(
 
 def prove(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Proof:
     return proofs(part.ranges, {}, part.tensors, bounds, dtype)[1]
+
+
+def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
+    """What holders compute the next version from, see `Copy`."""
+    row = as_float(gradient)
+    return row[None] if start is None else torch.stack([row, start.to(row.device)])
 
 
 @dataclass(slots=True, kw_only=True)
@@ -132,30 +138,31 @@ class Holding:
         checks: Snapshot,
         start: torch.Tensor | None,
         scalars: Scalars,
+        exchange: DeviceExchange | None,
     ) -> tuple[Slot, int, Proof]:
         """Compute the next version of the own shard, and start to send what holders of copies can compute it from.
 
         Returns it, with these `scalars` added; the digest of the old one, or 0 if `checks` turn it off; and the proof
-        of the new version. From an accelerator, only the new state follows, behind the next step: commits would wait
-        long for gradients that travel through the host.
+        of the new version. From a device without an `exchange`, only the new state follows, behind the next step:
+        commits would wait long for gradients that travel through the host.
         """
         optimizer = self.optimizer
-        dtype = stage.weights.dtype
+        is_on_device = isinstance(optimizer, DeviceOptimizer)
         update = None
-        if self.pool.holders[self.index] and (stage.device == CPU or checks.mode is SnapshotMode.GRADIENT):
-            update = as_float(gradient)[None]
-            if start is not None:
-                update = torch.cat([update, start[None]])
+        if self.pool.holders[self.index] and (exchange is not None or not is_on_device):
+            update = _update_of(gradient, start)
         committed = optimizer.committed
         slot = optimizer.step(gradient, scale, start)
         slot.scalars = {**slot.scalars, **scalars}
         assert committed is not None
         assert slot.version is not None
+        if update is not None and is_on_device and exchange is not None:  # the wait for the digests covers it
+            self.pool.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
         before = optimizer.there(committed).tensors if checks.verify else {}
         after = optimizer.there(slot.version).tensors
         bounds = stage.layers.table.unit_bounds
-        old_digest, proof = proofs(optimizer.ranges, before, after, bounds, dtype, self.pool.read)
-        if update is not None:
+        old_digest, proof = proofs(optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read)
+        if update is not None and not is_on_device:
             self.pool.start_update(slot.version, slot.scalars, update, scale)
         return slot, old_digest, proof
 

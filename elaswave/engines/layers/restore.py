@@ -41,7 +41,7 @@ from elaswave.state.checkpoint.folders import Manifest
 from elaswave.state.numerics.digests import combine, impression
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.zero.layout import Bucket, Layout, cut, route, supply
-from elaswave.state.zero.optimizer import FRESH, ShardedOptimizer, make_shard
+from elaswave.state.zero.optimizer import FRESH, make_shard
 from elaswave.state.zero.pool import Copy, Pool
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.ring import Decision, Lost, choose
@@ -317,8 +317,7 @@ def _make_holding(engine: "LayersEngine") -> Holding:
     device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else stage.device
 
     def make_copy(shard: int) -> Copy:
-        ranges = layout.ranges(shard)
-        return Copy(ranges, rule.schema.kinds, partial(ShardedOptimizer, rule, ranges))
+        return Copy(layout.ranges(shard), rule.schema.kinds, rule)
 
     return Holding(
         number=number,

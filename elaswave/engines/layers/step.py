@@ -25,7 +25,8 @@ from elaswave.engines.layers.holding import Proof, collect
 from elaswave.engines.layers.pipeline.table import Key
 from elaswave.engines.layers.vote import Finished, Pending, Vote, ballot, count
 from elaswave.links.device_group import block_of
-from elaswave.links.spans import blocks, spread
+from elaswave.links.group import Group
+from elaswave.links.spans import Messages, blocks, spread
 from elaswave.run import event_fields
 from elaswave.run.event_fields import Ballot, Commit
 from elaswave.run.events import StepPart
@@ -83,8 +84,9 @@ class LayersStep:
         with member.part(StepPart.STEP):
             renormalised = max_norm.shortened(engine.stage, holding, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
+            exchange = _UpdateExchange(engine) if member.carrier.expects_nccl() else None
             state, digest_before, self._proof = holding.step(
-                gradient, self._gradient_scale, engine.stage, snapshot, renormalised, scalars
+                gradient, self._gradient_scale, engine.stage, snapshot, renormalised, scalars, exchange
             )
             self._is_spoiled = snapshot.verify and digest_before != holding.digests[member.step][holding.index]
             if self._is_spoiled:
@@ -332,12 +334,35 @@ BLOCK = 1 << 18
 """Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
+def _groups(engine: "LayersEngine") -> list[Group]:
+    """Those that need a process group: of each bucket, and of all members if updates travel between devices."""
+    groups = [group for *_, group in engine.buckets()]
+    sends_updates = isinstance(engine.holding.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
+    return [*groups, engine.member.world()] if sends_updates else groups
+
+
+class _UpdateExchange:
+    """Carries updates to the holders of copies by NCCL, and over the links while that forms."""
+
+    def __init__(self, engine: "LayersEngine") -> None:
+        self._engine = engine
+        self._carrier = engine.member.carrier
+        self._world = engine.member.world()
+
+    def shift(self, sends: Messages, receives: Messages) -> None:
+        engine = self._engine
+        world = self._world
+        self._carrier.order(world, _groups(engine), engine.stage.device, lambda via: via(world).shift(sends, receives))
+
+    def confirm(self) -> None:
+        self._carrier.confirm(self._world)
+
+
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     held = engine.holding
     with engine.member.part(StepPart.REDUCE):
         work = partial(_add_up, engine, engine.migration.take_sums())
-        groups = [group for *_, group in engine.buckets()]
-        gradient = engine.member.carrier.carry(engine.member.world(), groups, engine.stage.device, work)
+        gradient = engine.member.carrier.carry(engine.member.world(), _groups(engine), engine.stage.device, work)
     engine.migration.finish()
     held.pool.finish()
     engine.checkpoints.settle(engine.member.mesh.await_device)

@@ -6,21 +6,26 @@ https://doi.org/10.1145/3600006.3613145.
 Before a step is committed, `start_update` sends its gradient, from which a holder can compute the new version as the
 owner does. After the commit, the holder does so, or `start` sends the new state, while the next forward runs. `finish`
 must return before the vote of the next step: then the previous version and the gradient aren't needed any more. Without
-updates, as from accelerators and DeepSpeed, copies are a step behind until the new state has arrived.
+updates, as from DeepSpeed and from accelerators without NCCL, copies are a step behind until the new state has arrived.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import Protocol
 
 import torch
 
-from elaswave.base.device import Scalars, Slot, allocate, touch
+from elaswave.base.device import CPU, Scalars, Slot, allocate, touch
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
-from elaswave.state.zero.optimizer import ShardedOptimizer
+from elaswave.links.spans import Messages, blocks
+from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
 from elaswave.state.zero.ring import Holding
+from elaswave.state.zero.schema import Rule
+
+DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
 
 
 class Copy:
@@ -31,20 +36,17 @@ class Copy:
     previous one is available until `accept`.
 
     Args:
-        make_optimizer: of this shard, on two given slots; without it, updates can't be applied.
+        rule: of the optimizer; without it, updates can't be applied.
     """
 
     def __init__(
-        self,
-        ranges: Sequence[tuple[int, int]],
-        kinds: Mapping[str, torch.dtype],
-        make_optimizer: Callable[[Sequence[Slot]], ShardedOptimizer] | None = None,
+        self, ranges: Sequence[tuple[int, int]], kinds: Mapping[str, torch.dtype], rule: Rule | None = None
     ) -> None:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
         self._complete = Slot(kinds, self.num_elements)
         self.building = Slot(kinds, self.num_elements)
-        self._make_optimizer = make_optimizer
+        self._rule = rule
         self._optimizer: ShardedOptimizer | None = None
         self._update_rows = torch.empty(0, 0)
         self._update: tuple[int, Scalars, float] | None = None
@@ -73,11 +75,17 @@ class Copy:
         self.building.scalars = dict(scalars)
         self._complete, self.building = self.building, self._complete
 
-    def update_target(self, rows: int) -> torch.Tensor:
-        """Memory for an update, in place of the last one."""
+    def update_target(self, rows: int, device: torch.device = CPU) -> torch.Tensor:
+        """Memory for an update, in place of the last one; on the kind of device on which the owner steps."""
         self._update = None
         if len(self._update_rows) != rows:
-            self._update_rows = allocate(rows * self.num_elements, torch.float32).view(rows, self.num_elements)
+            size = rows * self.num_elements
+            flat = (
+                allocate(size, torch.float32)
+                if device == CPU
+                else torch.empty(size, dtype=torch.float32, device=device)
+            )
+            self._update_rows = flat.view(rows, self.num_elements)
         return self._update_rows
 
     def accept_update(self, version: int, scalars: Scalars, scale: float) -> None:
@@ -92,12 +100,45 @@ class Copy:
         """Apply the last update; only if `is_behind`."""
         assert self._update is not None
         version, scalars, scale = self._update
-        if self._optimizer is None:
-            assert self._make_optimizer is not None
-            self._optimizer = self._make_optimizer((self._complete, self.building))
-        self._optimizer.select(version - 1)
-        self._optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
+        if self._update_rows.is_cpu:
+            self._step_on_host(version - 1, scale)
+        else:
+            self._step_on_device(version - 1, scale)
         self.accept(version, scalars)
+
+    def _step_on_host(self, version: int, scale: float) -> None:
+        assert self._rule is not None
+        if self._optimizer is None:
+            self._optimizer = ShardedOptimizer(self._rule, self.ranges, (self._complete, self.building))
+        self._optimizer.select(version)
+        self._optimizer.step(self._update_rows[0], scale, *self._update_rows[1:])
+
+    def _step_on_device(self, version: int, scale: float) -> None:
+        """The host's kernels may give other bits than the owner's. In blocks, as the device is filled by its shard."""
+        assert self._rule is not None
+        before = self.state(version)
+        assert before is self._complete
+        self.building.version = None
+        start = 0
+        for (ranges,) in blocks([self.ranges], DEVICE_BLOCK):
+            block = slice(start, start + count(ranges))
+            start = block.stop
+            optimizer = DeviceOptimizer(self._rule, ranges, self._update_rows.device)
+            for kind, tensor in optimizer.staging().tensors.items():
+                tensor.copy_(before.tensors[kind][block])
+            optimizer.adopt(version, before.scalars)
+            gradient, *weights = self._update_rows[:, block]
+            optimizer.step(gradient.clone(), scale, *weights)  # aligned, as the owner's is
+            for kind, tensor in optimizer.state(version + 1).tensors.items():
+                self.building.tensors[kind][block].copy_(tensor)
+
+
+class DeviceExchange(Protocol):
+    """Carries updates between the devices of all members; see `Carrier.order` and `Carrier.confirm`."""
+
+    def shift(self, sends: Messages, receives: Messages) -> None: ...
+
+    def confirm(self) -> None: ...
 
 
 STATE_TAG = 0x5A02
@@ -112,6 +153,7 @@ class Transfer:
         scale: of gradients, if updates are sent; None for whole states.
         payload: data to send once the host has it; None when sending has started.
         arrived: event after which it is there; None if it already is.
+        exchange: carries it in place of the links.
     """
 
     version: int
@@ -121,6 +163,7 @@ class Transfer:
     receives: dict[int, Handle | None] = field(default_factory=dict)
     payload: torch.Tensor | None = None
     arrived: torch.Event | None = None
+    exchange: DeviceExchange | None = None
 
     @property
     def tag(self) -> int:
@@ -166,6 +209,17 @@ class Pool:
         """Start to send the update that leads to a version, see `Copy`, to be multiplied by `scale`; as `start`."""
         self._start_transfer(Transfer(version=version, scalars=scalars, scale=scale, payload=update))
 
+    def start_update_on_device(
+        self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
+    ) -> None:
+        """As `start_update`, in the present stream; the update stays on the holders' devices."""
+        transfer = Transfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
+        self._begin(transfer, update.nbytes)
+        transfer.receives = {shard: Handle(self._group.members[shard]) for shard in self.copies}
+        sends = [(member, update) for member in self.holders[self._index]]
+        receives = [(shard, copy.update_target(len(update), update.device)) for shard, copy in self.copies.items()]
+        exchange.shift(sends, receives)
+
     def progress(self) -> None:
         """Start to send once the host has the data; doesn't wait."""
         transfer = self._transfer
@@ -180,15 +234,18 @@ class Pool:
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.mesh.read(tensors)
 
-    def _start_transfer(self, transfer: Transfer) -> None:
+    def _begin(self, transfer: Transfer, num_bytes: int) -> None:
         if self._transfer is not None:
             raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
-        assert transfer.payload is not None
         self._transfer = transfer
+        self.bytes_sent += num_bytes * len(self.holders[self._index])
+
+    def _start_transfer(self, transfer: Transfer) -> None:
+        assert transfer.payload is not None
+        self._begin(transfer, transfer.payload.nbytes)
         for shard, copy in self.copies.items():
             target = copy.target() if transfer.scale is None else copy.update_target(len(transfer.payload))
             transfer.receives[shard] = self._group.irecv(target, shard, transfer.tag) if target.numel() else None
-        self.bytes_sent += transfer.payload.nbytes * len(self.holders[self._index])
         self.progress()
 
     def finish(self) -> None:
@@ -197,6 +254,9 @@ class Pool:
         if transfer is None:
             return
         try:
+            if transfer.exchange is not None:
+                transfer.exchange.confirm()
+                transfer.receives = dict.fromkeys(transfer.receives)  # nothing is missing
             if transfer.payload is not None and transfer.arrived is not None:
                 self._group.mesh.await_device(transfer.arrived)
             self.progress()

@@ -49,7 +49,7 @@ class Members:
 
     def make_copy(self, shard: int) -> Copy:
         ranges = self.layout.ranges(shard)
-        return Copy(ranges, self.rule.schema.kinds, lambda slots: ShardedOptimizer(self.rule, ranges, slots=slots))
+        return Copy(ranges, self.rule.schema.kinds, self.rule)
 
     def start(self) -> None:
         for pool, optimizer in zip(self.pools, self.optimizers, strict=True):
