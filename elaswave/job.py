@@ -311,7 +311,7 @@ class Job(Handle, _Inner):
         Raises:
             OSError: it could not be written.
         """
-        loop_of(self).files.save(folders.at(path, "job.save").absolute(), value)
+        loop_of(self).files.save(folders.parse_path(path, "job.save").absolute(), value)
 
     def on_main(self, work: Callable[[], Any]) -> Any:
         """Let one worker do something for all, such as writing files; if it is lost, the next one does it again.

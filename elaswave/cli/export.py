@@ -24,7 +24,7 @@ def run(argv: Sequence[str]) -> int:
     try:
         return _export(arguments)
     except ConfigError as error:
-        if error.key not in (folders.KEY, "run"):
+        if error.key not in (folders.RESUME_SETTING, "run"):
             raise
         place = "" if str(error.value) == arguments.checkpoint else f"{error.value}: "
         raise ConfigError("CHECKPOINT", arguments.checkpoint, f"{place}{error.remedy}") from error
@@ -37,13 +37,12 @@ def _export(arguments: argparse.Namespace) -> int:
     target = Path(arguments.file)
     is_name = "/" not in source and not Path(source).exists()
     folder = folders.resolve(str(find_run(source)) if is_name else source)
-    from elaswave.engines.loop import checkpoints
-    from elaswave.state.checkpoint import export  # import torch only after checking the arguments
+    from elaswave.state.checkpoint import export, kept_file  # import torch only after checking the arguments
 
-    is_loop = (folder / checkpoints.FILE).exists()
+    is_loop = (folder / folders.KEPT_FILE).exists()
     if is_loop and (arguments.universal or arguments.state):
         option, value = ("--universal", folder) if arguments.universal else ("--state", " ".join(arguments.state))
-        why = f"remove it: {folder.name} is of a loop; its optimizers are in {checkpoints.FILE}, for torch.load"
+        why = f"remove it: {folder.name} is of a loop; its optimizers are in {folders.KEPT_FILE}, for torch.load"
         raise ConfigError(option, str(value), why)
     if arguments.universal:
         manifest = export.export_universal(folder, target)
@@ -51,8 +50,8 @@ def _export(arguments: argparse.Namespace) -> int:
         return 0
     if is_loop:
         manifest = folders.read_manifest(folder)
-        tensors = checkpoints.weights_in(folder)
-        export.write(target, tensors, manifest)
+        tensors = kept_file.weights_in(folder)
+        export.write_safetensors(target, tensors, manifest)
         number = len(tensors)
     else:
         manifest = export.export(folder, target, arguments.state)

@@ -166,7 +166,7 @@ def _resume_override(config: Config) -> tuple[str, ...]:
     """The checkpoint to resume from, as an override with its real path, as `latest` will soon point to this run."""
     if config.checkpoint.resume in ("", folders.AUTO):
         return ()
-    wanted = folders.at(config.checkpoint.resume, "checkpoint.resume")
+    wanted = folders.parse_path(config.checkpoint.resume, "checkpoint.resume")
     if not folders.is_remote(wanted) and (wanted / "latest_universal").exists():
         return (f"--checkpoint.resume={os.path.abspath(config.checkpoint.resume)}",)  # DeepSpeed's; workers check it
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)

@@ -23,7 +23,7 @@ from elaswave.state.checkpoint.folders import Manifest, Outcome
 if TYPE_CHECKING:
     from elaswave.core.member import Member
 
-EQUIVALENT = ("capturable", "differentiable", "foreach", "fused")
+MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Options of optimizers that only say how to compute, and may depend on the machine."""
 
 
@@ -37,16 +37,21 @@ class Checkpoints:
         self._run_folder = run_folder
         now_s = SYSTEM.wall()
         self.run = run_folder.name if run_folder else f"{stamp(now_s)}-{now_s:.6f}"
-        self.folder = folders.place(config, run_folder)
+        self.folder = folders.folder_of_job(config, run_folder)
         if self._config.every_steps and self.folder is None:
             raise ConfigError("checkpoint.folder", "", "this job has no run folder; name a folder")
 
     def newest_in(self, folder: Path) -> Path | None:
-        return next(reversed(folders.found(folder, self.run)), None)
+        return next(reversed(folders.list_checkpoints(folder, self.run)), None)
 
     def warn_of_others(self) -> None:
         """Tell the user, when a run begins with step 1, that it will delete checkpoints of an earlier one."""
-        if self._config.every_steps and self._config.folder and self.folder and (others := folders.found(self.folder)):
+        if (
+            self._config.every_steps
+            and self._config.folder
+            and self.folder
+            and (others := folders.list_checkpoints(self.folder))
+        ):
             step = int(others[-1].name.partition("-")[2])
             text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
             sys.stderr.write(f"elaswave: {text}; --checkpoint.resume=auto would go on from them\n")
@@ -65,7 +70,7 @@ class Checkpoints:
             corpus=member.corpus,
             versions=versions(member.device_kind),
             run=self.run,
-            made=made(member),
+            made=optimizer_settings(member),
         )
 
     def stop_message(self, step: int) -> str:
@@ -74,7 +79,7 @@ class Checkpoints:
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
             )
         newest = self.origin if self.folder is None else self.newest_in(self.folder) or self.origin
-        if newest is None or newest.name != folders.complete(newest.parent, step).name:
+        if newest is None or newest.name != folders.path_of_step(newest.parent, step).name:
             return f"That step could not be saved. {self.advice()}"
         return f"To go on, start the same again with {self._option(newest)}"
 
@@ -96,20 +101,20 @@ class Checkpoints:
         return f"There is no checkpoint: start the job again from step 1{more}"
 
 
-def made(member: "Member") -> dict[str, str]:
+def optimizer_settings(member: "Member") -> dict[str, str]:
     """Settings of the optimizers as the script made them, which tell one training from another with the same model."""
     return {
         name: value
         for name, value in member.identity.items()
         if name.startswith(("optimizer.class", "optimizer.groups."))
-        and name.rpartition(".")[2].partition(" ")[0] not in EQUIVALENT
+        and name.rpartition(".")[2].partition(" ")[0] not in MACHINE_OPTIONS
     }
 
 
-def changed(member: "Member", whole: Manifest, now: Mapping[str, str]) -> tuple[str, ...]:
+def changed_settings(member: "Member", manifest: Manifest, now: Mapping[str, str]) -> tuple[str, ...]:
     """Settings that were others when the training of a checkpoint began; older checkpoints don't have all."""
     now = {**now, "training.seed": str(member.config.training.seed)}
-    then = {**whole.made, "training.seed": str(whole.setting("training", "seed"))}
+    then = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
         f"{name} = {value}, this run has {now[name]}"
         for name, value in then.items()
@@ -117,13 +122,13 @@ def changed(member: "Member", whole: Manifest, now: Mapping[str, str]) -> tuple[
     )
 
 
-def differs(member: "Member", whole: Manifest, now: Mapping[str, str], *, same_model: bool) -> str:
-    """What shows that a checkpoint is of another training than this one, see `changed`; empty if nothing does."""
+def why_other_training(member: "Member", manifest: Manifest, now: Mapping[str, str], *, same_model: bool) -> str:
+    """What shows that a checkpoint is of another training, see `changed_settings`; empty if nothing does."""
     if not same_model:
         return "of another model"
-    if whole.corpus and whole.corpus != member.corpus:
+    if manifest.corpus and manifest.corpus != member.corpus:
         return "with other data"
-    return "; ".join(changed(member, whole, now)[:3])  # enough for a message
+    return "; ".join(changed_settings(member, manifest, now)[:3])  # enough for a message
 
 
 def record(recorder: Recorder, outcome: Outcome) -> None:
@@ -178,7 +183,7 @@ class Writer:
         return outcome
 
 
-def find_whole(group: Group, find: Callable[[folders.Damage], Path | None]) -> Path | None:
+def find_undamaged(group: Group, find: Callable[[folders.DamageCheck], Path | None]) -> Path | None:
     """What `find` returns when it is told which checkpoints are damaged; all members call this, and one reads them."""
     damages: dict[str, str] = {}
     if group.rank == 0:
@@ -188,17 +193,17 @@ def find_whole(group: Group, find: Callable[[folders.Damage], Path | None]) -> P
     return find(lambda folder: agreed.get(str(folder), ""))
 
 
-def go_on_from(member: "Member", found: Path | None) -> Path | None:
+def agree_on_origin(member: "Member", found: Path | None) -> Path | None:
     """Check that all members found the same checkpoint for `checkpoint.resume = "auto"`, and tell the user."""
     names = set(gather_json(member.world(), found and str(found)))
     if len(names) > 1:
         why = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
         raise ConfigError("checkpoint.resume", folders.AUTO, why)
     if member.rank == min(member.client.newest.ranks()):
-        tell_origin(found)
+        print_origin(found)
     return found
 
 
-def tell_origin(found: Path | None) -> None:
+def print_origin(found: Path | None) -> None:
     why = f"goes on from {found}" if found else "begins with step 1: this job has no checkpoint yet"
     sys.stderr.write(f"elaswave: {why}\n")

@@ -22,8 +22,9 @@ from elaswave.links.group import Group
 
 SKELETON_BYTES_MAX = 64 << 20
 MESSAGE_BYTES = 1 << 20  # tensors are sent together up to this size
-KIND, BODY = "elaswave.kind", "body"  # keys of a dict that stands for a value of another type
-FACTORIES = {one.__name__: one for one in (bool, int, float, str, list, dict, set)}  # of a defaultdict
+KIND = "elaswave.kind"  # with `BODY`, the keys of a dict that stands for a value of another type
+BODY = "body"
+FACTORIES = {factory.__name__: factory for factory in (bool, int, float, str, list, dict, set)}  # of a defaultdict
 SIMPLE = (bool, int, float, str)
 
 
@@ -45,12 +46,12 @@ def _dtype(descr: Any) -> np.dtype:
 
 def _to_member(module: str, path: str, name: str) -> Enum:
     """A member of an enumeration that this process knows: nothing is imported for a state."""
-    found: Any = sys.modules.get(module)
+    holder: Any = sys.modules.get(module)
     for part in path.split("."):
-        found = getattr(found, part, None)
-    if not (isinstance(found, type) and issubclass(found, Enum)):
+        holder = getattr(holder, part, None)
+    if not (isinstance(holder, type) and issubclass(holder, Enum)):
         raise ConfigError("job.keep", f"{module}.{path}", "is an enumeration in the state, which this script lacks")
-    return found[name]
+    return holder[name]
 
 
 def _of_sparse(tensor: torch.Tensor) -> list[Any]:
@@ -67,33 +68,33 @@ FORMS: dict[str, tuple[type, Callable[[Any], Sequence[Any]], Callable[..., Any]]
     "array": (np.ndarray, _of_array, _to_array),
     "number": (
         np.generic,
-        lambda it: [np.lib.format.dtype_to_descr(it.dtype), it.tobytes().hex()],
+        lambda value: [np.lib.format.dtype_to_descr(value.dtype), value.tobytes().hex()],
         lambda descr, data: np.frombuffer(bytes.fromhex(data), _dtype(descr))[0],
     ),
     "sparse": (torch.Tensor, _of_sparse, _to_sparse),
-    "enum": (Enum, lambda it: [type(it).__module__, type(it).__qualname__, it.name], _to_member),
-    "complex": (complex, lambda it: [it.real, it.imag], complex),
-    "bytes": (bytes, lambda it: [it.hex()], bytes.fromhex),
-    "bytearray": (bytearray, lambda it: [it.hex()], bytearray.fromhex),
-    "set": (set, lambda it: [list(it)], set),
-    "frozenset": (frozenset, lambda it: [list(it)], frozenset),
-    "deque": (deque, lambda it: [list(it), it.maxlen], deque),
-    "size": (torch.Size, lambda it: [list(it)], torch.Size),
-    "dtype": (torch.dtype, lambda it: [str(it).removeprefix("torch.")], lambda name: getattr(torch, name)),
-    "device": (torch.device, lambda it: [str(it)], torch.device),
-    "range": (range, lambda it: [it.start, it.stop, it.step], range),
-    "slice": (slice, lambda it: [it.start, it.stop, it.step], slice),
-    "path": (PosixPath, lambda it: [str(it)], PosixPath),
-    "date": (date, lambda it: [it.isoformat()], date.fromisoformat),
-    "datetime": (datetime, lambda it: [it.isoformat()], datetime.fromisoformat),
-    "timedelta": (timedelta, lambda it: [it.days, it.seconds, it.microseconds], timedelta),
-    "counter": (Counter, lambda it: [dict(it)], Counter),
+    "enum": (Enum, lambda value: [type(value).__module__, type(value).__qualname__, value.name], _to_member),
+    "complex": (complex, lambda value: [value.real, value.imag], complex),
+    "bytes": (bytes, lambda value: [value.hex()], bytes.fromhex),
+    "bytearray": (bytearray, lambda value: [value.hex()], bytearray.fromhex),
+    "set": (set, lambda value: [list(value)], set),
+    "frozenset": (frozenset, lambda value: [list(value)], frozenset),
+    "deque": (deque, lambda value: [list(value), value.maxlen], deque),
+    "size": (torch.Size, lambda value: [list(value)], torch.Size),
+    "dtype": (torch.dtype, lambda value: [str(value).removeprefix("torch.")], lambda name: getattr(torch, name)),
+    "device": (torch.device, lambda value: [str(value)], torch.device),
+    "range": (range, lambda value: [value.start, value.stop, value.step], range),
+    "slice": (slice, lambda value: [value.start, value.stop, value.step], slice),
+    "path": (PosixPath, lambda value: [str(value)], PosixPath),
+    "date": (date, lambda value: [value.isoformat()], date.fromisoformat),
+    "datetime": (datetime, lambda value: [value.isoformat()], datetime.fromisoformat),
+    "timedelta": (timedelta, lambda value: [value.days, value.seconds, value.microseconds], timedelta),
+    "counter": (Counter, lambda value: [dict(value)], Counter),
     "defaultdict": (
         defaultdict,
-        lambda it: [getattr(it.default_factory, "__name__", ""), dict(it)],
-        lambda name, found: defaultdict(FACTORIES.get(name), found),
+        lambda value: [getattr(value.default_factory, "__name__", ""), dict(value)],
+        lambda name, entries: defaultdict(FACTORIES.get(name), entries),
     ),
-    "dict": (type(None), lambda it: [list(it.items())], dict),  # chosen for dicts whose keys are not simple
+    "dict": (type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
 }
 """By name: a type, a function that returns simpler values for one of its values, and the function that takes these."""
 NAMES = {kind: name for name, (kind, *_) in FORMS.items()}
@@ -131,27 +132,27 @@ def _storable(value: Any, trail: list[Any]) -> Any:
     if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in value):
         name = "dict"
     if name is not None:
-        return {KIND: name, BODY: [_storable(one, trail) for one in FORMS[name][1](value)]}
+        return {KIND: name, BODY: [_storable(part, trail) for part in FORMS[name][1](value)]}
     if isinstance(value, dict):
-        found = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
-        found.update((key, _inner(one, key, trail)) for key, one in value.items())
-        if isinstance(found, OrderedDict):  # of a module, which keeps versions in an attribute
-            vars(found).update(_storable(vars(value), trail))
-        return found
+        entries = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
+        entries.update((key, _storable_item(item, key, trail)) for key, item in value.items())
+        if isinstance(entries, OrderedDict):  # of a module, which keeps versions in an attribute
+            vars(entries).update(_storable(vars(value), trail))
+        return entries
     if isinstance(value, list | tuple):
-        found = [_inner(one, index, trail) for index, one in enumerate(value)]
-        return found if isinstance(value, list) else tuple(found)
+        items = [_storable_item(item, index, trail) for index, item in enumerate(value)]
+        return items if isinstance(value, list) else tuple(items)
     for kind in SIMPLE:
         if isinstance(value, kind):
             return kind(value)
     raise TypeError(f"{type(value).__module__}.{type(value).__qualname__}")
 
 
-def _inner(value: Any, key: Any, trail: list[Any]) -> Any:
+def _storable_item(value: Any, key: Any, trail: list[Any]) -> Any:
     trail.append(key)
-    found = _storable(value, trail)
+    result = _storable(value, trail)
     trail.pop()
-    return found
+    return result
 
 
 def from_storable(value: Any) -> Any:
@@ -167,10 +168,10 @@ def map_items(value: Any, of: Callable[[Any], Any]) -> Any:
         return type(value)(map(of, value))
     if not isinstance(value, dict):
         return value
-    found = copy.copy(value)
-    for key, one in value.items():
-        found[key] = of(one)
-    return found
+    mapped = copy.copy(value)
+    for key, item in value.items():
+        mapped[key] = of(item)
+    return mapped
 
 
 ROWS = "elaswave.rows"  # begins the tuple that marks the place of a tensor of which each worker has some rows
@@ -216,14 +217,14 @@ def replace_marks(state: Any, make: Callable[[int, Leaf], Any]) -> Any:
     if type(state) is tuple and state[:1] == (ROWS,):
         _, number, shape, kind, *more = state
         return make(number, Leaf(tuple(shape), getattr(torch, kind), *more))
-    found = map_items(state, lambda one: replace_marks(one, make))
-    return copy_state(state, torch.Tensor.clone) if found is state else found
+    container = map_items(state, lambda item: replace_marks(item, make))
+    return copy_state(state, torch.Tensor.clone) if container is state else container
 
 
 def marked_leaves(state: Any) -> tuple[Leaf, ...]:
-    found = dict[int, Leaf]()
-    replace_marks(state, found.__setitem__)
-    return tuple(found[number] for number in sorted(found))
+    leaves = dict[int, Leaf]()
+    replace_marks(state, leaves.__setitem__)
+    return tuple(leaves[number] for number in sorted(leaves))
 
 
 def pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
@@ -241,9 +242,9 @@ def _pack(value: Any, tensors: list[torch.Tensor]) -> list[Any]:
         return ["tensor", kind, shape, stride, not value.is_cpu]
     if isinstance(value, dict):
         attributes = _pack(vars(value), tensors) if type(value) is OrderedDict else None
-        return ["dict", [[key, _pack(one, tensors)] for key, one in value.items()], attributes]
+        return ["dict", [[key, _pack(item, tensors)] for key, item in value.items()], attributes]
     if isinstance(value, list | tuple):
-        return ["list" if isinstance(value, list) else "tuple", [_pack(one, tensors) for one in value]]
+        return ["list" if isinstance(value, list) else "tuple", [_pack(item, tensors) for item in value]]
     return ["value", value]
 
 
@@ -257,27 +258,28 @@ def _unpack(value: Any, tensor_of: Callable[..., torch.Tensor]) -> Any:
     if kind == "tensor":
         return tensor_of(body, *more)
     if kind == "dict":
-        found = dict[Any, Any]() if more[0] is None else OrderedDict()
-        if isinstance(found, OrderedDict):
-            vars(found).update(_unpack(more[0], tensor_of))
-        found.update((key, _unpack(one, tensor_of)) for key, one in body)
-        return found
+        (attributes,) = more
+        entries = dict[Any, Any]() if attributes is None else OrderedDict()
+        if isinstance(entries, OrderedDict):
+            vars(entries).update(_unpack(attributes, tensor_of))
+        entries.update((key, _unpack(item, tensor_of)) for key, item in body)
+        return entries
     if kind in ("list", "tuple"):
-        found = [_unpack(one, tensor_of) for one in body]
-        return found if kind == "list" else tuple(found)
+        items = [_unpack(item, tensor_of) for item in body]
+        return items if kind == "list" else tuple(items)
     return body
 
 
-def _rooms(skeleton: Any) -> list[tuple[torch.Tensor, bool]]:
+def _buffers_for(skeleton: Any) -> list[tuple[torch.Tensor, bool]]:
     """Memory for the tensors of a packed value, and whether they were on a device."""
-    found = list[tuple[torch.Tensor, bool]]()
+    buffers = list[tuple[torch.Tensor, bool]]()
 
     def make(kind: str, shape: list[int], stride: list[int], there: bool) -> torch.Tensor:
-        found.append((torch.empty_strided(shape, stride, dtype=getattr(torch, kind)), there))
-        return found[-1][0]
+        buffers.append((torch.empty_strided(shape, stride, dtype=getattr(torch, kind)), there))
+        return buffers[-1][0]
 
     _unpack(skeleton, make)
-    return found
+    return buffers
 
 
 def _memory(tensor: torch.Tensor) -> torch.Tensor:
@@ -290,7 +292,7 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     if group.size == 1:
         return value
     tensors = list[torch.Tensor]()
-    rooms = list[tuple[torch.Tensor, bool]]()
+    buffers = list[tuple[torch.Tensor, bool]]()
     size = torch.zeros(1, dtype=torch.int64)
     data = torch.empty(0, dtype=torch.uint8)
     if group.rank == source:
@@ -304,33 +306,33 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     group.broadcast(data, source)
     skeleton = json.loads(data.numpy().tobytes())
     if group.rank != source:
-        rooms = _rooms(skeleton)
-        tensors = [room for room, _ in rooms]
-    for some in _messages(tensors):
-        near = group.mesh.read(some)
-        message = near[0] if len(near) == 1 else torch.cat(near)
+        buffers = _buffers_for(skeleton)
+        tensors = [buffer for buffer, _ in buffers]
+    for parts in _messages(tensors):
+        host_parts = group.mesh.read(parts)
+        message = host_parts[0] if len(host_parts) == 1 else torch.cat(host_parts)
         group.broadcast(message, source)
-        if group.rank != source and len(near) > 1:
-            torch._foreach_copy_(near, list(message.split([len(one) for one in near])))
+        if group.rank != source and len(host_parts) > 1:
+            torch._foreach_copy_(host_parts, list(message.split([len(part) for part in host_parts])))
     if group.rank == source:
         return value
-    return unpack(skeleton, [bring(room, device) if there else room for room, there in rooms])
+    return unpack(skeleton, [bring(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers])
 
 
 def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
     """The bytes of tensors, where small ones travel together."""
-    some = list[torch.Tensor]()
+    message = list[torch.Tensor]()
     size = 0
-    for one in tensors:
-        if some and size + one.nbytes > MESSAGE_BYTES:
-            yield some
-            some = []
+    for tensor in tensors:
+        if message and size + tensor.nbytes > MESSAGE_BYTES:
+            yield message
+            message = []
             size = 0
-        if one.numel():
-            some.append(_memory(one).view(torch.uint8))
-            size += one.nbytes
-    if some:
-        yield some
+        if tensor.numel():
+            message.append(_memory(tensor).view(torch.uint8))
+            size += tensor.nbytes
+    if message:
+        yield message
 
 
 def as_text(value: Any, size: int) -> str | None:
@@ -340,10 +342,10 @@ def as_text(value: Any, size: int) -> str | None:
         skeleton = pack(value, tensors)
     except ConfigError:
         return None
-    if sum(one.nbytes for one in tensors) > size:
+    if sum(tensor.nbytes for tensor in tensors) > size:
         return None
-    data = [_memory(one).cpu().view(torch.uint8).numpy().tobytes() for one in tensors]
-    text = json.dumps([skeleton, [base64.b64encode(one).decode() for one in data]])
+    data = [_memory(tensor).cpu().view(torch.uint8).numpy().tobytes() for tensor in tensors]
+    text = json.dumps([skeleton, [base64.b64encode(raw).decode() for raw in data]])
     return text if len(text) <= size else None
 
 
@@ -358,19 +360,19 @@ def as_text_or_shapes(value: Any, size: int) -> str | None:
 def from_text(text: str, device: torch.device = CPU) -> Any:
     """Tensors that were on a device come to this one."""
     skeleton, data = json.loads(text)
-    rooms = _rooms(skeleton)
-    for number, (room, _) in enumerate(rooms):
-        memory = _memory(room).view(torch.uint8).numpy()
+    buffers = _buffers_for(skeleton)
+    for number, (buffer, _) in enumerate(buffers):
+        memory = _memory(buffer).view(torch.uint8).numpy()
         memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
-    return unpack(skeleton, [bring(room, device) if there else room for room, there in rooms])
+    return unpack(skeleton, [bring(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers])
 
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:
     """A copy of a state, which later changes of the state don't affect; `copy_of` copies a tensor."""
     if isinstance(value, torch.Tensor):
         return copy_of(value.detach() if value.requires_grad else value)
-    found = map_items(value, lambda one: copy_state(one, copy_of))
-    return copy.deepcopy(value) if found is value else found
+    container = map_items(value, lambda item: copy_state(item, copy_of))
+    return copy.deepcopy(value) if container is value else container
 
 
 def on_host(tensor: torch.Tensor) -> torch.Tensor:

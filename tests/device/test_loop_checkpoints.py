@@ -15,6 +15,7 @@ import elaswave as ew
 from elaswave.engines.loop import checkpoints
 from elaswave.script.kept import Kept
 from elaswave.state import states
+from elaswave.state.checkpoint import kept_file
 
 
 def train(folder: Path, *settings: str, steps: int = 5) -> list[torch.Tensor]:
@@ -42,17 +43,17 @@ AFTER = threading.Event()
 
 
 def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    write, told = checkpoints.write, list[bool]()
+    write, told = kept_file.write, list[bool]()
 
     def late(*arguments: Any) -> None:
         told.append(AFTER.wait(60))
         write(*arguments)
 
-    monkeypatch.setattr(checkpoints, "write", late)
+    monkeypatch.setattr(kept_file, "write", late)
     weights = train(tmp_path, "--checkpoint.every_steps=2", "--checkpoint.keep=9")
     assert told[0]  # that of step 2 was still being written behind step 4, whose own is left out
     assert sorted(one.name for one in tmp_path.glob("step-*")) == ["step-00000002", "step-00000005"]
-    state = checkpoints.read(tmp_path / "step-00000002")
+    state = kept_file.read(tmp_path / "step-00000002")
     assert torch.equal(state["kept"][0]["weight"], weights[1])
     again = train(tmp_path, f"--checkpoint.resume={tmp_path / 'step-00000002'}")
     assert all(map(torch.equal, again, weights[2:]))
@@ -90,4 +91,4 @@ def test_a_step_does_not_wait_for_the_copy_of_a_checkpoint(room: int, tmp_path: 
     monkeypatch.setattr(states, "on_host", late)
     weights = train(tmp_path, "--checkpoint.every_steps=2", "--checkpoint.keep=9")
     assert set(behind) == {room > 0}
-    assert torch.equal(checkpoints.read(tmp_path / "step-00000002")["kept"][0]["weight"], weights[1])
+    assert torch.equal(kept_file.read(tmp_path / "step-00000002")["kept"][0]["weight"], weights[1])

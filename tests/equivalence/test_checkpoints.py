@@ -27,7 +27,7 @@ EVERY = ("--checkpoint.every_steps=2", "--checkpoint.keep=10")
 
 
 def steps_in(folder: Path) -> list[int]:
-    return [folders.read_manifest(path).step for path in folders.found(folder / folders.SUBFOLDER)]
+    return [folders.read_manifest(path).step for path in folders.list_checkpoints(folder / folders.SUBFOLDER)]
 
 
 @pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow), 4])
@@ -54,7 +54,7 @@ def test_kills_between_writing_and_after_resuming(
     with MiniJob(starter, tmp_path / "first", overrides=[*EVERY, *settings], faults=kills) as job:
         assert digests(job.wait()) == reference
     assert steps_in(tmp_path / "first")[-1] == 6
-    start = folders.found(tmp_path / "first" / folders.SUBFOLDER)[0]
+    start = folders.list_checkpoints(tmp_path / "first" / folders.SUBFOLDER)[0]
     step = folders.read_manifest(start).step
     resume = [f"--checkpoint.resume={start}", *settings]
     with MiniJob(
@@ -179,9 +179,9 @@ def _lose_a_file(folder: Path) -> None:
 
 
 def _other_model(folder: Path) -> None:
-    values = json.loads((folder / folders.FILE).read_text())
+    values = json.loads((folder / folders.MANIFEST_FILE).read_text())
     values["config"]["model"]["width"] = 64
-    (folder / folders.FILE).write_text(json.dumps(values))
+    (folder / folders.MANIFEST_FILE).write_text(json.dumps(values))
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from support.training import MiniJob, Starter, digests, fault
 from test_own_loop import SCRIPT, alone, bits
 
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import FILE
+from elaswave.state.checkpoint.folders import MANIFEST_FILE
 
 FAINT = ("--optimizer.lr=1e-39", "--optimizer.schedule=constant", "--optimizer.warmup_steps=0")
 """Every update of a weight that begins at zero is a denormal."""
@@ -18,9 +18,9 @@ SAVED = ("--checkpoint.every_steps=2", "--checkpoint.keep=9")
 
 def forget(folder: Path) -> None:
     """Make a checkpoint one of a release that had no such setting."""
-    told = json.loads((folder / FILE).read_text())
+    told = json.loads((folder / MANIFEST_FILE).read_text())
     assert told["config"]["training"].pop("denormals") == "keep"
-    (folder / FILE).write_text(json.dumps(told))
+    (folder / MANIFEST_FILE).write_text(json.dumps(told))
     if (folder / "kept.pt").exists():
         state = torch.load(folder / "kept.pt")
         assert state.pop("denormals") == "keep"

@@ -66,7 +66,7 @@ def test_a_loop_that_loses_workers_has_the_bits_of_one_process(
     assert len(job.history().faults) == len(faults), job.story()
     assert bits(shown) == bits(expected), job.story()
     last = max(commit.step for commit in job.history().commits)
-    assert folders.found(job.run_folder / "checkpoints")[-1].name == f"step-{last:08d}"
+    assert folders.list_checkpoints(job.run_folder / "checkpoints")[-1].name == f"step-{last:08d}"
     assert dict(SPEECH.findall(shown)).items() <= dict(SPEECH.findall(expected)).items()
     assert len([*tmp_path.glob("folder-*")]) == (what == "phases")  # also after its worker was lost
     assert violations(check(job.run_folder)) == []

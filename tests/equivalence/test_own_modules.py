@@ -30,7 +30,9 @@ def test_all_begin_with_the_weights_and_buffers_of_the_lowest_rank_and_end_with_
         history = job.wait()
     assert digests(history) == reference
     assert len(history.faults) == 2
-    start = folders.found(folder / "three" / folders.SUBFOLDER)[0]  # a busy disk may have left out the one of step 2
+    start = folders.list_checkpoints(folder / "three" / folders.SUBFOLDER)[
+        0
+    ]  # a busy disk may have left out the one of step 2
     begun = int(start.name.partition("-")[2])
     words = (*WORDS, f"--checkpoint.resume={start}", "--parallelism.stages=2")
     with MiniJob(starter, folder / "resumed", workers=2, overrides=words, module=SCRIPT) as job:

@@ -99,7 +99,7 @@ def test_a_job_left_alone_for_weeks_saves_at_slurms_notice_and_goes_on_from_a_wh
     for pid in job.left_over():
         os.kill(pid, signal.SIGUSR1)  # as Slurm sends it: to all processes
     assert job.ended(agent) == 128 + signal.SIGUSR1, job.story()
-    older, newest = folders.found(job.run_folder / "checkpoints")
+    older, newest = folders.list_checkpoints(job.run_folder / "checkpoints")
     assert f"start the same again with --checkpoint.resume={newest}" in job.output(agent)
 
     (newest / "__0_0.distcp").write_bytes(b"")
@@ -128,6 +128,6 @@ def test_a_job_whose_terminal_is_closed_saves_its_step(launcher, job: TrainJob):
         status = terminal.process.wait(60)
     finally:
         terminal.close()
-    (saved,) = folders.found(job.run_folder / "checkpoints")
+    (saved,) = folders.list_checkpoints(job.run_folder / "checkpoints")
     assert folders.read_manifest(saved).step == max(commit.step for commit in job.history().commits)
     assert status == 128 + signal.SIGHUP

@@ -36,7 +36,7 @@ def part_of(parent: Path, index: int, step: int, keep: int = 1) -> Part:
 def check_whole(parent: Path) -> list[int]:
     """Every checkpoint there can be read and is of the step that it says; returns the steps."""
     steps = []
-    for folder in folders.found(parent):
+    for folder in folders.list_checkpoints(parent):
         step = folders.read_manifest(folder).step
         target = torch.zeros(100)
         tensors.read_into(folder, list(tensors.pieces(SPANS, [(0, 100)], {"master": target})))

@@ -183,7 +183,7 @@ def _file(name: str, data: bytes) -> Path:
 
 def checkpoint_manifest(data: bytes) -> None:
     """What a checkpoint says about itself, and whether a run can go on from it."""
-    folder = _file(f"checkpoint/{folders.FILE}", data).parent
+    folder = _file(f"checkpoint/{folders.MANIFEST_FILE}", data).parent
     folders.check_manifest(folders.read_manifest(folder), load(None), folder)
 
 
@@ -223,7 +223,7 @@ def names(data: bytes) -> None:
             (folder / name).mkdir()
         except (OSError, ValueError):  # no name for a file
             return
-        folders.found(folder)
+        folders.list_checkpoints(folder)
         (folder / name).rmdir()
 
 

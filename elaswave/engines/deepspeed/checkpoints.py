@@ -12,13 +12,13 @@ import torch
 from elaswave.base.device import Block
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json, gather_rows
-from elaswave.core.checkpoints import Checkpoints, find_whole, go_on_from
+from elaswave.core.checkpoints import Checkpoints, agree_on_origin, find_undamaged
 from elaswave.core.member import Member
 from elaswave.engines.deepspeed.state import Kept, give, layout_from, parameters_of, set_numbers, single_numbers
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders
-from elaswave.state.checkpoint.folders import KEY, Outcome, is_whole_archive
+from elaswave.state.checkpoint.folders import RESUME_SETTING, Outcome, is_whole_archive
 from elaswave.state.checkpoint.tensors import MASTER, pieces
 from elaswave.state.zero.layout import Layout, Range, count, route
 from elaswave.state.zero.remap import Part, Remap
@@ -37,28 +37,30 @@ class UniversalCheckpoints(Checkpoints):
         return export.newest(folder)
 
 
-def source(job: Member, engine: Any) -> str | None:
+def source(member: Member, engine: Any) -> str | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
-    wanted = job.config.checkpoint.resume
-    config = job.config
-    run_folder = job.run_folder
+    wanted = member.config.checkpoint.resume
+    config = member.config
+    run_folder = member.run_folder
     if wanted != folders.AUTO:
         return wanted or None
     shapes = {name: shape for name, shape, _ in parameters_of(engine.optimizer)}
     if config.checkpoint.folder:
-        found = find_whole(job.world(), partial(export.newest, config.checkpoint.folder))
-        if found is not None and _shapes_in(found) != shapes:
+        origin = find_undamaged(member.world(), partial(export.newest, config.checkpoint.folder))
+        if origin is not None and _shapes_in(origin) != shapes:
             why = "holds checkpoints of another model; name another folder for this run"
             raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
     elif run_folder is None:
-        raise ConfigError(KEY, wanted, "this job has no run folder; name the place in checkpoint.folder")
+        raise ConfigError(RESUME_SETTING, wanted, "this job has no run folder; name the place in checkpoint.folder")
     else:
-        found = find_whole(job.world(), partial(_of_earlier_run, run_folder, shapes))
-    found = go_on_from(job, found)
-    return None if found is None else str(found)
+        origin = find_undamaged(member.world(), partial(_of_earlier_run, run_folder, shapes))
+    origin = agree_on_origin(member, origin)
+    return None if origin is None else str(origin)
 
 
-def _of_earlier_run(run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.Damage) -> Path | None:
+def _of_earlier_run(
+    run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.DamageCheck
+) -> Path | None:
     newest = (export.newest(run, damage) for run in folders.runs_before(run_folder, same_name=True))
     return next((folder for folder in newest if folder is not None and _shapes_in(folder) == shapes), None)
 
@@ -74,16 +76,16 @@ def write(parent: Path, engine: Any, kept: Kept, step: int, group: Group, *, kee
     If a member is lost, the unfinished checkpoint is ignored.
     """
     parameters = parameters_of(engine.optimizer)
-    mine = _whole_parameters(kept.layout, parameters, group.size)
-    target = Block(kept.own.building.kinds, count(mine.ranges(group.rank)))
-    plan = route(kept.layout, mine, [(worker,) for worker in group.members], group.members)
-    part = Part(ranges=mine.ranges(group.rank), tensors=target.tensors)
+    by_parameter = _whole_parameters(kept.layout, parameters, group.size)
+    target = Block(kept.own.building.kinds, count(by_parameter.ranges(group.rank)))
+    plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
+    part = Part(ranges=by_parameter.ranges(group.rank), tensors=target.tensors)
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, part).start().finish()
-    aside = export.partial(parent, step)
+    aside = export.unfinished_path(parent, step)
     if group.rank == 0:
         shutil.rmtree(aside, ignore_errors=True)
     group.barrier()
-    problem = _attempt(lambda: _write_parameters(aside, parameters, mine.ranges(group.rank), target, step))
+    problem = _attempt(lambda: _write_parameters(aside, parameters, by_parameter.ranges(group.rank), target, step))
     problem = next(filter(None, gather_json(group, problem)), None)
     if group.rank != 0:
         return Outcome(step=step)
@@ -91,7 +93,7 @@ def write(parent: Path, engine: Any, kept: Kept, step: int, group: Group, *, kee
     problem = problem or _attempt(lambda: export.prune(parent, keep))
     if problem is not None:
         return Outcome(step=step, problem=problem)
-    folder = folders.complete(parent, step)
+    folder = folders.path_of_step(parent, step)
     return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
 
 
@@ -106,12 +108,12 @@ def _attempt(write_files: Callable[[], object]) -> str | None:
 
 def _finish(aside: Path, parameters: Parameters, engine: Any, numbers: Mapping[str, Any], step: int) -> None:
     """Write state that is not kept per parameter; this completes the checkpoint."""
-    rest = export.Rest(
+    rest = export.CommonState(
         step=step,
         samples=engine.global_samples,
         shapes={name: shape for name, shape, _ in parameters},
         module=engine.module.state_dict(),
-        groups=[one["settings"] for one in numbers["groups"]],
+        groups=[group["settings"] for group in numbers["groups"]],
         scheduler=numbers["scheduler"],
         clip_norm=engine.optimizer.clip_grad,
     )
@@ -134,18 +136,18 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
 
     The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
     """
-    found = {}
-    native = find_whole(group, partial(folders.newest, path, LATEST, _is_whole))
-    for is_native, folder in ((True, native), (False, find_whole(group, partial(export.newest, path)))):
+    by_step = {}
+    native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST, _is_whole))
+    for is_native, folder in ((True, native), (False, find_undamaged(group, partial(export.newest, path)))):
         if folder is not None:
             known = _load(folder / MODEL) if is_native else export.model_states(folder)
-            found[int(known["global_steps"])] = is_native, folder, known
-    if not found:
-        raise ConfigError(KEY, path, "holds no whole checkpoint of DeepSpeed, universal or its own")
-    step = max(found)
+            by_step[int(known["global_steps"])] = is_native, folder, known
+    if not by_step:
+        raise ConfigError(RESUME_SETTING, path, "holds no whole checkpoint of DeepSpeed, universal or its own")
+    step = max(by_step)
     if len({row[0] for row in gather_rows(group, [step])}) > 1:
-        raise ConfigError(KEY, path, "is not the same on all hosts; use storage that they share")
-    is_native, folder, known = found[step]
+        raise ConfigError(RESUME_SETTING, path, "is not the same on all hosts; use storage that they share")
+    is_native, folder, known = by_step[step]
     zero = engine.optimizer
     read = _read_native if is_native else _read_universal
     block, numbers = read(folder, zero, layout, group.rank, step)
@@ -203,7 +205,7 @@ def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) 
     sizes = [sum(len(part["single_partition_of_fp32_groups"][group]) for part in parts) for group in _groups(parts[0])]
     if sizes != list(layout.unit_sizes):
         why = f"has parameter groups of {sizes} elements, this model has {list(layout.unit_sizes)}"
-        raise ConfigError(KEY, str(folder), why)
+        raise ConfigError(RESUME_SETTING, str(folder), why)
     kinds = {MASTER: torch.float32}
     kinds |= {name: value.dtype for name, value in _native_state(parts[0], 0).items() if getattr(value, "shape", ())}
     target = Block(kinds, count(layout.ranges(rank)))

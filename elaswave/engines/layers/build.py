@@ -297,8 +297,8 @@ def began_with_config_rates(config: Config) -> bool:
     if not config.checkpoint.resume:
         return False
     own = current_run_folder()
-    place = folders.place(config, own)
-    written = [] if own is None or place is None else folders.found(place, own.name)
+    place = folders.folder_of_job(config, own)
+    written = [] if own is None or place is None else folders.list_checkpoints(place, own.name)
     with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
         if written:
             found = written[-1]

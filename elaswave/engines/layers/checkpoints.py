@@ -107,14 +107,14 @@ class ShardCheckpoints(Checkpoints):
         held = self._state.holding
         layers = self.stage.layers
         own, arrived = held.optimizer.committed_slot()
-        whole = self.manifest(job, step, combine(held.digests[step]), layers.table.shapes())
+        manifest = self.manifest(job, step, combine(held.digests[step]), layers.table.shapes())
         part = Part(
             parent=self.folder,
             index=held.index,
             epoch=held.number,
             spans=layers.table.named_spans(),
             ranges=held.layout.ranges(held.index),
-            manifest=replace(whole, num_parts=held.layout.num_shards, scalars=own.scalars, rates=self._rates),
+            manifest=replace(manifest, num_parts=held.layout.num_shards, scalars=own.scalars, rates=self._rates),
             keep=self._config.keep,
             buffers=layers.listed.buffers(),
         )

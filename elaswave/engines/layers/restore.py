@@ -17,7 +17,7 @@ from elaswave.base.device import CPU, Scalars
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.carrier import gather_json, signed, unsigned
-from elaswave.core.checkpoints import differs, find_whole, go_on_from, made
+from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
 from elaswave.core.denormals import choose_denormals
 from elaswave.engines.layers.holding import Holding, Migration, bring_together, holders_of, prove
 from elaswave.engines.layers.pipeline.layers import Layers
@@ -61,18 +61,18 @@ def source(engine: "LayersEngine") -> Path | None:
     if wanted != folders.AUTO:
         from elaswave.state.checkpoint import export  # imports torch's compiler
 
-        def newest(damage: folders.Damage) -> Path:
+        def newest(damage: folders.DamageCheck) -> Path:
             return export.newest(wanted, damage) or folders.resolve(wanted, engine.member.run_folder, damage)
 
-        return find_whole(engine.member.world(), newest)
+        return find_undamaged(engine.member.world(), newest)
     shapes = {name: tuple(shape) for name, shape in engine.stage.layers.table.shapes().items()}
 
     def other(whole: Manifest) -> str:
         same_model = {name: tuple(one) for name, one in whole.shapes.items()} == shapes
-        return differs(engine.member, whole, made(engine.member), same_model=same_model)
+        return why_other_training(engine.member, whole, optimizer_settings(engine.member), same_model=same_model)
 
     find = partial(folders.find_resumable, engine.member.config, engine.member.run_folder, other, 0)
-    return go_on_from(engine.member, find_whole(engine.member.world(), find))
+    return agree_on_origin(engine.member, find_undamaged(engine.member.world(), find))
 
 
 def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int | None]:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.base.files import write_file
 from elaswave.config import ENDLESS, LOOP, Numerics
-from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
 from elaswave.run import run_folder
@@ -20,7 +19,7 @@ from elaswave.run.event_fields import Ballot, Commit, CommitFields, SizeFields
 from elaswave.run.run_folder import write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.script.replay.replay import Kind
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.numerics.digests import Digests
 
 if TYPE_CHECKING:
@@ -227,13 +226,13 @@ class Files:
             if not self._loop.gives_up:
                 self._missed = path
                 self._missed_saves += 1
-        elif used := self._write(path, lambda at: checkpoints.save(at, value)):
+        elif used := self._write(path, lambda at: kept_file.save(at, value)):
             self._written = [*(other for other in self._written if other != str(used)), str(used)][-WRITTEN_MAX:]
             self._saves += 1
             self._run = str(self._loop.member.run_folder)
             self._unlink_deleted()
             if used != path and not self._link(used, path):
-                checkpoints.save(path, value)
+                kept_file.save(path, value)
 
     def state(self) -> dict[str, Any]:
         return {"written": self._written, "saves": self._saves, "run": self._run}

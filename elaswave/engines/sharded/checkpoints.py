@@ -15,6 +15,7 @@ from elaswave.engines.loop import checkpoints
 from elaswave.engines.sharded.kept import CutKept
 from elaswave.engines.sharded.shards import Held
 from elaswave.state import states
+from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
 from elaswave.state.checkpoint.tensors import MASTER, Part, Span, pieces, read_into, write
 from elaswave.state.zero.layout import Layout
@@ -62,7 +63,7 @@ class CutCheckpoints(checkpoints.Checkpoints):
         self._digest = digest
 
     def _read(self, folder: Path) -> dict[str, Any]:
-        return checkpoints.read(folder, whole=False)
+        return kept_file.read(folder, fills_marks=False)
 
     def begin(self, digest: str) -> None:
         if self._cut.is_first_replica:
@@ -88,7 +89,7 @@ class CutCheckpoints(checkpoints.Checkpoints):
             ranges=held.layout.ranges(held.own),
             manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=held.layout.num_shards),
             keep=keep,
-            files={checkpoints.FILE: partial(torch.save, states.storable(state))},
+            files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
         )
         own = held.shards[held.own]
         return partial(write, part, Block({MASTER: torch.uint8}, len(own), lambda *_: own))

@@ -16,14 +16,14 @@ CHUNK_BYTES = 1 << 24
 
 def report_damage(folder: Path) -> str:
     """What is wrong with a checkpoint, of which the user is told; empty if nothing is. Reads all of it."""
-    damage = _damage_of(folder) if (folder / folders.FILE).exists() else _damage_of_deepspeed(folder)
+    damage = _damage_of(folder) if (folder / folders.MANIFEST_FILE).exists() else _damage_of_deepspeed(folder)
     if damage:
         sys.stderr.write(f"elaswave: passing over {folder}, which is damaged: {damage}\n")
     return damage
 
 
 def _damage_of(folder: Path) -> str:
-    file = folders.FILE
+    file = folders.MANIFEST_FILE
     try:
         manifest = json.loads((folder / file).read_text())
         if manifest["format"] != folders.FORMAT:

@@ -16,7 +16,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from elaswave.base import files
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import KEY, is_whole_archive, write_file
+from elaswave.state.checkpoint.folders import RESUME_SETTING, is_whole_archive, write_file
 from elaswave.state.checkpoint.tensors import MASTER, Piece, pieces, read_into, reader_of
 
 # DeepSpeed's universal checkpoints have a folder per parameter, `zero/<name>/`, with a file for each kind of state, and
@@ -31,7 +31,7 @@ TIED = "tied_modules."  # prefix of parameters that several layers of a pipeline
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rest:
+class CommonState:
     """State that is not per parameter. Without `groups` or `scheduler`, readers keep their own."""
 
     step: int
@@ -43,7 +43,7 @@ class Rest:
     clip_norm: float = 0.0
 
 
-def partial(parent: Path, step: int) -> Path:
+def unfinished_path(parent: Path, step: int) -> Path:
     return parent / f".step-{step:08d}.universal"
 
 
@@ -59,7 +59,7 @@ def write_parameter(
     torch.save(torch.tensor(float(step), dtype=torch.float32), place / "step.pt")
 
 
-def finish(aside: Path, rest: Rest) -> Path:
+def finish(aside: Path, rest: CommonState) -> Path:
     """Write the rest once every parameter is written, and give the checkpoint its name; one worker does this."""
     info: dict[str, Any] = {"universal_checkpoint_version": 0.2}
     if any(name.startswith(TIED) for name in rest.shapes):
@@ -99,8 +99,8 @@ def finish(aside: Path, rest: Rest) -> Path:
     return final
 
 
-def newest(path: str | Path, damage: folders.Damage = folders.unchecked) -> Path | None:
-    return folders.newest(path, LATEST, _whole, damage)
+def newest(path: str | Path, damage: folders.DamageCheck = folders.unchecked) -> Path | None:
+    return folders.newest_by_pointer(path, LATEST, _is_complete, damage)
 
 
 def prune(parent: Path, keep: int) -> None:
@@ -115,16 +115,18 @@ def prune(parent: Path, keep: int) -> None:
 def read_universal_into(folder: Path, pieces: Sequence[Piece]) -> None:
     """Fill a shard, as `tensors.read_into` does; raises ConfigError as well."""
     for piece in pieces:
-        kind, name = _place(piece.key)
+        kind, name = _kind_and_name(piece.key)
         file = folder / "zero" / name / f"{kind}.pt"
         try:
-            found = torch.load(file, map_location="cpu", mmap=True, weights_only=True)["param"].detach().reshape(-1)
+            values = torch.load(file, map_location="cpu", mmap=True, weights_only=True)["param"].detach().reshape(-1)
         except Exception as error:  # a damaged file can make torch's reader raise anything
-            raise ConfigError(KEY, str(folder), f"{file.relative_to(folder)} cannot be read: {error}") from error
-        if found.numel() != piece.size:
-            why = f"{name} has {found.numel()} elements in the checkpoint and {piece.size} in this model"
-            raise ConfigError(KEY, str(folder), why)
-        piece.tensor.copy_(found[piece.offset : piece.offset + piece.tensor.numel()])
+            raise ConfigError(
+                RESUME_SETTING, str(folder), f"{file.relative_to(folder)} cannot be read: {error}"
+            ) from error
+        if values.numel() != piece.size:
+            why = f"{name} has {values.numel()} elements in the checkpoint and {piece.size} in this model"
+            raise ConfigError(RESUME_SETTING, str(folder), why)
+        piece.tensor.copy_(values[piece.offset : piece.offset + piece.tensor.numel()])
 
 
 def kinds_of(folder: Path, name: str) -> list[str]:
@@ -142,7 +144,7 @@ def settings_of(folder: Path) -> list[dict[str, Any]]:
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]
 
 
-def _place(key: str) -> tuple[str, str]:
+def _kind_and_name(key: str) -> tuple[str, str]:
     sort, _, rest = key.partition(".")
     if sort == "model":
         return WEIGHTS, rest
@@ -150,7 +152,7 @@ def _place(key: str) -> tuple[str, str]:
     return kind, name
 
 
-def _whole(folder: Path) -> bool:
+def _is_complete(folder: Path) -> bool:
     """Whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
     if not (folder / MODEL).is_file() or not (folder / OPTIMIZER).is_file():
         return False
@@ -168,48 +170,48 @@ def _parameters(folder: Path) -> Iterator[list[Path]]:
 
 def export_universal(folder: Path, target: Path) -> folders.Manifest:
     """Convert a complete checkpoint, with optimizer state, to a universal one of DeepSpeed: `target`/step-<number>."""
-    found = folders.read_manifest(folder)
+    manifest = folders.read_manifest(folder)
     stored = reader_of(folder).read_metadata().state_dict_metadata
-    aside = partial(target, found.step)
+    aside = unfinished_path(target, manifest.step)
     shutil.rmtree(aside, ignore_errors=True)
     module = {}
-    for name, shape in found.shapes.items():
+    for name, shape in manifest.shapes.items():
         size = math.prod(shape)
         prefix = f"optim.{name}."
         kinds = {
-            key.removeprefix(prefix): one.properties.dtype
-            for key, one in stored.items()
-            if key.startswith(prefix) and isinstance(one, TensorStorageMetadata)
+            key.removeprefix(prefix): entry.properties.dtype
+            for key, entry in stored.items()
+            if key.startswith(prefix) and isinstance(entry, TensorStorageMetadata)
         }
         tensors = {kind: torch.empty(size, dtype=dtype) for kind, dtype in {MASTER: torch.float32, **kinds}.items()}
         read_into(folder, list(pieces([(name, 0, size)], [(0, size)], tensors)))
-        write_parameter(aside, name, shape, tensors, float(found.scalars.get("0.step") or found.step))
+        write_parameter(aside, name, shape, tensors, float(manifest.scalars.get("0.step") or manifest.step))
         module[name] = tensors[MASTER].view(shape)
-    samples = found.step * int(found.config["training"]["train_batch_size"])
-    clip_norm = float(found.config["training"]["clip_norm"])
-    rest = Rest(step=found.step, samples=samples, shapes=found.shapes, module=module, clip_norm=clip_norm)
+    samples = manifest.step * int(manifest.config["training"]["train_batch_size"])
+    clip_norm = float(manifest.config["training"]["clip_norm"])
+    rest = CommonState(step=manifest.step, samples=samples, shapes=manifest.shapes, module=module, clip_norm=clip_norm)
     finish(aside, rest)
-    return found
+    return manifest
 
 
 def export(folder: Path, target: Path, state: Sequence[str] = ()) -> folders.Manifest:
     """Write the parameters of a complete checkpoint of layers, and kinds of optimizer state, like `NAME.importance`."""
-    found = folders.read_manifest(folder)
+    manifest = folders.read_manifest(folder)
     wanted = list[Piece]()
     named = dict[str, torch.Tensor]()
-    for name, shape in found.shapes.items():
+    for name, shape in manifest.shapes.items():
         size = math.prod(shape)
         tensors = {kind: torch.empty(size, dtype=torch.float32) for kind in (MASTER, *state)}
         wanted += pieces([(name, 0, size)], [(0, size)], tensors)
-        named |= {name if kind == MASTER else f"{name}.{kind}": one.view(shape) for kind, one in tensors.items()}
+        named |= {name if kind == MASTER else f"{name}.{kind}": tensor.view(shape) for kind, tensor in tensors.items()}
     read_into(folder, wanted)
-    write(target, named, found)
-    return found
+    write_safetensors(target, named, manifest)
+    return manifest
 
 
-def write(target: Path, tensors: Mapping[str, torch.Tensor], found: folders.Manifest) -> None:
+def write_safetensors(target: Path, tensors: Mapping[str, torch.Tensor], manifest: folders.Manifest) -> None:
     """Write tensors, which must not share memory, as a safetensors file; it appears complete or not at all."""
-    metadata = {"step": str(found.step), "digest": found.digest, "format": "pt"}
+    metadata = {"step": str(manifest.step), "digest": manifest.digest, "format": "pt"}
     try:
         files.write_file(target, lambda hidden: save_file(dict(tensors), hidden, metadata))
     except SafetensorError as error:

@@ -30,16 +30,16 @@ from elaswave.config import LOOP, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import RUN_NAME
 
-FILE = "elaswave.json"
+MANIFEST_FILE = "elaswave.json"
 KEPT_FILE = "kept.pt"  # what a training loop keeps, but for sharded tensors
 METADATA = ".metadata"  # torch's list of the pieces of sharded tensors
 FORMAT = 1
-BYTES_MAX = 64 << 20
+MANIFEST_BYTES_MAX = 64 << 20
 
-KEY = "checkpoint.resume"
+RESUME_SETTING = "checkpoint.resume"
 CONFIG_RATES = "config"
-FIRST_LACKS = "device"  # a setting of `[training]` that the first release didn't have
-NEEDED = (("model", None), ("training", "numerics"), ("optimizer", "name"))
+NOT_IN_FIRST_RELEASE = "device"  # a setting of `[training]` that the first release didn't have
+MUST_MATCH = (("model", None), ("training", "numerics"), ("optimizer", "name"))
 """Settings (a whole section, or one key) that must be the same, as they change the meaning of the tensors."""
 REPORTED = ("data", "training", "optimizer")
 """Sections whose other settings may be changed; the user is told that the bits will differ."""
@@ -81,9 +81,11 @@ class Manifest:
 
         The first release did so, and runs that go on from its checkpoints still do.
         """
-        return self.rates == CONFIG_RATES or FIRST_LACKS not in self.config.get("training", {FIRST_LACKS: ""})
+        return self.rates == CONFIG_RATES or NOT_IN_FIRST_RELEASE not in self.config.get(
+            "training", {NOT_IN_FIRST_RELEASE: ""}
+        )
 
-    def text(self) -> str:
+    def to_json(self) -> str:
         return json.dumps({"format": FORMAT, **asdict(self)}, indent=1)
 
 
@@ -97,70 +99,78 @@ class Outcome:
     problem: str | None = None
 
 
-KEPT = {("training", "denormals", Denormals.AUTO.value)}  # values with which a run does as the one before it
-_CHECKED = TypeAdapter(Manifest)
+INHERITING_VALUES = {
+    ("training", "denormals", Denormals.AUTO.value)
+}  # values with which a run does as the one before it
+_MANIFEST_VALIDATOR = TypeAdapter(Manifest)
 
 
 def read_manifest(folder: Path) -> Manifest:
     """The manifest of a complete checkpoint. Raises ConfigError: it is missing, not readable, or of another format."""
-    path = folder / FILE
+    path = folder / MANIFEST_FILE
     try:
-        if path.stat().st_size > BYTES_MAX:
-            raise ValueError(f"larger than {BYTES_MAX >> 20} MiB")
+        if path.stat().st_size > MANIFEST_BYTES_MAX:
+            raise ValueError(f"larger than {MANIFEST_BYTES_MAX >> 20} MiB")
         values = json.loads(path.read_text())
         if not isinstance(values, dict):
             raise ValueError("it is not a JSON object")
         if (number := values.pop("format", None)) != FORMAT:
             newer = isinstance(number, int) and number > FORMAT
             raise ValueError(f"its format is {number}, not {FORMAT}" + newer * "; a newer release of elaswave reads it")
-        manifest = _CHECKED.validate_python(values)
+        manifest = _MANIFEST_VALIDATOR.validate_python(values)
         int(manifest.digest, 16)
     except FileNotFoundError:
-        raise ConfigError(KEY, str(folder), f"holds no complete checkpoint: there is no {FILE}") from None
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"holds no complete checkpoint: there is no {MANIFEST_FILE}"
+        ) from None
     except (OSError, ValueError, RecursionError) as error:
-        raise ConfigError(KEY, str(folder), f"{FILE} cannot be used ({error}); choose another checkpoint") from error
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"{MANIFEST_FILE} cannot be used ({error}); choose another checkpoint"
+        ) from error
     return manifest
 
 
 def run_of(folder: Path) -> str | None:
     """Name of the run that wrote a checkpoint; empty if it doesn't say, None if it can't be read."""
     try:
-        return str(json.loads((folder / FILE).read_text()).get("run", ""))
+        return str(json.loads((folder / MANIFEST_FILE).read_text()).get("run", ""))
     except (OSError, ValueError, AttributeError, RecursionError):
         return None
 
 
 def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[str, ...]:
     """Check that a checkpoint fits a run; returns changed settings that decide the bits, one text each."""
-    now: Mapping[str, Any] = config.model_dump(mode="json")
-    then = settings_in(manifest.config)
-    for section, key in NEEDED:
-        for name in [key] if key else sorted(now[section]):
-            before = then[section][name]
-            after = now[section][name]
+    present: Mapping[str, Any] = config.model_dump(mode="json")
+    stored = settings_in(manifest.config)
+    for section, key in MUST_MATCH:
+        for name in [key] if key else sorted(present[section]):
+            before = stored[section][name]
+            after = present[section][name]
             if before != after:
                 raise ConfigError(
-                    KEY, str(folder), f"was written with {section}.{name} = {before!r}, this run has {after!r}"
+                    RESUME_SETTING,
+                    str(folder),
+                    f"was written with {section}.{name} = {before!r}, this run has {after!r}",
                 )
     unknown = [
         (f"{section}.{name}", value)
         for section in ("model", *REPORTED)
-        for name, value in then[section].items()
-        if name not in now[section] and value  # written by a newer release; a value that is off changes nothing
+        for name, value in stored[section].items()
+        if name not in present[section] and value  # written by a newer release; a value that is off changes nothing
     ]
     for name, value in unknown:
         if name.startswith("model."):
             why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
-            raise ConfigError(KEY, str(folder), why)
+            raise ConfigError(RESUME_SETTING, str(folder), why)
     if manifest.step > config.training.steps and config.model.name != LOOP:  # which may have later loops
         raise ConfigError(
-            KEY, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
+            RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
         )
     changed = [
-        f"{section}.{name} = {after!r}, was {then[section][name]!r}"
+        f"{section}.{name} = {after!r}, was {stored[section][name]!r}"
         for section in REPORTED
-        for name, after in now[section].items()
-        if then[section][name] != after and (section, name, after) not in KEPT
+        for name, after in present[section].items()
+        if stored[section][name] != after and (section, name, after) not in INHERITING_VALUES
     ]
     return (*changed, *(f"{name} is not known to this release, was {value!r}" for name, value in unknown))
 
@@ -168,7 +178,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
 # Remote places have no rename: a file there appears complete or not at all; a folder is valid with its last file.
 
 
-def at(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> Path:
+def parse_path(name: str | os.PathLike[str], key: str = "checkpoint.folder") -> Path:
     """A file or folder by name; for a URL the result has the methods of a Path. `key`: of the setting, for errors."""
     text = os.fspath(name) if isinstance(name, str | os.PathLike) else str(name)
     if "://" not in text:
@@ -192,7 +202,7 @@ def is_remote(place: Path) -> bool:
     return hasattr(place, "fs")
 
 
-def put(file: Path, target: Path) -> None:
+def upload(file: Path, target: Path) -> None:
     """Copy a local file to a remote place, where it appears complete or not at all, and replaces an older one."""
     remote: Any = target
     remote.fs.makedirs(remote.parent.path, exist_ok=True)
@@ -201,7 +211,7 @@ def put(file: Path, target: Path) -> None:
 
 
 @contextmanager
-def spool() -> Iterator[Path]:
+def temporary_folder() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="elaswave-") as folder:
         yield Path(folder)
 
@@ -211,31 +221,31 @@ SUBFOLDER = "checkpoints"  # subfolder of a run folder
 AUTO = "auto"  # value of `checkpoint.resume`: resume from the newest checkpoint of this job, if there is one
 
 _COMPLETE = re.compile(r"step-(\d{8,})")
-_PARTIAL = re.compile(r"\.step-(\d{8,})\.(\d+)")
+_UNFINISHED = re.compile(r"\.step-(\d{8,})\.(\d+)")
 
 
-def place(config: Config, run_folder: Path | None) -> Path | None:
+def folder_of_job(config: Config, run_folder: Path | None) -> Path | None:
     if config.checkpoint.folder:
-        return at(config.checkpoint.folder).absolute()
+        return parse_path(config.checkpoint.folder).absolute()
     return None if run_folder is None else run_folder / SUBFOLDER
 
 
-def complete(parent: Path, step: int) -> Path:
+def path_of_step(parent: Path, step: int) -> Path:
     return parent / f"step-{step:08d}"
 
 
-def partial(parent: Path, step: int, epoch: int) -> Path:
+def unfinished_path(parent: Path, step: int, epoch: int) -> Path:
     return parent / f".step-{step:08d}.{epoch}"
 
 
-def found(parent: Path, run: str | None = None) -> list[Path]:
+def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
     """Complete checkpoints, oldest first; if a run is named, only those that it has written."""
     if not parent.is_dir():
         return []
     steps = [(int(match[1]), path) for path in parent.iterdir() if (match := _COMPLETE.fullmatch(path.name))]
-    whole = [(run_of(path), step, path) for step, path in steps if (path / FILE).is_file()]
-    whole.sort(key=lambda one: (_age(one[0]), one[1]))
-    return [path for by, _, path in whole if run is None or by == run]
+    candidates = [(run_of(path), step, path) for step, path in steps if (path / MANIFEST_FILE).is_file()]
+    candidates.sort(key=lambda entry: (_run_order(entry[0]), entry[1]))
+    return [path for writer, _, path in candidates if run in (None, writer)]
 
 
 def of_training(parent: Path, number: int) -> Path:
@@ -243,15 +253,16 @@ def of_training(parent: Path, number: int) -> Path:
     return parent / f"training-{number + 1}" if number else parent
 
 
-def _found_of_training(parent: Path, number: int) -> list[Path]:
+def _list_of_training(parent: Path, number: int) -> list[Path]:
     """The checkpoints of a training, oldest first; none if the training before it was repeated since."""
-    own, before = (found(of_training(parent, max(0, one))) for one in (number, number - 1))
-    if not own or _age(run_of(before[-1]) if before else "") > _age(run_of(own[-1])):
+    checkpoints = list_checkpoints(of_training(parent, number))
+    before = list_checkpoints(of_training(parent, max(0, number - 1)))
+    if not checkpoints or _run_order(run_of(before[-1]) if before else "") > _run_order(run_of(checkpoints[-1])):
         return []
-    return own
+    return checkpoints
 
 
-Damage = Callable[[Path], str]
+DamageCheck = Callable[[Path], str]
 """Says what is wrong with a checkpoint; empty if nothing is."""
 
 
@@ -260,7 +271,7 @@ def unchecked(_folder: Path) -> str:
 
 
 def _newest_whole(
-    newest_first: Iterable[Path], damage: Damage, is_complete: Callable[[Path], bool] = lambda _: True
+    newest_first: Iterable[Path], damage: DamageCheck, is_complete: Callable[[Path], bool] = lambda _: True
 ) -> Path | None:
     """None if there are no checkpoints. Raises ConfigError if all are damaged: a job never starts over in silence."""
     damaged: list[tuple[Path, str]] = []
@@ -272,11 +283,13 @@ def _newest_whole(
     if damaged:
         folder, why = damaged[0]
         remedy = "restore it from a backup, or delete it to begin with step 1"
-        raise ConfigError(KEY, str(folder), f"is damaged, and there is no older whole checkpoint: {why}; {remedy}")
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"is damaged, and there is no older whole checkpoint: {why}; {remedy}"
+        )
     return None
 
 
-def _age(run: str | None) -> tuple[str, int, str]:
+def _run_order(run: str | None) -> tuple[str, int, str]:
     """Sorts names of runs by their start; other names come first. A damaged checkpoint comes last, to be noticed."""
     if run is None:
         return "~", 0, ""
@@ -284,50 +297,53 @@ def _age(run: str | None) -> tuple[str, int, str]:
     return (match["began"], len(match["name"]), match["name"]) if match else ("", 0, "")
 
 
-def resolve(path: str, run_folder: Path | None = None, damage: Damage = unchecked) -> Path:
+def resolve(path: str, run_folder: Path | None = None, damage: DamageCheck = unchecked) -> Path:
     """The newest whole checkpoint that a setting refers to, by its real path, as links such as `latest` change.
 
     `path` is that of a checkpoint, of a folder of checkpoints, or of a run. If it leads to the present run, as `latest`
     does by then, the run before it is meant.
     """
-    folder = at(path, KEY).resolve()
+    folder = parse_path(path, RESUME_SETTING).resolve()
     if run_folder is not None and folder == run_folder.resolve() and (earlier := runs_before(run_folder)):
         folder = earlier[0]
-    if (folder / FILE).is_file():
+    if (folder / MANIFEST_FILE).is_file():
         return folder
-    steps = found(folder) or found(folder / SUBFOLDER) or _elsewhere(folder)
+    steps = list_checkpoints(folder) or list_checkpoints(folder / SUBFOLDER) or _in_configured_folder(folder)
     if (chosen := _newest_whole(reversed(steps), damage)) is not None:
         return chosen
     if not folder.exists():
-        beside = Path("runs") / path
-        raise ConfigError(KEY, path, f"no such folder; did you mean {beside}?" if beside.exists() else "no such folder")
+        in_runs = Path("runs") / path
+        hint = f"; did you mean {in_runs}?" if in_runs.exists() else ""
+        raise ConfigError(RESUME_SETTING, path, f"no such folder{hint}")
     if folder.is_file():
-        raise ConfigError(KEY, path, "is a file; name the folder of a checkpoint or of a run")
-    raise ConfigError(KEY, path, "holds no complete checkpoint; runs write some with --checkpoint.every_steps=N")
+        raise ConfigError(RESUME_SETTING, path, "is a file; name the folder of a checkpoint or of a run")
+    raise ConfigError(
+        RESUME_SETTING, path, "holds no complete checkpoint; runs write some with --checkpoint.every_steps=N"
+    )
 
 
-def _elsewhere(run_folder: Path) -> list[Path]:
+def _in_configured_folder(run_folder: Path) -> list[Path]:
     try:
         config = json.loads((run_folder / "config.json").read_text())
         place = config["checkpoint"]["folder"]
     except (OSError, ValueError, LookupError, TypeError, RecursionError):
         return []
-    return found(at(place), run_folder.name) if place else []
+    return list_checkpoints(parse_path(place), run_folder.name) if place else []
 
 
 def runs_before(run_folder: Path, *, same_name: bool = False) -> list[Path]:
     """Folders of earlier runs in the same parent folder, the newest first; perhaps only those with the same name."""
-    own = RUN_NAME.fullmatch(run_folder.name)
-    if own is None or not run_folder.parent.is_dir():
+    this_run = RUN_NAME.fullmatch(run_folder.name)
+    if this_run is None or not run_folder.parent.is_dir():
         return []
-    found = []
+    earlier = []
     for path in run_folder.resolve().parent.iterdir():
         other = RUN_NAME.fullmatch(path.name)
         if other is None or path.is_symlink() or not path.is_dir():
             continue
-        if _age(path.name) < _age(run_folder.name) and (not same_name or other["name"] == own["name"]):
-            found.append((_age(path.name), path))
-    return [path for _, path in sorted(found, reverse=True)]
+        if _run_order(path.name) < _run_order(run_folder.name) and (not same_name or other["name"] == this_run["name"]):
+            earlier.append((_run_order(path.name), path))
+    return [path for _, path in sorted(earlier, reverse=True)]
 
 
 def find_resumable(
@@ -335,7 +351,7 @@ def find_resumable(
     run_folder: Path | None,
     differs: Callable[[Manifest], str],
     number: int = 0,
-    damage: Damage = unchecked,
+    damage: DamageCheck = unchecked,
 ) -> Path | None:
     """The checkpoint for `checkpoint.resume = "auto"`; None if the run starts from the beginning.
 
@@ -344,24 +360,24 @@ def find_resumable(
     is of another training; empty if nothing does.
     """
     if config.checkpoint.folder:
-        newest = _newest_whole(reversed(_found_of_training(at(config.checkpoint.folder), number)), damage)
+        newest = _newest_whole(reversed(_list_of_training(parse_path(config.checkpoint.folder), number)), damage)
         if newest is None:
             return None
-        whole = read_manifest(newest)
-        check_manifest(whole, config, newest)
-        if why := differs(whole):
+        manifest = read_manifest(newest)
+        check_manifest(manifest, config, newest)
+        if why := differs(manifest):
             remedy = f"name another folder for this one, or go on from that one with --checkpoint.resume={newest}"
             raise ConfigError("checkpoint.folder", config.checkpoint.folder, f"has another training: {why}; {remedy}")
         return newest
     if run_folder is None:
-        raise ConfigError(KEY, AUTO, "this job has no run folder; name the place in checkpoint.folder")
+        raise ConfigError(RESUME_SETTING, AUTO, "this job has no run folder; name the place in checkpoint.folder")
     return _newest_whole(_of_earlier_runs(config, run_folder, differs), damage)
 
 
 def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manifest], str]) -> Iterator[Path]:
     """The checkpoints of the runs with this name and training, newest first; also those that don't tell theirs."""
     for run in runs_before(run_folder, same_name=True):
-        for folder in reversed(found(run / SUBFOLDER)):
+        for folder in reversed(list_checkpoints(run / SUBFOLDER)):
             if run_of(folder) is not None and not _is_same_training(folder, config, differs):
                 break
             yield folder
@@ -369,23 +385,25 @@ def _of_earlier_runs(config: Config, run_folder: Path, differs: Callable[[Manife
 
 def _is_same_training(folder: Path, config: Config, differs: Callable[[Manifest], str]) -> bool:
     try:
-        whole = read_manifest(folder)
-        check_manifest(whole, config, folder)
+        manifest = read_manifest(folder)
+        check_manifest(manifest, config, folder)
     except ConfigError:
         return False
-    return not differs(whole)
+    return not differs(manifest)
 
 
-def newest(path: str | Path, latest: str, whole: Callable[[Path], bool], damage: Damage = unchecked) -> Path | None:
-    """The newest `whole` checkpoint of a format that has a file, `latest`, with the name of the newest.
+def newest_by_pointer(
+    path: str | Path, latest: str, is_complete: Callable[[Path], bool], damage: DamageCheck = unchecked
+) -> Path | None:
+    """The newest complete checkpoint of a format that has a file, `latest`, with the name of the newest.
 
     The named one is tried first, but may be incomplete: its writer may have been killed. `damage` is asked about that
     one and about those that look whole.
     """
-    folder = at(path, KEY)
+    folder = parse_path(path, RESUME_SETTING)
     if is_remote(folder):
         return None
-    if whole(folder):
+    if is_complete(folder):
         return folder
     for parent in (folder, folder / SUBFOLDER):
         if not parent.is_dir():
@@ -393,9 +411,9 @@ def newest(path: str | Path, latest: str, whole: Callable[[Path], bool], damage:
         others = [child for child in parent.iterdir() if child.is_dir() and not child.name.startswith(".")]
         others.sort(key=lambda child: child.stat().st_mtime, reverse=True)
         named = [parent / (parent / latest).read_text().strip()] if (parent / latest).is_file() else []
-        candidates = chain(named, (child for child in others if child not in named and whole(child)))
-        if (found := _newest_whole(candidates, damage, whole)) is not None:
-            return found
+        candidates = chain(named, (child for child in others if child not in named and is_complete(child)))
+        if (chosen := _newest_whole(candidates, damage, is_complete)) is not None:
+            return chosen
     return None
 
 
@@ -408,11 +426,11 @@ def is_whole_archive(file: Path) -> bool:
         return b"PK\x05\x06" in opened.read()
 
 
-def publish(aside: Path, final: Path) -> bool:
+def publish(hidden: Path, final: Path) -> bool:
     """Rename a complete checkpoint to its final name, in place of an older one; false if another worker was faster."""
     for _ in range(2):
         try:
-            os.rename(aside, final)
+            os.rename(hidden, final)
         except FileNotFoundError:
             return False
         except OSError:
@@ -429,7 +447,7 @@ def prune(written: Path, keep: int) -> None:
     """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones."""
     parent = written.parent
     run = run_of(written)
-    steps = sorted(found(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
+    steps = sorted(list_checkpoints(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
     for old in steps[:-keep]:
         remove(old)
     newest = int(written.name.partition("-")[2])
@@ -440,7 +458,7 @@ def prune(written: Path, keep: int) -> None:
                 remove(path)
         return
     for path in parent.iterdir():
-        match = _PARTIAL.fullmatch(path.name)
+        match = _UNFINISHED.fullmatch(path.name)
         if path.name.startswith(".gone-") or (match and int(match[1]) < newest):
             shutil.rmtree(path, ignore_errors=True)
 
@@ -450,21 +468,21 @@ def remove(folder: Path) -> None:
     if is_remote(folder):
         remote: Any = folder
         with contextlib.suppress(OSError):
-            (folder / FILE).unlink(missing_ok=True)
+            (folder / MANIFEST_FILE).unlink(missing_ok=True)
             remote.fs.rm(remote.path, recursive=True)
         return
-    aside = folder.with_name(f".gone-{folder.name}-{os.getpid()}")
+    hidden = folder.with_name(f".gone-{folder.name}-{os.getpid()}")
     with contextlib.suppress(OSError):
-        os.rename(folder, aside)
-        shutil.rmtree(aside, ignore_errors=True)
+        os.rename(folder, hidden)
+        shutil.rmtree(hidden, ignore_errors=True)
 
 
 def write_file(path: Path, content: str | Callable[[IO[bytes]], object]) -> None:
     """Write text, or what a function writes, to a file that appears complete or not at all; it is on disk then."""
     if is_remote(path):
-        with spool() as local:
+        with temporary_folder() as local:
             write_file(local / path.name, content)
-            put(local / path.name, path)
+            upload(local / path.name, path)
         return
 
     def write(hidden: Path) -> None:

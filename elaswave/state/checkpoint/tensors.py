@@ -35,7 +35,7 @@ from elaswave.base.files import flush_to_disk
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
-from elaswave.state.checkpoint.folders import KEY, METADATA, Manifest, write_file
+from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, write_file
 
 PATH = 5  # index in a row of a part's JSON file: name of the file with the tensor
 MASTER = "master"
@@ -73,26 +73,28 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
         local += last - first
 
 
-def whole_pieces(buffers: Mapping[str, torch.Tensor]) -> list[Piece]:
+def buffer_pieces(buffers: Mapping[str, torch.Tensor]) -> list[Piece]:
     """Buffers by name, each as one piece; a buffer that is not contiguous is copied."""
     return [
-        Piece(key=f"buffer.{name}", size=one.numel(), offset=0, tensor=one.detach().reshape(-1))
-        for name, one in buffers.items()
+        Piece(key=f"buffer.{name}", size=buffer.numel(), offset=0, tensor=buffer.detach().reshape(-1))
+        for name, buffer in buffers.items()
     ]
 
 
 def read_buffers(folder: Path, buffers: Mapping[str, torch.Tensor]) -> bool:
     """Overwrite buffers with stored ones; false if the checkpoint has none of them, as older ones."""
-    found = {name: torch.empty_like(one, memory_format=torch.contiguous_format) for name, one in buffers.items()}
-    wanted = whole_pieces(found)
+    loaded = {name: torch.empty_like(buffer, memory_format=torch.contiguous_format) for name, buffer in buffers.items()}
+    wanted = buffer_pieces(loaded)
     try:
         stored = reader_of(folder).read_metadata().state_dict_metadata
     except Exception as error:  # see `read_into`
-        raise ConfigError(KEY, str(folder), f"cannot be read ({error}); choose another checkpoint") from error
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"cannot be read ({error}); choose another checkpoint"
+        ) from error
     if not any(piece.key in stored for piece in wanted):
         return False
     read_into(folder, wanted)
-    for name, values in found.items():
+    for name, values in loaded.items():
         buffers[name].detach().copy_(values)
     return True
 
@@ -170,7 +172,9 @@ def read_into(folder: Path, shard: Sequence[Piece]) -> None:
     try:
         _read_into(folder, shard)
     except Exception as error:  # a damaged file can make torch's reader raise anything
-        raise ConfigError(KEY, str(folder), f"cannot be read ({error}); choose another checkpoint") from error
+        raise ConfigError(
+            RESUME_SETTING, str(folder), f"cannot be read ({error}); choose another checkpoint"
+        ) from error
 
 
 def _read_into(folder: Path, shard: Sequence[Piece]) -> None:
@@ -247,8 +251,8 @@ class Part:
 
 
 def write(part: Part, own: Block) -> folders.Outcome:
-    final = part.final or folders.complete(part.parent, part.manifest.step)
-    whole = whole_pieces(part.buffers) if part.index == 0 else []
+    final = part.final or folders.path_of_step(part.parent, part.manifest.step)
+    whole = buffer_pieces(part.buffers) if part.index == 0 else []
     shard = [*pieces(part.spans, part.ranges, own.tensors), *whole]
     num_bytes, published = (_write_remote if folders.is_remote(final) else _write_local)(part, final, shard)
     if published and part.keep:
@@ -262,7 +266,7 @@ def _write_files(part: Part, folder: Path) -> None:
 
 
 def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
-    aside = folders.partial(part.parent, part.manifest.step, part.epoch)
+    aside = folders.unfinished_path(part.parent, part.manifest.step, part.epoch)
     num_parts = part.manifest.num_parts
     aside.mkdir(parents=True, exist_ok=True)
     _write_files(part, aside)
@@ -271,7 +275,7 @@ def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, 
         if not all((aside / part_file(index)).exists() for index in range(num_parts)):
             return num_bytes, False
         finish(aside, num_parts, f"finish-{part.index}-{os.getpid()}")
-        write_file(aside / folders.FILE, part.manifest.text())
+        write_file(aside / folders.MANIFEST_FILE, part.manifest.to_json())
         flush_to_disk(aside)
     except FileNotFoundError:  # another worker has finished the checkpoint already
         if not final.exists():
@@ -287,29 +291,29 @@ def _write_remote(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int,
     checkpoint complete. Writing the same state again with the same members gives the same files, so a complete
     checkpoint never changes.
     """
-    text = part.manifest.text()
+    text = part.manifest.to_json()
     inside = f"data-{hashlib.sha256(f'{part.epoch} {text}'.encode()).hexdigest()[:12]}"
     _write_files(part, final)
-    with folders.spool() as local:
+    with folders.temporary_folder() as local:
         num_bytes = write_part(local, part.index, shard)
         listing = local / part_file(part.index)
         rows = json.loads(listing.read_text())
         for row in rows:
             row[PATH] = f"{inside}/{row[PATH]}"
         listing.write_text(json.dumps(rows))
-        for file in (*(one for one in sorted(local.iterdir()) if one != listing), listing):
-            folders.put(file, final / inside / file.name)
-        parts = [part_file(one) for one in range(part.manifest.num_parts)]
+        for file in (*(path for path in sorted(local.iterdir()) if path != listing), listing):
+            folders.upload(file, final / inside / file.name)
+        parts = [part_file(index) for index in range(part.manifest.num_parts)]
         if not all((final / inside / name).exists() for name in parts):
             return num_bytes, False
-        if (final / folders.FILE).exists():
-            if (final / folders.FILE).read_text() == text:
+        if (final / folders.MANIFEST_FILE).exists():
+            if (final / folders.MANIFEST_FILE).read_text() == text:
                 return num_bytes, False  # another worker has finished the checkpoint already
-            (final / folders.FILE).unlink()  # it is of an earlier run, and its files are about to be replaced
+            (final / folders.MANIFEST_FILE).unlink()  # it is of an earlier run, and its files are about to be replaced
         for name in parts:
             (local / name).write_text((final / inside / name).read_text())
         finish(local, len(parts), "finish")
-        (local / folders.FILE).write_text(text)
-        for name in (METADATA, folders.FILE):
-            folders.put(local / name, final / name)
+        (local / folders.MANIFEST_FILE).write_text(text)
+        for name in (METADATA, folders.MANIFEST_FILE):
+            folders.upload(local / name, final / name)
     return num_bytes, True

@@ -49,13 +49,15 @@ def digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -
 
 def start_digest_of_all(tensors: Mapping[str, torch.Tensor], read: Read = fetch_all) -> "Digests":
     """As `digest_of_all`, without waiting: it is the `total` of the result."""
-    found = Digests(read)
-    here = {name: one for name, one in tensors.items() if one.is_cpu}
-    found.add("", None, {name: one for name, one in tensors.items() if not one.is_cpu})
-    if here:  # in one call
-        pieces, owners = _pieces_of_all(tuple((name, one.numel(), one.itemsize) for name, one in here.items()))
-        found.note("", weigh_all(list(here.values()), pieces, owners, _table()))
-    return found
+    digests = Digests(read)
+    on_host = {name: tensor for name, tensor in tensors.items() if tensor.is_cpu}
+    digests.add("", None, {name: tensor for name, tensor in tensors.items() if not tensor.is_cpu})
+    if on_host:  # in one call
+        pieces, owners = _pieces_of_all(
+            tuple((name, tensor.numel(), tensor.itemsize) for name, tensor in on_host.items())
+        )
+        digests.note("", weigh_all(list(on_host.values()), pieces, owners, _table()))
+    return digests
 
 
 class Digests:
@@ -63,61 +65,61 @@ class Digests:
 
     def __init__(self, read: Read = fetch_all) -> None:
         self._read = read
-        self._here: dict[Hashable, int] = {}
-        self._found: list[tuple[Hashable, Sequence[str], torch.Tensor]] = []
-        self._copied: tuple[torch.Tensor, torch.Event] | None = None
+        self._totals: dict[Hashable, int] = {}
+        self._unread: list[tuple[Hashable, Sequence[str], torch.Tensor]] = []
+        self._arriving: tuple[torch.Tensor, torch.Event] | None = None
 
     def note(self, key: Hashable, value: int) -> None:
-        self._here[key] = (self._here.get(key, 0) + value) & _MASK
+        self._totals[key] = (self._totals.get(key, 0) + value) & _MASK
 
     def add(self, key: Hashable, ranges: Sequence[tuple[int, int]] | None, tensors: Mapping[str, torch.Tensor]) -> None:
         """Add up digests of flat tensors, see `digest`; without `ranges`, they are whole."""
         pieces = list[tuple[str, torch.Tensor, int, torch.Tensor]]()
         for name, tensor in tensors.items():
-            own = [(0, tensor.numel())] if ranges is None else ranges
+            tensor_ranges = [(0, tensor.numel())] if ranges is None else ranges
             local = 0
             if tensor.is_cpu:
-                self.note(key, digest(own, {name: tensor}))
+                self.note(key, digest(tensor_ranges, {name: tensor}))
                 continue
-            for start, stop in own:
+            for start, stop in tensor_ranges:
                 if start < stop:
                     blocks = _blocks_on(tensor.device, start // BLOCK, -(-stop // BLOCK))
                     pieces.append((name, tensor[local : local + stop - start], start, blocks))
                 local += stop - start
         if pieces:
             names, parts, starts, blocks = zip(*pieces, strict=True)
-            found = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
-            self._found.append((key, names, found))
+            sums = in_torch.weigh(parts, starts, _table_on(parts[0].device), blocks)
+            self._unread.append((key, names, sums))
 
     def pending_reads(self) -> list[PendingRead]:
         """What `results` would wait for; the host can read it together with other values."""
-        return [(torch.cat([one for *_, one in self._found]), self._take)] if self._found else []
+        return [(torch.cat([sums for *_, sums in self._unread]), self._receive)] if self._unread else []
 
-    def _take(self, values: torch.Tensor) -> None:
-        found = self._found
-        self._found = []
-        places = [(key, name) for key, names, _ in found for name in names]
+    def _receive(self, values: torch.Tensor) -> None:
+        unread = self._unread
+        self._unread = []
+        places = [(key, name) for key, names, _ in unread for name in names]
         for (key, name), value in zip(places, values.tolist(), strict=True):
             self.note(key, _kind_weight(name) * value)
 
     def begin(self) -> None:
         """Begin to copy results to the host: `results` then waits for nothing that a device is given later."""
-        for found, _ in self.pending_reads():
-            self._copied = begin_to_fetch(found), record_event(found.device)
+        for sums, _ in self.pending_reads():
+            self._arriving = begin_to_fetch(sums), record_event(sums.device)
 
     @property
     def are_known(self) -> bool:
-        return not self._found or (self._copied is not None and self._copied[1].query())
+        return not self._unread or (self._arriving is not None and self._arriving[1].query())
 
     def results(self) -> dict[Hashable, int]:
         """Waits for the device, if they have not been read."""
-        if self._copied is not None:
-            values, arrived = self._copied
-            self._copied = None
+        if self._arriving is not None:
+            values, arrived = self._arriving
+            self._arriving = None
             arrived.synchronize()
-            self._take(values)
+            self._receive(values)
         finish_reads(self.pending_reads(), self._read)
-        return dict(self._here)
+        return dict(self._totals)
 
     @property
     def total(self) -> int:
@@ -157,10 +159,12 @@ def _pieces(ranges: tuple[tuple[int, int], ...], itemsize: int) -> tuple[torch.T
 @lru_cache(maxsize=16)
 def _pieces_of_all(shapes: tuple[tuple[str, int, int], ...]) -> tuple[np.ndarray, np.ndarray]:
     """Whole tensors, given by name, size and bytes per element, as `loops.weigh_all` needs them."""
-    found = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
-    for (name, _, _), pieces in zip(shapes, found, strict=True):
+    pieces_by_tensor = [_pieces(((0, size),), itemsize)[0].numpy().copy() for _, size, itemsize in shapes]
+    for (name, _, _), pieces in zip(shapes, pieces_by_tensor, strict=True):
         pieces[:, 0] = (pieces[:, 0].view(np.uint64) * np.uint64(_kind_weight(name))).view(np.int64)
-    return np.concatenate(found), np.repeat(np.arange(len(shapes)), [len(pieces) for pieces in found])
+    return np.concatenate(pieces_by_tensor), np.repeat(
+        np.arange(len(shapes)), [len(pieces) for pieces in pieces_by_tensor]
+    )
 
 
 def _mix(value: np.ndarray) -> np.ndarray:
@@ -195,15 +199,15 @@ TOLERANCE = 1e-3
 
 def impression(values: torch.Tensor) -> tuple[int, int]:
     """Sum and absolute sum of some elements, as bits of float64; zeros when it is empty."""
-    some = values[:: max(1, values.numel() // SAMPLED)].double()
-    total, size = torch.stack([some.sum(), some.abs().sum()]).view(torch.int64).tolist()
+    sample = values[:: max(1, values.numel() // SAMPLED)].double()
+    total, size = torch.stack([sample.sum(), sample.abs().sum()]).view(torch.int64).tolist()
     return total, size
 
 
 def first_difference(impressions: Sequence[Sequence[int]]) -> int | None:
     table = torch.tensor(impressions).view(torch.float64).view(len(impressions), -1, 2)
     for unit, rows in enumerate(table.unbind(1)):
-        made = rows[rows[:, 1] > 0]
-        if len(made) and (made[:, 0] - made[0, 0]).abs().max() > TOLERANCE * made[:, 1].max():
+        present = rows[rows[:, 1] > 0]
+        if len(present) and (present[:, 0] - present[0, 0]).abs().max() > TOLERANCE * present[:, 1].max():
             return unit
     return None

@@ -95,8 +95,8 @@ def _set_threads(on: bool) -> None:
 
     for library in _openmp():
         library.GOMP_parallel(work, None, size, 0)
-    found = torch.full((size * PER_THREAD,), torch.finfo(torch.float32).tiny / 2, dtype=torch.float32).mul_(1.0)
-    if on and found.count_nonzero():
+    denormals = torch.full((size * PER_THREAD,), torch.finfo(torch.float32).tiny / 2, dtype=torch.float32).mul_(1.0)
+    if on and denormals.count_nonzero():
         why = "torch's threads are already running, and can't be changed; use training.threads = 1, or 'keep'"
         raise ConfigError(SETTING, "flush", why)
 

@@ -9,9 +9,8 @@ import torch
 from support.checkpoint_parts import part_of, slot
 
 from elaswave.config import from_mapping
-from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import export, folders, tensors
+from elaswave.state.checkpoint import export, folders, kept_file, tensors
 from elaswave.state.checkpoint.damage import report_damage
 
 VALUES = torch.arange(100) + 0.5
@@ -27,13 +26,13 @@ def write_sharded(parent: Path, step: int) -> None:
 
 def write_kept(parent: Path, step: int) -> None:
     manifest = replace(part_of(parent, 0, step).manifest, num_parts=0)
-    checkpoints.write(folders.complete(parent, step), {"kept": [VALUES]}, manifest)
+    kept_file.write({"kept": [VALUES]}, manifest, folders.path_of_step(parent, step))
 
 
 def write_universal(parent: Path, step: int) -> None:
-    aside = export.partial(parent, step)
+    aside = export.unfinished_path(parent, step)
     export.write_parameter(aside, "w", (100,), {"master": VALUES, "exp_avg": VALUES}, step)
-    export.finish(aside, export.Rest(step=step, samples=0, shapes={"w": (100,)}, module={}))
+    export.finish(aside, export.CommonState(step=step, samples=0, shapes={"w": (100,)}, module={}))
 
 
 def flip_a_value(file: Path) -> None:
@@ -51,7 +50,7 @@ CASES = [
     *((write_kept, folders.KEPT_FILE, harm) for harm in (flip_a_value, cut_short, Path.unlink)),
     *((write_universal, "zero/w/exp_avg.pt", harm) for harm in (flip_a_value, cut_short)),
     (write_sharded, folders.METADATA, cut_short),
-    (write_kept, folders.FILE, cut_short),
+    (write_kept, folders.MANIFEST_FILE, cut_short),
 ]
 
 
@@ -61,7 +60,7 @@ def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm,
     parent.mkdir(parents=True)
     for step in (2, 4):
         write(parent, step)
-    older, newest = (folders.complete(parent, step) for step in (2, 4))
+    older, newest = (folders.path_of_step(parent, step) for step in (2, 4))
     in_folder = from_mapping({"checkpoint": {"folder": str(parent)}})
     ways = [
         lambda: folders.resolve(str(tmp_path / RUN), None, report_damage),
@@ -86,5 +85,5 @@ def test_the_older_whole_one_is_taken_and_nothing_starts_over(write, file, harm,
 
 
 def test_one_of_a_newer_release_is_not_damaged(tmp_path: Path):
-    (tmp_path / folders.FILE).write_text(json.dumps({"format": folders.FORMAT + 1}))
+    (tmp_path / folders.MANIFEST_FILE).write_text(json.dumps({"format": folders.FORMAT + 1}))
     assert not report_damage(tmp_path)

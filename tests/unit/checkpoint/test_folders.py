@@ -13,7 +13,7 @@ from elaswave.state.checkpoint import folders
 
 def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -> Path:
     for step in steps:
-        folder = folders.complete(parent, step)
+        folder = folders.path_of_step(parent, step)
         folder.mkdir(parents=True)
         whole = folders.Manifest(
             step=step,
@@ -26,13 +26,13 @@ def made(parent: Path, *steps: int, config: dict | None = None, run: str = "") -
             versions={"torch": "2"},
             run=run,
         )
-        folders.write_file(folder / folders.FILE, whole.text())
+        folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
     return parent
 
 
 def test_the_newest_is_meant_by_a_run_its_folder_or_itself(tmp_path: Path):
     parent = made(tmp_path / folders.SUBFOLDER, 2, 10)
-    folders.complete(parent, 12).mkdir()  # not whole
+    folders.path_of_step(parent, 12).mkdir()  # not whole
     newest = parent / "step-00000010"
     for path in (tmp_path, parent, newest):
         assert folders.resolve(str(path)) == newest
@@ -55,13 +55,13 @@ def test_what_is_none_is_refused(tmp_path: Path, path: str):
 def test_old_and_unfinished_ones_go_and_newer_unfinished_ones_stay(tmp_path: Path):
     made(tmp_path, 2, 4, 6)
     for step, epoch in ((3, 1), (8, 2)):
-        folders.partial(tmp_path, step, epoch).mkdir()
-    folders.prune(folders.complete(tmp_path, 6), keep=2)
+        folders.unfinished_path(tmp_path, step, epoch).mkdir()
+    folders.prune(folders.path_of_step(tmp_path, 6), keep=2)
     assert sorted(path.name for path in tmp_path.iterdir()) == [".step-00000008.2", "step-00000004", "step-00000006"]
 
 
 def steps_in(parent: Path, run: str | None = None) -> list[int]:
-    return [int(path.name[5:]) for path in folders.found(parent, run)]
+    return [int(path.name[5:]) for path in folders.list_checkpoints(parent, run)]
 
 
 @pytest.mark.parametrize("before", ["", "20260101-000000-a"])
@@ -71,39 +71,39 @@ def test_of_several_trainings_in_a_folder_the_last_one_keeps_its_checkpoints(tmp
     made(tmp_path, 50, 60, run=before)
     for step, kept in ((10, [60, 10]), (20, [10, 20]), (30, [20, 30])):
         made(tmp_path, step, run=again)
-        folders.partial(tmp_path, step + 10, 1).mkdir(exist_ok=True)
-        folders.prune(folders.complete(tmp_path, step), keep=2)
+        folders.unfinished_path(tmp_path, step + 10, 1).mkdir(exist_ok=True)
+        folders.prune(folders.path_of_step(tmp_path, step), keep=2)
         assert steps_in(tmp_path) == kept
-        assert folders.partial(tmp_path, step + 10, 1).exists(), "the next one is being written"
+        assert folders.unfinished_path(tmp_path, step + 10, 1).exists(), "the next one is being written"
     assert folders.resolve(str(tmp_path)).name == "step-00000030"
 
 
 def test_a_clock_that_was_set_back_costs_no_new_checkpoint(tmp_path: Path):
     made(tmp_path, 50, 60, run="20260102-000000-a")
     made(tmp_path, 10, run="20260101-000000-a")
-    folders.prune(folders.complete(tmp_path, 10), keep=1)
+    folders.prune(folders.path_of_step(tmp_path, 10), keep=1)
     assert steps_in(tmp_path) == [10]
 
 
 def test_a_whole_checkpoint_of_an_earlier_run_gives_way(tmp_path: Path):
     made(tmp_path, 4)
-    aside = folders.partial(tmp_path, 4, 7)
+    aside = folders.unfinished_path(tmp_path, 4, 7)
     aside.mkdir()
     (aside / "new").touch()
-    assert folders.publish(aside, folders.complete(tmp_path, 4))
-    assert not folders.publish(aside, folders.complete(tmp_path, 4))
-    assert [path.name for path in folders.complete(tmp_path, 4).iterdir()] == ["new"]
+    assert folders.publish(aside, folders.path_of_step(tmp_path, 4))
+    assert not folders.publish(aside, folders.path_of_step(tmp_path, 4))
+    assert [path.name for path in folders.path_of_step(tmp_path, 4).iterdir()] == ["new"]
 
 
 def test_a_manifest_comes_back_as_it_was(tmp_path: Path):
     made(tmp_path, 4)
-    found = folders.read_manifest(folders.complete(tmp_path, 4))
+    found = folders.read_manifest(folders.path_of_step(tmp_path, 4))
     assert (found.step, found.scalars, found.shapes) == (4, {"0.step": 3.0}, {"w": (2, 3)})
 
 
 @pytest.mark.parametrize("text", ["{", "[]", '{"format": 2}', '{"format": 1}', "null"])
 def test_a_manifest_that_is_none_is_refused(tmp_path: Path, text: str):
-    (tmp_path / folders.FILE).write_text(text)
+    (tmp_path / folders.MANIFEST_FILE).write_text(text)
     with pytest.raises(ConfigError, match="choose another checkpoint"):
         folders.read_manifest(tmp_path)
 
@@ -117,20 +117,20 @@ def test_a_manifest_that_is_none_is_refused(tmp_path: Path, text: str):
     ],
 )
 def test_another_kind_of_run_is_refused(tmp_path: Path, config: dict, told: str):
-    folder = folders.complete(made(tmp_path, 9), 9)
+    folder = folders.path_of_step(made(tmp_path, 9), 9)
     with pytest.raises(ConfigError, match=told):
         folders.check_manifest(folders.read_manifest(folder), from_mapping(config), folder)
 
 
 def test_settings_that_change_the_bits_are_told(tmp_path: Path):
-    folder = folders.complete(made(tmp_path, 4), 4)
+    folder = folders.path_of_step(made(tmp_path, 4), 4)
     config = from_mapping({"optimizer": {"lr": 0.5}, "elasticity": {"spares": 3}})
     assert folders.check_manifest(folders.read_manifest(folder), config, folder) == ("optimizer.lr = 0.5, was 0.003",)
 
 
 def test_settings_that_are_younger_than_a_checkpoint_had_their_defaults(tmp_path: Path):
-    folder = folders.complete(made(tmp_path, 1), 1)
-    path = folder / folders.FILE
+    folder = folders.path_of_step(made(tmp_path, 1), 1)
+    path = folder / folders.MANIFEST_FILE
     values = json.loads(path.read_text())
     for section, name in (("model", "heads"), ("training", "device")):
         values["config"].get(section, {}).pop(name, None)
@@ -144,7 +144,7 @@ def test_settings_that_are_younger_than_a_checkpoint_had_their_defaults(tmp_path
 
 
 def test_settings_that_are_younger_than_this_release_are_refused_or_told(tmp_path: Path):
-    folder = folders.complete(made(tmp_path, 1), 1)
+    folder = folders.path_of_step(made(tmp_path, 1), 1)
     whole = folders.read_manifest(folder)
 
     def check(section: str, name: str, value: object) -> tuple[str, ...]:
@@ -158,7 +158,7 @@ def test_settings_that_are_younger_than_this_release_are_refused_or_told(tmp_pat
 
 
 def test_a_run_that_does_as_before_with_denormals_reports_no_difference(tmp_path: Path):
-    whole = folders.read_manifest(folders.complete(made(tmp_path, 1), 1))
+    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 1), 1))
 
     def changed(then: str, now: str) -> tuple[str, ...]:
         config = {**whole.config, "training": {**whole.config["training"], "denormals": then}}
@@ -171,17 +171,17 @@ def test_a_run_that_does_as_before_with_denormals_reports_no_difference(tmp_path
 
 
 def test_a_checkpoint_of_a_newer_format_says_so(tmp_path: Path):
-    path = folders.complete(made(tmp_path, 1), 1) / folders.FILE
+    path = folders.path_of_step(made(tmp_path, 1), 1) / folders.MANIFEST_FILE
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": folders.FORMAT + 1}))
     with pytest.raises(ConfigError, match="a newer release"):
         folders.read_manifest(path.parent)
 
 
 def test_values_that_are_no_settings_do_not_pass(tmp_path: Path):
-    folder = folders.complete(made(tmp_path, 4), 4)
-    values = json.loads((folder / folders.FILE).read_text())
+    folder = folders.path_of_step(made(tmp_path, 4), 4)
+    values = json.loads((folder / folders.MANIFEST_FILE).read_text())
     values["digest"] = "zz"
-    (folder / folders.FILE).write_text(json.dumps(values))
+    (folder / folders.MANIFEST_FILE).write_text(json.dumps(values))
     with pytest.raises(ConfigError):
         folders.read_manifest(folder)
 

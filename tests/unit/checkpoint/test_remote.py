@@ -6,26 +6,25 @@ import pytest
 import torch
 from support.checkpoint_parts import check_whole, part_of, slot
 
-from elaswave.engines.loop import checkpoints
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.tensors import write
 
 
 @pytest.fixture(params=["memory", "local"])
 def parent(request, tmp_path):
     """A folder in memory, and one that other processes see, too."""
-    return folders.at(f"{request.param}://{tmp_path}/checkpoints")
+    return folders.parse_path(f"{request.param}://{tmp_path}/checkpoints")
 
 
 def test_a_checkpoint_is_whole_when_its_last_part_is_there(parent):
     for step in (1, 2):
         assert write(part_of(parent, 1, step), slot(1, step)).path is None
         assert check_whole(parent) == ([] if step == 1 else [1])
-        assert write(part_of(parent, 0, step), slot(0, step)).path == folders.complete(parent, step)
+        assert write(part_of(parent, 0, step), slot(0, step)).path == folders.path_of_step(parent, step)
         assert check_whole(parent) == [step], "one is kept"
     assert write(part_of(parent, 0, 2), slot(0, 2)).path is None, "it is there already"
-    assert folders.resolve(str(parent)) == folders.complete(parent, 2)
+    assert folders.resolve(str(parent)) == folders.path_of_step(parent, 2)
     again = replace(part_of(parent, 0, 2), epoch=7)
     write(again, slot(0, 2))
     assert check_whole(parent) == [2], "another start that writes the same step harms nothing before it is done"
@@ -39,18 +38,18 @@ def test_what_is_left_of_a_part_is_cleared_up(parent):
 
 
 def test_the_state_of_a_loop_is_written_and_read(parent):
-    final = folders.complete(parent, 4)
+    final = folders.path_of_step(parent, 4)
     for value in (1.0, 2.0):
-        checkpoints.write(final, {"step": 4, "w": torch.full((3,), value)}, part_of(parent, 0, step=4).manifest)
-        assert torch.equal(checkpoints.read(folders.resolve(str(parent)))["w"], torch.full((3,), value))
+        kept_file.write({"step": 4, "w": torch.full((3,), value)}, part_of(parent, 0, step=4).manifest, final)
+        assert torch.equal(kept_file.read(folders.resolve(str(parent)))["w"], torch.full((3,), value))
     assert folders.read_manifest(final).step == 4
-    checkpoints.save(parent / "best.pt", {"w": 1})
+    kept_file.save(parent / "best.pt", {"w": 1})
     with (parent / "best.pt").open("rb") as file:
         assert torch.load(file) == {"w": 1}
 
 
 def test_a_store_that_asks_before_it_replaces_a_file_is_told_to(tmp_path, monkeypatch):
-    target = folders.at(f"memory://{tmp_path}/best.pt")
+    target = folders.parse_path(f"memory://{tmp_path}/best.pt")
     put_file = target.fs.put_file
 
     def put_as_azure(lpath, rpath, delimiter="/", overwrite=False, **more):
@@ -60,17 +59,17 @@ def test_a_store_that_asks_before_it_replaces_a_file_is_told_to(tmp_path, monkey
 
     monkeypatch.setattr(target.fs, "put_file", put_as_azure)
     for value in (1, 2):
-        checkpoints.save(target, value)
+        kept_file.save(target, value)
         with target.open("rb") as file:
             assert torch.load(file) == value
 
 
 def test_a_url_of_a_file_is_a_path(tmp_path):
-    assert folders.at(f"file://{tmp_path}/a%20b") == tmp_path / "a b"
+    assert folders.parse_path(f"file://{tmp_path}/a%20b") == tmp_path / "a b"
 
 
 @pytest.mark.parametrize(("name", "told"), [("s3://bucket/run", r"elaswave\[remote\]"), ("what://x", "cannot be used")])
 def test_what_cannot_be_reached_is_refused(name, told, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "s3fs", None)
     with pytest.raises(ConfigError, match=told):
-        folders.at(name)
+        folders.parse_path(name)

@@ -80,5 +80,5 @@ def test_a_hole_is_named(tmp_path: Path):
 
 
 def test_nothing_is_there_before_it_is_published(tmp_path: Path):
-    write(folders.partial(tmp_path, 3, 1), [[(0, 1024)]])
-    assert folders.found(tmp_path) == []
+    write(folders.unfinished_path(tmp_path, 3, 1), [[(0, 1024)]])
+    assert folders.list_checkpoints(tmp_path) == []

@@ -8,10 +8,10 @@ from elaswave.state.checkpoint import export
 
 
 def written(parent: Path, step: int) -> Path:
-    aside = export.partial(parent, step)
+    aside = export.unfinished_path(parent, step)
     for name in ("a", "b"):
         export.write_parameter(aside, name, (2,), {"master": torch.ones(2), "sum": torch.ones(2)}, step)
-    rest = export.Rest(step=step, samples=step, shapes={"a": (2,), "b": (2,)}, module={})
+    rest = export.CommonState(step=step, samples=step, shapes={"a": (2,), "b": (2,)}, module={})
     return export.finish(aside, rest)
 
 
@@ -33,7 +33,7 @@ def test_values_without_state_are_no_damage(tmp_path: Path) -> None:
 
 def test_only_as_many_are_kept_as_wanted(tmp_path: Path) -> None:
     folders = [written(tmp_path, step) for step in (1, 2, 3)]
-    export.partial(tmp_path, 4).mkdir()
+    export.unfinished_path(tmp_path, 4).mkdir()
     export.prune(tmp_path, 2)
     assert sorted(path for path in tmp_path.iterdir() if path.is_dir()) == folders[1:]
 

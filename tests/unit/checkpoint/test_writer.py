@@ -74,7 +74,7 @@ def test_death_at_any_call_leaves_whole_checkpoints_only(tmp_path: Path):
 
 def test_both_may_find_all_parts_at_once(tmp_path: Path):
     """Each has written its part before either looks: both finish, and one publishes."""
-    aside = folders.partial(tmp_path, 1, 1)
+    aside = folders.unfinished_path(tmp_path, 1, 1)
     aside.mkdir(parents=True)
     for index in range(2):
         shard = tensors.pieces(SPANS, RANGES[index], slot(index, 1).tensors)
@@ -134,7 +134,7 @@ def test_buffers_are_stored_once_and_older_checkpoints_lack_them(tmp_path: Path)
     for step, buffers in ((1, {}), (2, own)):
         for index in (0, 1):
             write(replace(part_of(tmp_path, index, step, keep=2), buffers=buffers), slot(index, step))
-    old, new = folders.found(tmp_path)
+    old, new = folders.list_checkpoints(tmp_path)
     found = {name: torch.zeros_like(buffer) for name, buffer in own.items()}
     assert not tensors.read_buffers(old, found)
     assert tensors.read_buffers(new, found)

@@ -17,7 +17,7 @@ SPANS = [("stack.0.weight", 0, 12), ("scale", 12, 13)]
 @pytest.fixture
 def run_folder(tmp_path: Path) -> Path:
     """A run with one checkpoint, written by two workers."""
-    folder = folders.complete(tmp_path / folders.SUBFOLDER, 5)
+    folder = folders.path_of_step(tmp_path / folders.SUBFOLDER, 5)
     folder.mkdir(parents=True)
     for part, (start, stop) in enumerate([(0, 7), (7, 13)]):
         values = {"master": torch.arange(start, stop).float(), "exp_avg": torch.zeros(stop - start)}
@@ -26,7 +26,7 @@ def run_folder(tmp_path: Path) -> Path:
     whole = folders.Manifest(
         step=5, digest="ab", num_parts=2, scalars={}, shapes=SHAPES, config={}, corpus="", versions={}
     )
-    folders.write_file(folder / folders.FILE, whole.text())
+    folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
     return tmp_path
 
 
@@ -64,7 +64,7 @@ def test_a_run_knows_where_else_its_checkpoints_are(run_folder: Path, tmp_path: 
     write_config(run_folder, {"checkpoint": {"folder": str(place)}})
     target = str(tmp_path / "model.safetensors")
     assert main(["export", str(run_folder), target]) == 2, "they are of another run"
-    file = folders.complete(place, 5) / folders.FILE
+    file = folders.path_of_step(place, 5) / folders.MANIFEST_FILE
     file.write_text(file.read_text().replace('"run": ""', f'"run": "{run_folder.name}"'))
     assert main(["export", str(run_folder), target]) == 0
     assert not (run_folder / "x").exists()

@@ -11,7 +11,7 @@ from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.config import Optimizer
-from elaswave.state.checkpoint.folders import FILE
+from elaswave.state.checkpoint.folders import MANIFEST_FILE
 from elaswave.state.numerics.norm import learning_rate
 
 STEPS = 8
@@ -44,7 +44,7 @@ def rates(*words: str) -> dict[int, float]:
 def test_a_training_of_the_first_release_keeps_its_rates(tmp_path: Path, capfd: pytest.CaptureFixture[str]):
     kept = ["--checkpoint.every_steps=3", f"--checkpoint.folder={tmp_path}", "--checkpoint.keep=9"]
     assert rates(*kept) == dict.fromkeys(range(1, STEPS + 1), 0.25)
-    file = tmp_path / "step-00000003" / FILE
+    file = tmp_path / "step-00000003" / MANIFEST_FILE
     told = json.loads(file.read_text())
     for name in ("run", "made", "rates"):
         del told[name]

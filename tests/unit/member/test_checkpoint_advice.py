@@ -17,10 +17,10 @@ NAME = "20260102-000000-a"
 
 
 def written(parent: Path, step: int, run: str) -> Path:
-    folder = folders.complete(parent, step)
+    folder = folders.path_of_step(parent, step)
     folder.mkdir(parents=True, exist_ok=True)
     whole = replace(part_of(parent, 0, step).manifest, run=run)
-    folders.write_file(folder / folders.FILE, whole.text())
+    folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
     return folder
 
 

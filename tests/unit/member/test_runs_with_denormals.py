@@ -16,7 +16,7 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, from_mapping
 from elaswave.control.primary.compatibility import mismatch
 from elaswave.core import identity
 from elaswave.core.denormals import choose_denormals
-from elaswave.state.checkpoint.folders import FILE
+from elaswave.state.checkpoint.folders import MANIFEST_FILE
 from elaswave.state.numerics import threads as denormals
 
 SMALL = 1e-39
@@ -131,9 +131,9 @@ def test_a_new_job_takes_them_for_zero_wherever_it_computes(train: Any):
 
 def forget(folder: Path) -> None:
     """Make a checkpoint one of an earlier release."""
-    told = json.loads((folder / FILE).read_text())
+    told = json.loads((folder / MANIFEST_FILE).read_text())
     assert told["config"]["training"].pop("denormals")
-    (folder / FILE).write_text(json.dumps(told))
+    (folder / MANIFEST_FILE).write_text(json.dumps(told))
     if (folder / "kept.pt").exists():
         state = torch.load(folder / "kept.pt")
         del state["denormals"]

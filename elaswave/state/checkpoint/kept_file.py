@@ -1,0 +1,102 @@
+"""The file with all that a training loop keeps, for `torch.load`; of sharded tensors it has only marks."""
+
+import os
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from elaswave.errors import ConfigError
+from elaswave.state import states
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.folders import KEPT_FILE, MANIFEST_FILE, RESUME_SETTING, Manifest, Outcome
+
+
+def write(state: Mapping[str, Any], manifest: Manifest, final: Path) -> Outcome:
+    """Write a checkpoint of a state that one worker has; it appears complete or not at all.
+
+    Raises a ConfigError if `read` would refuse the state, and an OSError if writing fails or something else has this
+    name.
+    """
+    state = states.storable(state)
+    if final.exists() and not (final / MANIFEST_FILE).is_file():
+        raise FileExistsError(f"{final} exists, and is not a checkpoint")
+    if folders.is_remote(final):
+        (final / MANIFEST_FILE).unlink(missing_ok=True)
+        _write_files(final, state, manifest)
+    else:
+        unfinished = folders.unfinished_path(final.parent, manifest.step, os.getpid())
+        _write_files(unfinished, state, manifest)
+        folders.publish(unfinished, final)
+    return Outcome(step=manifest.step, path=final, num_bytes=(final / KEPT_FILE).stat().st_size)
+
+
+def _write_files(folder: Path, state: Any, manifest: Manifest) -> None:
+    save(folder / KEPT_FILE, state)
+    folders.write_file(folder / MANIFEST_FILE, manifest.to_json())
+
+
+def save(path: Path, value: Any) -> None:
+    """As `torch.save`; the file appears complete or not at all."""
+    if not folders.is_remote(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    folders.write_file(path, partial(torch.save, value))
+
+
+def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
+    """Raises a ConfigError if it can't be read, or is of another kind of training.
+
+    With `fills_marks`, sharded tensors are read whole.
+    """
+    is_sharded = folders.read_manifest(folder).num_parts > 0
+    path = folder / KEPT_FILE
+    if not path.is_file():
+        why = "was not written by a training loop with job.keep; resume it with the script or config that wrote it"
+        raise ConfigError(RESUME_SETTING, str(folder), why)
+    try:
+        with path.open("rb") as file:
+            state = states.from_storable(torch.load(file, weights_only=True, map_location="cpu"))
+    except Exception as error:  # torch raises whatever its unpickler meets
+        raise ConfigError(RESUME_SETTING, str(folder), f"cannot be read: {error}") from error
+    return states.replace_marks(state, partial(_read_whole_tensor, folder)) if is_sharded and fills_marks else state
+
+
+def _read_whole_tensor(folder: Path, number: int, leaf: states.Leaf) -> torch.Tensor:
+    from elaswave.state.checkpoint.tensors import MASTER, pieces, read_into  # takes a second
+
+    parts = []
+    for partner in range(leaf.partners if leaf.is_divided else 1):
+        data = torch.empty(leaf.size, dtype=torch.uint8)
+        name = str(number * leaf.partners + partner)
+        read_into(folder, [*pieces([(name, 0, leaf.size)], [(0, leaf.size)], {MASTER: data})])
+        parts.append(data.view(leaf.dtype).view(leaf.part))
+    return torch.cat(parts, leaf.along or 0) if len(parts) > 1 else parts[0]
+
+
+def weights_in(folder: Path) -> dict[str, torch.Tensor]:
+    """Weights and buffers of the kept modules, named as in their `state_dict()`; with several, behind their number."""
+    states_left = iter(read(folder)["kept"])
+    shapes = folders.read_manifest(folder).shapes
+    module_states = list[Mapping[str, Any]]()
+    for number in dict.fromkeys(name.partition(".")[0] for name in shapes):
+        wanted = {name.partition(".")[2]: shape for name, shape in shapes.items() if name.startswith(f"{number}.")}
+        state = next((state for state in states_left if _has_shapes(state, wanted)), None)
+        if state is None:
+            why = f"the state of module {number} has other names than its parameters; load {KEPT_FILE} with torch.load"
+            raise ConfigError(RESUME_SETTING, str(folder), why)
+        module_states.append(state)
+    return {
+        name if len(module_states) == 1 else f"{number}.{name}": value.clone(memory_format=torch.contiguous_format)
+        for number, state in enumerate(module_states)
+        for name, value in state.items()
+        if isinstance(value, torch.Tensor)
+    }
+
+
+def _has_shapes(state: Any, shapes: Mapping[str, tuple[int, ...]]) -> bool:
+    return isinstance(state, Mapping) and all(
+        isinstance(state.get(name), torch.Tensor) and tuple(state[name].shape) == tuple(shape)
+        for name, shape in shapes.items()
+    )
