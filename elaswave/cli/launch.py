@@ -116,7 +116,7 @@ def run_to_end(
         agents.kill()
         observer.finish(status, table=not brief)
     if status > 128:
-        saved = observer.newest_checkpoint and _short_path(folders.at(observer.newest_checkpoint))
+        saved = observer.newest_checkpoint and _short_path(folders.parse_path(observer.newest_checkpoint))
         if any(folder.parent.glob(f"{folder.name}{run_folder.LATER}*")):
             saved = folders.AUTO  # each training of the script finds its own
         hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""

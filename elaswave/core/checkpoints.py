@@ -1,17 +1,21 @@
-"""Checkpoints, whatever they contain: where they are, when and how they are written, and what users are told."""
+"""The checkpoints of a job, with any engine: when and where they are written, and what users are told about them.
+
+An engine only says what is in a checkpoint, as a `Content`. All else is done here: the name, the thread, errors and
+events, and deleting older ones. A failure costs one checkpoint, never the training.
+"""
 
 import contextlib
 import sys
 import threading
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from elaswave.base.clock import SYSTEM
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json
 from elaswave.core.identity import versions
-from elaswave.errors import ConfigError
+from elaswave.errors import ConfigError, ElasWaveError, Fenced, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint, Error
 from elaswave.run.events import Recorder
@@ -26,38 +30,65 @@ if TYPE_CHECKING:
 MACHINE_OPTIONS = ("capturable", "differentiable", "foreach", "fused")
 """Options of optimizers that only say how to compute, and may depend on the machine."""
 
+Content = Callable[[Path], Outcome]
+"""Writes this worker's files of the checkpoint with this path; the worker that completes it gives it that name."""
+
+
+class Format(NamedTuple):
+    """How checkpoints are recognised in their folder."""
+
+    newest: Callable[[Path, str], Path | None]  # given the folder, and the name of this run
+    prune: Callable[[Path, int], None]  # given the checkpoint that was just written, and how many to keep
+
 
 class Checkpoints:
-    origin: Path | None = None
-    is_later = False  # the script has done another training before: only with `auto` each finds its own checkpoint
-    script_advice = ""  # how to go on, where a framework writes the checkpoints
+    """One worker's part in the checkpoints of a job; it writes one at a time.
 
-    def __init__(self, config: Config, run_folder: Path | None) -> None:
+    Attributes:
+        started_step: of the last one that this worker has begun to write while the training goes on.
+        saved_step: of the newest one that is known to be complete.
+        origin: the one that the run has resumed from.
+        script_advice: how to go on, where a framework writes the checkpoints.
+    """
+
+    def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder) -> None:
         self._config = config.checkpoint
         self._run_folder = run_folder
+        self._recorder = recorder
         now_s = SYSTEM.wall()
         self.run = run_folder.name if run_folder else f"{stamp(now_s)}-{now_s:.6f}"
-        self.folder = folders.folder_of_job(config, run_folder)
-        if self._config.every_steps and self.folder is None:
-            raise ConfigError("checkpoint.folder", "", "this job has no run folder; name a folder")
+        self._job_folder = checked_folder(config, run_folder)
+        self._training = 0
+        self.format = Format(folders.newest_of_run, folders.prune)
+        self.started_step = -1
+        self.saved_step = 0
+        self.origin: Path | None = None
+        self.script_advice = ""
+        self._thread: threading.Thread | None = None
+        self._outcome: Outcome | None = None
 
-    def newest_in(self, folder: Path) -> Path | None:
-        return next(reversed(folders.list_checkpoints(folder, self.run)), None)
+    # -- when and where --------------------------------------------------------------------------------------------
 
-    def warn_of_others(self) -> None:
-        """Tell the user, when a run begins with step 1, that it will delete checkpoints of an earlier one."""
-        if (
-            self._config.every_steps
-            and self._config.folder
-            and self.folder
-            and (others := folders.list_checkpoints(self.folder))
-        ):
-            step = int(others[-1].name.partition("-")[2])
-            text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
-            sys.stderr.write(f"elaswave: {text}; --checkpoint.resume=auto would go on from them\n")
+    @property
+    def are_on(self) -> bool:
+        return self._config.every_steps > 0
 
     def due(self, step: int) -> bool:
-        return self._config.every_steps > 0 and step % self._config.every_steps == 0
+        return self.are_on and step % self._config.every_steps == 0
+
+    def set_training(self, number: int) -> None:
+        """The script has done so many trainings before this one; each has its own checkpoints."""
+        self._training = number
+
+    @property
+    def folder(self) -> Path | None:
+        if self._job_folder is None or not self._config.folder:  # each training has a run folder of its own
+            return self._job_folder
+        return folders.of_training(self._job_folder, self._training)
+
+    def path_of(self, step: int) -> Path:
+        assert self.folder is not None
+        return folders.path_of_step(self.folder, step)
 
     def manifest(self, member: "Member", step: int, digest: int, shapes: Mapping[str, tuple[int, ...]]) -> Manifest:
         return Manifest(
@@ -73,32 +104,126 @@ class Checkpoints:
             made=optimizer_settings(member),
         )
 
+    # -- writing ---------------------------------------------------------------------------------------------------
+
+    def write(self, step: int, content: Content) -> None:
+        """Write the checkpoint of a step now."""
+        self._finish(self._write_and_prune(step, content))
+
+    def start_writing(self, step: int, content: Content) -> None:
+        """Let a thread write the checkpoint of a step; what `content` reads must not change meanwhile."""
+        if self.is_writing:
+            raise ValueError("the previous checkpoint is still being written")
+
+        def run() -> None:
+            self._outcome = self._write_and_prune(step, content)
+
+        self.started_step = step
+        self._thread = threading.Thread(target=run, name="checkpoint", daemon=True)
+        self._thread.start()
+
+    @property
+    def is_writing(self) -> bool:
+        return self._thread is not None and self._thread.is_alive()
+
+    def poll(self) -> None:
+        """Report what the thread has done, if it has ended."""
+        if (outcome := self.take_outcome()) is not None:
+            self._finish(outcome)
+
+    def wait(self, timeout_s: float) -> None:
+        if self._thread is not None:
+            self._thread.join(timeout_s)
+
+    def take_outcome(self) -> Outcome | None:
+        """What the thread has done; None while it writes, and after that was returned once."""
+        if self.is_writing:
+            return None
+        outcome = self._outcome
+        self._outcome = None
+        return outcome
+
+    def _write_and_prune(self, step: int, content: Content) -> Outcome:
+        try:
+            outcome = content(self.path_of(step))
+            if outcome.path is not None:
+                self.format.prune(outcome.path, self._config.keep)
+        except (PeerLost, Fenced):
+            raise
+        except Exception as error:  # torch's writers may raise anything
+            return Outcome(step=step, problem=describe_failure(error))
+        return outcome
+
+    def _finish(self, outcome: Outcome) -> None:
+        self.report(outcome)
+        if outcome.path is not None:
+            self.saved_step = max(self.saved_step, outcome.step)
+
+    # -- what users are told ---------------------------------------------------------------------------------------
+
+    def report(self, outcome: Outcome) -> None:
+        if outcome.problem is not None:
+            self._recorder.emit(Error, message=f"checkpoint of step {outcome.step} was not written: {outcome.problem}")
+        elif outcome.path is not None:
+            self._recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
+
+    def report_left_out(self, step: int) -> None:
+        self._recorder.emit(Error, message=f"checkpoint of step {step} left out: the one before is still being written")
+
+    def warn_of_others(self) -> None:
+        """Tell the user, when a run begins with step 1, that it will delete checkpoints of an earlier one."""
+        if not self.are_on or not self._config.folder or self.folder is None:
+            return
+        if others := folders.list_checkpoints(self.folder):
+            step = folders.step_of(others[-1])
+            text = f"{self.folder} has checkpoints of an earlier run, up to step {step}, which this run will replace"
+            sys.stderr.write(f"elaswave: {text}; --checkpoint.resume=auto would go on from them\n")
+
     def stop_message(self, step: int) -> str:
-        if not self._config.every_steps:
+        if not self.are_on:
             return (
                 "Nothing was saved, as checkpoint.every_steps is 0; with any other number the last step is saved, too."
             )
-        newest = self.origin if self.folder is None else self.newest_in(self.folder) or self.origin
-        if newest is None or newest.name != folders.path_of_step(newest.parent, step).name:
+        newest = self._newest() or self.origin
+        if newest is None or newest.name != self.path_of(step).name:
             return f"That step could not be saved. {self.advice()}"
-        return f"To go on, start the same again with {self._option(newest)}"
-
-    def _option(self, found: Path) -> str:
-        return f"--checkpoint.resume={folders.AUTO if self.is_later else found}"
+        return f"To go on, start the same again with {self._resume_option(newest)}"
 
     def advice(self) -> str:
-        if self.folder is not None and (newest := self.newest_in(self.folder)) is not None:
-            return f"Start the job again with {self._option(newest)}"
+        if (newest := self._newest()) is not None:
+            return f"Start the job again with {self._resume_option(newest)}"
         if self._config.resume == folders.AUTO:
             return "It has written no checkpoint: start it again, and it begins as it did before"
         if self._config.resume:
             with contextlib.suppress(ConfigError):
                 before = folders.resolve(self._config.resume, self._run_folder)
                 return f"It has written no checkpoint: start it again with --checkpoint.resume={before}, as before"
-        if self.script_advice and not self._config.every_steps:
+        if self.script_advice and not self.are_on:
             return self.script_advice
-        more = "" if self._config.every_steps else ", and set checkpoint.every_steps"
+        more = "" if self.are_on else ", and set checkpoint.every_steps"
         return f"There is no checkpoint: start the job again from step 1{more}"
+
+    def _newest(self) -> Path | None:
+        return None if self.folder is None else self.format.newest(self.folder, self.run)
+
+    def _resume_option(self, checkpoint: Path) -> str:
+        """Of several trainings in a script, each finds its own checkpoint only with `auto`."""
+        return f"--checkpoint.resume={folders.AUTO if self._training else checkpoint}"
+
+
+def checked_folder(config: Config, run_folder: Path | None) -> Path | None:
+    """Where a job keeps its checkpoints; raises ConfigError if it should write some, and has no place for them."""
+    folder = folders.folder_of_job(config, run_folder)
+    if folder is None and config.checkpoint.every_steps:
+        raise ConfigError("checkpoint.folder", "", "this job has no run folder; name a folder")
+    return folder
+
+
+def describe_failure(error: Exception) -> str:
+    return str(error) if isinstance(error, ElasWaveError) else f"{type(error).__name__}: {error}"
+
+
+# -- which checkpoint a run resumes from ---------------------------------------------------------------------------
 
 
 def optimizer_settings(member: "Member") -> dict[str, str]:
@@ -111,76 +236,24 @@ def optimizer_settings(member: "Member") -> dict[str, str]:
     }
 
 
-def changed_settings(member: "Member", manifest: Manifest, now: Mapping[str, str]) -> tuple[str, ...]:
+def changed_settings(member: "Member", manifest: Manifest, settings: Mapping[str, str]) -> tuple[str, ...]:
     """Settings that were others when the training of a checkpoint began; older checkpoints don't have all."""
-    now = {**now, "training.seed": str(member.config.training.seed)}
-    then = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
+    present = {**settings, "training.seed": str(member.config.training.seed)}
+    stored = {**manifest.made, "training.seed": str(manifest.setting("training", "seed"))}
     return tuple(
-        f"{name} = {value}, this run has {now[name]}"
-        for name, value in then.items()
-        if name in now and now[name] != value
+        f"{name} = {value}, this run has {present[name]}"
+        for name, value in stored.items()
+        if name in present and present[name] != value
     )
 
 
-def why_other_training(member: "Member", manifest: Manifest, now: Mapping[str, str], *, same_model: bool) -> str:
+def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[str, str], *, same_model: bool) -> str:
     """What shows that a checkpoint is of another training, see `changed_settings`; empty if nothing does."""
     if not same_model:
         return "of another model"
     if manifest.corpus and manifest.corpus != member.corpus:
         return "with other data"
-    return "; ".join(changed_settings(member, manifest, now)[:3])  # enough for a message
-
-
-def record(recorder: Recorder, outcome: Outcome) -> None:
-    if outcome.problem is not None:
-        recorder.emit(Error, message=f"checkpoint of step {outcome.step} was not written: {outcome.problem}")
-    elif outcome.path is not None:
-        recorder.emit(Checkpoint, step=outcome.step, path=str(outcome.path), bytes=outcome.num_bytes)
-
-
-class Writer:
-    """Writes one checkpoint at a time in a thread. An error is reported and costs only this checkpoint."""
-
-    def __init__(self, recorder: Recorder) -> None:
-        self._recorder = recorder
-        self._thread: threading.Thread | None = None
-        self._outcome: Outcome | None = None
-
-    @property
-    def busy(self) -> bool:
-        return self._thread is not None and self._thread.is_alive()
-
-    def start(self, step: int, write: Callable[[], Outcome]) -> None:
-        """Let a thread write the checkpoint of a step; what it reads must not change meanwhile."""
-        if self.busy:
-            raise ValueError("the previous checkpoint is still being written")
-        self._thread = threading.Thread(target=self._run, args=(step, write), name="checkpoint", daemon=True)
-        self._thread.start()
-
-    def _run(self, step: int, write: Callable[[], Outcome]) -> None:
-        try:
-            self._outcome = write()
-        except Exception as error:  # training continues after any error, also of torch's writer
-            self._outcome = Outcome(step=step, problem=f"{type(error).__name__}: {error}")
-
-    def wait(self, timeout_s: float) -> None:
-        if self._thread is not None:
-            self._thread.join(timeout_s)
-
-    def take(self) -> Outcome | None:
-        """What became of the last one; None while it is being written, and after it was returned once."""
-        if self.busy:
-            return None
-        outcome = self._outcome
-        self._outcome = None
-        return outcome
-
-    def tell(self) -> Outcome | None:
-        """See `take`; also emits an event."""
-        outcome = self.take()
-        if outcome is not None:
-            record(self._recorder, outcome)
-        return outcome
+    return "; ".join(changed_settings(member, manifest, settings)[:3])  # enough for a message
 
 
 def find_undamaged(group: Group, find: Callable[[folders.DamageCheck], Path | None]) -> Path | None:
@@ -193,17 +266,17 @@ def find_undamaged(group: Group, find: Callable[[folders.DamageCheck], Path | No
     return find(lambda folder: agreed.get(str(folder), ""))
 
 
-def agree_on_origin(member: "Member", found: Path | None) -> Path | None:
+def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
     """Check that all members found the same checkpoint for `checkpoint.resume = "auto"`, and tell the user."""
-    names = set(gather_json(member.world(), found and str(found)))
+    names = set(gather_json(member.world(), origin and str(origin)))
     if len(names) > 1:
         why = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
         raise ConfigError("checkpoint.resume", folders.AUTO, why)
     if member.rank == min(member.client.newest.ranks()):
-        print_origin(found)
-    return found
+        print_origin(origin)
+    return origin
 
 
-def print_origin(found: Path | None) -> None:
-    why = f"goes on from {found}" if found else "begins with step 1: this job has no checkpoint yet"
-    sys.stderr.write(f"elaswave: {why}\n")
+def print_origin(origin: Path | None) -> None:
+    text = f"goes on from {origin}" if origin else "begins with step 1: this job has no checkpoint yet"
+    sys.stderr.write(f"elaswave: {text}\n")

@@ -89,7 +89,7 @@ class Member:
         self.loss = float("nan")
         self.last_step = config.training.steps
         self.run_folder = current_run_folder()
-        self.checkpoints = Checkpoints(config, self.run_folder)
+        self.checkpoints = Checkpoints(config, self.run_folder, recorder)
         self.stay = stay
         self.stays = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main

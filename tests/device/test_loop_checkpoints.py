@@ -45,9 +45,9 @@ AFTER = threading.Event()
 def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     write, told = kept_file.write, list[bool]()
 
-    def late(*arguments: Any) -> None:
+    def late(*arguments: Any) -> Any:
         told.append(AFTER.wait(60))
-        write(*arguments)
+        return write(*arguments)
 
     monkeypatch.setattr(kept_file, "write", late)
     weights = train(tmp_path, "--checkpoint.every_steps=2", "--checkpoint.keep=9")
@@ -61,7 +61,7 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
 
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: 1 << 36)
-    own = {"training": 0, "config": ew.load_config(None, []), "checkpoints": SimpleNamespace(), "recorder": None}
+    own = {"training": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
     kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
     copy_of = checkpoints.Checkpoints(job, kept, dict)._copier()

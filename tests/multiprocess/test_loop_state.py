@@ -125,8 +125,8 @@ def test_all_members_agree_on_whether_the_last_step_is_still_to_be_saved():
 
     def body(me: Rank) -> list[bool]:
         group, found = me.enter(), []
-        config = SimpleNamespace(checkpoint=SimpleNamespace(every_steps=2, folder=""))
-        job = SimpleNamespace(config=config, step=4, training=0, checkpoints=SimpleNamespace(), recorder=None)
+        checkpoints = SimpleNamespace(are_on=True, poll=lambda: None, set_training=lambda number: None)
+        job = SimpleNamespace(step=4, training=0, checkpoints=checkpoints)
         mine = Checkpoints(job, Kept(), dict)  # type: ignore[arg-type]
         for saved in (2, 4):
             mine.newest = saved if me.rank == 0 else 2

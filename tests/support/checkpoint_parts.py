@@ -1,10 +1,15 @@
 """Two parts of a small checkpoint, whose values tell their step and their place."""
 
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import torch
 
 from elaswave.base.device import Slot
+from elaswave.config import from_mapping
+from elaswave.core.checkpoints import Checkpoints
+from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, tensors
 from elaswave.state.checkpoint.folders import Manifest
 from elaswave.state.checkpoint.tensors import Part
@@ -26,11 +31,26 @@ def tensors_size(ranges: list[tuple[int, int]]) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def part_of(parent: Path, index: int, step: int, keep: int = 1) -> Part:
+def part_of(index: int, step: int) -> Part:
     whole = Manifest(
         step=step, digest="0", num_parts=2, scalars={}, shapes={"w": (60,)}, config={}, corpus="", versions={}
     )
-    return Part(parent=parent, index=index, epoch=1, spans=SPANS, ranges=RANGES[index], manifest=whole, keep=keep)
+    return Part(index=index, epoch=1, spans=SPANS, ranges=RANGES[index], manifest=whole)
+
+
+def checkpoints_in(parent: Path, keep: int = 1) -> Checkpoints:
+    return Checkpoints(from_mapping({"checkpoint": {"folder": str(parent), "keep": keep}}), None, Recorder())
+
+
+def write(parent: Path, index: int, step: int, keep: int = 1, shard: Slot | None = None, **changes) -> Path | None:
+    """Write a part as a worker does; returns the checkpoint if this has completed it."""
+    part = replace(part_of(index, step), **changes)
+    checkpoints = checkpoints_in(parent, keep)
+    checkpoints.start_writing(step, partial(tensors.write, part, (shard or slot(index, step)).tensors))
+    checkpoints.wait(30)
+    outcome = checkpoints.take_outcome()
+    assert outcome.problem is None
+    return outcome.path
 
 
 def check_whole(parent: Path) -> list[int]:

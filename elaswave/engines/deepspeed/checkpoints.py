@@ -2,7 +2,7 @@
 
 import math
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ import torch
 from elaswave.base.device import Block
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json, gather_rows
-from elaswave.core.checkpoints import Checkpoints, agree_on_origin, find_undamaged
+from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, describe_failure, find_undamaged
 from elaswave.core.member import Member
 from elaswave.engines.deepspeed.state import Kept, give, layout_from, parameters_of, set_numbers, single_numbers
 from elaswave.errors import ConfigError
@@ -26,15 +26,14 @@ from elaswave.state.zero.remap import Part, Remap
 Parameters = Sequence[tuple[str, tuple[int, ...], int]]  # as in `state.parameters_of`
 
 
-class UniversalCheckpoints(Checkpoints):
-    def __init__(self, config: Config, run_folder: Path | None) -> None:
-        super().__init__(config, run_folder)
-        if self.folder is not None and folders.is_remote(self.folder):
-            why = "a DeepSpeed job writes to paths only; name a folder that all hosts share"
-            raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
+UNIVERSAL = Format(newest=lambda folder, _run: export.newest(folder), prune=export.prune)
 
-    def newest_in(self, folder: Path) -> Path | None:
-        return export.newest(folder)
+
+def check_folder(config: Config, run_folder: Path | None) -> None:
+    folder = checked_folder(config, run_folder)
+    if folder is not None and folders.is_remote(folder):
+        why = "a DeepSpeed job writes to paths only; name a folder that all hosts share"
+        raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
 
 
 def source(member: Member, engine: Any) -> str | None:
@@ -70,45 +69,40 @@ def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
     return {name: tuple(shape) for group in groups for name, shape in group.items()}
 
 
-def write(parent: Path, engine: Any, kept: Kept, step: int, group: Group, *, keep: int) -> Outcome:
-    """Write the state after a committed step; every member calls it. Errors with files are reported in the outcome.
+def save(member: Member, engine: Any, kept: Kept) -> None:
+    """Write the state after the committed step; every member calls it.
 
-    If a member is lost, the unfinished checkpoint is ignored.
+    The format has whole parameters in its files, so the members exchange their shards first, and wait for each other.
+    If one is lost, the unfinished checkpoint is ignored.
     """
+    group = member.world()
+    step = member.step
     parameters = parameters_of(engine.optimizer)
     by_parameter = _whole_parameters(kept.layout, parameters, group.size)
-    target = Block(kept.own.building.kinds, count(by_parameter.ranges(group.rank)))
+    ranges = by_parameter.ranges(group.rank)
+    block = Block(kept.own.building.kinds, count(ranges))
     plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
-    part = Part(ranges=by_parameter.ranges(group.rank), tensors=target.tensors)
-    Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, part).start().finish()
-    aside = export.unfinished_path(parent, step)
+    target = Part(ranges=ranges, tensors=block.tensors)
+    Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
+    unfinished = export.unfinished_path(member.checkpoints.path_of(step).parent, step)
     if group.rank == 0:
-        shutil.rmtree(aside, ignore_errors=True)
+        shutil.rmtree(unfinished, ignore_errors=True)
     group.barrier()
-    problem = _attempt(lambda: _write_parameters(aside, parameters, by_parameter.ranges(group.rank), target, step))
-    problem = next(filter(None, gather_json(group, problem)), None)
-    if group.rank != 0:
-        return Outcome(step=step)
-    problem = problem or _attempt(lambda: _finish(aside, parameters, engine, kept.numbers[step], step))
-    problem = problem or _attempt(lambda: export.prune(parent, keep))
-    if problem is not None:
-        return Outcome(step=step, problem=problem)
-    folder = folders.path_of_step(parent, step)
-    return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
-
-
-def _attempt(write_files: Callable[[], object]) -> str | None:
-    """Error message of the function, if any. Training continues, whatever torch's writer raises."""
+    problem = None
     try:
-        write_files()
-    except Exception as error:
-        return f"{type(error).__name__}: {error}"
-    return None
+        _write_parameters(unfinished, parameters, ranges, block, step)
+    except Exception as error:  # training continues, whatever torch's writer raises
+        problem = describe_failure(error)
+    problem = next(filter(None, gather_json(group, problem)), None)
+    if group.rank == 0 and problem is not None:
+        member.checkpoints.report(Outcome(step=step, problem=problem))
+    elif group.rank == 0:
+        member.checkpoints.write(step, lambda _: _finish(unfinished, parameters, engine, kept.numbers[step], step))
 
 
-def _finish(aside: Path, parameters: Parameters, engine: Any, numbers: Mapping[str, Any], step: int) -> None:
+def _finish(unfinished: Path, parameters: Parameters, engine: Any, numbers: Mapping[str, Any], step: int) -> Outcome:
     """Write state that is not kept per parameter; this completes the checkpoint."""
-    rest = export.CommonState(
+    common = export.CommonState(
         step=step,
         samples=engine.global_samples,
         shapes={name: shape for name, shape, _ in parameters},
@@ -117,7 +111,8 @@ def _finish(aside: Path, parameters: Parameters, engine: Any, numbers: Mapping[s
         scheduler=numbers["scheduler"],
         clip_norm=engine.optimizer.clip_grad,
     )
-    export.finish(aside, rest)
+    folder = export.finish(unfinished, common)
+    return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
 
 
 def _write_parameters(folder: Path, parameters: Parameters, ranges: Sequence[Range], source: Block, step: int) -> None:
@@ -140,14 +135,14 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST, _is_whole))
     for is_native, folder in ((True, native), (False, find_undamaged(group, partial(export.newest, path)))):
         if folder is not None:
-            known = _load(folder / MODEL) if is_native else export.model_states(folder)
-            by_step[int(known["global_steps"])] = is_native, folder, known
+            model_states = _load(folder / MODEL) if is_native else export.model_states(folder)
+            by_step[int(model_states["global_steps"])] = is_native, folder, model_states
     if not by_step:
         raise ConfigError(RESUME_SETTING, path, "holds no whole checkpoint of DeepSpeed, universal or its own")
     step = max(by_step)
     if len({row[0] for row in gather_rows(group, [step])}) > 1:
         raise ConfigError(RESUME_SETTING, path, "is not the same on all hosts; use storage that they share")
-    is_native, folder, known = by_step[step]
+    is_native, folder, model_states = by_step[step]
     zero = engine.optimizer
     read = _read_native if is_native else _read_universal
     block, numbers = read(folder, zero, layout, group.rank, step)
@@ -156,12 +151,12 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     zero.update_lp_params()
     with torch.no_grad():
         for name, buffer in engine.module.named_buffers():
-            if name in known["module"]:
-                buffer.copy_(known["module"][name])
+            if name in model_states["module"]:
+                buffer.copy_(model_states["module"][name])
     engine.global_steps = step
-    engine.global_samples = int(known["global_samples"])
-    if engine.lr_scheduler is not None and known["lr_scheduler"] is not None:
-        engine.lr_scheduler.load_state_dict(known["lr_scheduler"])
+    engine.global_samples = int(model_states["global_samples"])
+    if engine.lr_scheduler is not None and model_states["lr_scheduler"] is not None:
+        engine.lr_scheduler.load_state_dict(model_states["lr_scheduler"])
     return step
 
 

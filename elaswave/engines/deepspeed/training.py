@@ -16,7 +16,6 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
 from elaswave.core.carrier import gather_json
-from elaswave.core.checkpoints import record
 from elaswave.core.cost_model import Report, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
 from elaswave.core.engine import Engine, StepResult
@@ -25,7 +24,6 @@ from elaswave.core.profile import WHOLE
 from elaswave.core.speeds import Speeds
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed import checkpoints, engine
-from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
 from elaswave.engines.deepspeed.settings import SIZES, Batch, batch_of
 from elaswave.engines.deepspeed.state import State, layout_of
 from elaswave.errors import Unrecoverable
@@ -88,17 +86,17 @@ Build = Callable[[dict[str, Any]], Any]
 class Training(Engine):
     """Trains an engine of DeepSpeed, which is built again for every number of ranks, with its state restored."""
 
-    def __init__(self, member: Member, settings: Mapping[str, Any], build: Build, saver: UniversalCheckpoints) -> None:
+    def __init__(self, member: Member, settings: Mapping[str, Any], build: Build) -> None:
         config = member.config
         self.member = member
-        self.checkpoints = saver
+        member.checkpoints.format = checkpoints.UNIVERSAL
         self.settings = settings
         self.build = build
         self.engine = engine.Engine(config.training.seed, self)
         self.state = State(self.engine, config.snapshot.copies)
         self.speeds = EngineSpeeds(config)
         self.batch: Batch | None = None
-        self.saved = 0
+        self._tried_saving_step = 0
         self._voted: tuple[int, list[int]] = (0, [])
         self._step_began_s = self._micro_batch_began_s = 0.0
         self._loss = 0.0
@@ -200,21 +198,16 @@ class Training(Engine):
         member = self.member
         self.state.ship(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
-        if self.checkpoints.due(member.step):
+        if self.member.checkpoints.due(member.step):
             self.save()
         member.reach(StepPart.SNAPSHOT)
 
     def save(self, timeout_s: float | None = None) -> None:
         """Save the current state, unless that was done. A full disk doesn't end the training. Every member calls it."""
-        settings = self.member.config.checkpoint
-        folder = self.checkpoints.folder
-        if not settings.every_steps or folder is None or self.member.step == self.saved:
-            return
-        written = checkpoints.write(
-            folder, self.engine.real, self.state.kept[0], self.member.step, self.member.world(), keep=settings.keep
-        )
-        self.saved = self.member.step
-        record(self.member.recorder, written)
+        member = self.member
+        if member.checkpoints.are_on and member.step != self._tried_saving_step:
+            checkpoints.save(member, self.engine.real, self.state.kept[0])
+            self._tried_saving_step = member.step
 
     # -- into a view -------------------------------------------------------------------------------------------
 
@@ -269,7 +262,7 @@ class Training(Engine):
         try:
             found = self.state.restore(member.view, group, began=member.began)
         except Unrecoverable as error:
-            raise Unrecoverable(f"{error}. {self.checkpoints.advice()}") from error
+            raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if found is not None:
             member.began = True
             if not newcomer and found.step == member.step + 1:  # a loss came between the step and its commit
@@ -285,7 +278,7 @@ class Training(Engine):
             member.loss = found.loss
         elif (path := checkpoints.source(member, self.engine.real)) is not None:
             member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
-            self.saved = member.step
+            self._tried_saving_step = member.step
         else:
             choose_denormals(member, Denormals.FLUSH)
         optimizers = [self.engine.zero.optimizer]
@@ -307,7 +300,7 @@ class Training(Engine):
     # -- the end -----------------------------------------------------------------------------------------------
 
     def stop_message(self) -> str:
-        return self.checkpoints.stop_message(self.member.step)
+        return self.member.checkpoints.stop_message(self.member.step)
 
     def finish(self) -> None:
         self.wait_for_copies()

@@ -1,24 +1,20 @@
-"""Checkpoints of the sharded state: each worker writes its own shard, while training goes on."""
+"""What is in a checkpoint of layers: each worker's own shard of the state, copied so that training can go on."""
 
 import sys
+from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
 from importlib import import_module
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
 from elaswave.base.device import Slot, Wait
-from elaswave.config import Config
 from elaswave.core.carrier import gather_rows
-from elaswave.core.checkpoints import Checkpoints, Writer
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
 from elaswave.engines.layers.holding import ShardedState
-from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.run.event_fields import Error
-from elaswave.run.events import Recorder
+from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.state.checkpoint.folders import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
 
@@ -26,125 +22,125 @@ if TYPE_CHECKING:
     from elaswave.state.checkpoint.tensors import Part
 
 
-class ShardCheckpoints(Checkpoints):
-    """One worker's part in the checkpoints of a job; `stage` is its model, once it has one."""
+class ArrivingShard(NamedTuple):
+    """A shard that is still on its way from a device to the host."""
 
-    def __init__(self, config: Config, run_folder: Path | None, recorder: Recorder, state: ShardedState) -> None:
-        super().__init__(config, run_folder)
-        self._recorder = recorder
+    part: "Part"
+    shard: Slot
+    arrived: torch.Event
+
+
+class ShardSaver:
+    """Gives this worker's shard to the job's checkpoints; `layers` returns those of the model."""
+
+    def __init__(self, member: Member, state: ShardedState, layers: Callable[[], Layers]) -> None:
+        self._member = member
+        self._checkpoints = member.checkpoints
         self._state = state
-        self._whole_config = config
-        self.stage: Stage | None = None
-        self._writer = Writer(recorder)
-        self._begun = -1
+        self._layers = layers
         self._copy: Slot | None = None
-        self._coming: tuple[Part, Slot, torch.Event] | None = None
-        if self._config.every_steps:
+        self._arriving: ArrivingShard | None = None
+        if self._checkpoints.are_on:
             import_module("elaswave.state.checkpoint.tensors")  # takes a second, for which no step should wait
 
     @cached_property
     def _rates(self) -> str:
-        return CONFIG_RATES if began_with_config_rates(self._whole_config) else ""
+        return CONFIG_RATES if began_with_config_rates(self._member.config) else ""
 
     @property
-    def busy(self) -> bool:
-        return self._coming is not None or self._writer.busy
+    def is_busy(self) -> bool:
+        return self._arriving is not None or self._checkpoints.is_writing
 
-    def after(self, job: Member, step: int, *, busy: bool) -> None:
-        """Start to write a checkpoint after a commit, if it is due; `busy`: some worker still writes the last one."""
-        self._writer.tell()
-        if not self.due(step) or step == job.config.training.steps:
+    def save_if_due(self, *, is_anyone_busy: bool) -> None:
+        """Start to write the step that was just committed; the job's last step is left to `save_last`."""
+        step = self._member.step
+        self._checkpoints.poll()
+        if not self._checkpoints.due(step) or step == self._member.config.training.steps:
             return
-        if busy:
-            self._skip(step)
+        if is_anyone_busy:
+            self._checkpoints.report_left_out(step)
         else:
-            self._write(job, step)
+            self._save(step)
 
-    def write_last(self, job: Member, timeout_s: float | None = None) -> None:
+    def save_last(self, timeout_s: float | None = None) -> None:
         """Write the state after the last step, in the layout in which the job ends; every member calls it.
 
         `timeout_s`, by default half the longest wait between members, limits the previous write, and again this one.
         """
-        if not self._config.every_steps:
+        member = self._member
+        if not self._checkpoints.are_on:
             return
-        timeout_s = job.config.elasticity.collective_timeout_s / 2 if timeout_s is None else timeout_s
-        self.finish(timeout_s)
-        rows = gather_rows(job.world(), [self.busy, self._begun == job.step])
-        if any(busy for busy, _ in rows):
-            self._skip(job.step)
-        elif not all(begun for _, begun in rows):
-            self._write(job, job.step)
-            self.finish(timeout_s)
+        if timeout_s is None:
+            timeout_s = member.config.elasticity.collective_timeout_s / 2
+        self.wait_saved(timeout_s)
+        rows = gather_rows(member.world(), [self.is_busy, self._checkpoints.started_step == member.step])
+        if any(is_busy for is_busy, _ in rows):
+            self._checkpoints.report_left_out(member.step)
+        elif not all(has_started for _, has_started in rows):
+            self._save(member.step)
+            self.wait_saved(timeout_s)
 
-    def write_alone(self, job: Member) -> None:
+    def save_before_failing(self) -> None:
         """Write this worker's part of the last step before it ends with an error; if all workers do, it is complete."""
-        step = job.step
-        timeout_s = job.config.elasticity.leave_timeout_s / 2
-        if not self._config.every_steps or step < 1 or self._begun == step or self._state.migration.pending:
+        checkpoints = self._checkpoints
+        step = self._member.step
+        timeout_s = self._member.config.elasticity.leave_timeout_s / 2
+        has_started = checkpoints.started_step == step or self._arriving is not None
+        if not checkpoints.are_on or step < 1 or has_started or self._state.migration.pending:
             return
-        self.settle()
-        self._writer.wait(timeout_s)
-        if self.busy:
+        checkpoints.wait(timeout_s)
+        if self.is_busy:
             return
-        self._write(job, step)
-        self.settle()
-        self._writer.wait(timeout_s)
-        outcome = self._writer.take()  # its event would come too late
+        self._save(step)
+        self.await_arrival()
+        checkpoints.wait(timeout_s)
+        outcome = checkpoints.take_outcome()  # its event would come too late
         if outcome is not None and outcome.path is not None:
-            sys.stderr.write(
-                f"elaswave: step {step} is saved. To go on, start again with --checkpoint.resume={outcome.path}\n"
-            )
+            advice = f"To go on, start again with --checkpoint.resume={outcome.path}"
+            sys.stderr.write(f"elaswave: step {step} is saved. {advice}\n")
 
-    def _skip(self, step: int) -> None:
-        self._recorder.emit(Error, message=f"checkpoint of step {step} left out: the one before is still being written")
+    def poll_arrival(self) -> None:
+        if self._arriving is not None and self._arriving.arrived.query():
+            self.await_arrival()
 
-    def _write(self, job: Member, step: int) -> None:
+    def await_arrival(self, wait: Wait = torch.Event.synchronize) -> None:
+        """Wait for a shard that arrives from the device, before its host memory is reused, and start writing it."""
+        if self._arriving is not None:
+            part, shard, arrived = self._arriving
+            wait(arrived)
+            self._arriving = None
+            self._start_writing(part, shard)
+
+    def wait_saved(self, timeout_s: float) -> None:
+        self.await_arrival()
+        self._checkpoints.wait(timeout_s)
+        self._checkpoints.poll()
+
+    def _save(self, step: int) -> None:
         from elaswave.state.checkpoint.tensors import Part
 
-        assert self.folder is not None
-        assert self.stage is not None
-        self._begun = step
-        held = self._state.holding
-        layers = self.stage.layers
-        own, arrived = held.optimizer.committed_slot()
-        manifest = self.manifest(job, step, combine(held.digests[step]), layers.table.shapes())
+        holding = self._state.holding
+        layers = self._layers()
+        shard, arrived = holding.optimizer.committed_slot()
+        manifest = self._checkpoints.manifest(self._member, step, combine(holding.digests[step]), layers.table.shapes())
         part = Part(
-            parent=self.folder,
-            index=held.index,
-            epoch=held.number,
+            index=holding.index,
+            epoch=holding.number,
             spans=layers.table.named_spans(),
-            ranges=held.layout.ranges(held.index),
-            manifest=replace(manifest, num_parts=held.layout.num_shards, scalars=own.scalars, rates=self._rates),
-            keep=self._config.keep,
+            ranges=holding.layout.ranges(holding.index),
+            manifest=replace(manifest, num_parts=holding.layout.num_shards, scalars=shard.scalars, rates=self._rates),
             buffers=layers.listed.buffers(),
         )
         if arrived is None:
-            self._start(part, own)
+            self._start_writing(part, shard)
         else:
-            self._coming = part, own, arrived
-            self.progress()
+            self._arriving = ArrivingShard(part, shard, arrived)
+            self.poll_arrival()
 
-    def _start(self, part: "Part", own: Slot) -> None:
+    def _start_writing(self, part: "Part", shard: Slot) -> None:
         from elaswave.state.checkpoint.tensors import write
 
-        if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (own.kinds, own.num_elements):
-            self._copy = Slot(own.kinds, own.num_elements)
-        self._copy.raw.copy_(own.raw)
-        self._writer.start(part.manifest.step, partial(write, part, self._copy))
-
-    def progress(self) -> None:
-        if self._coming is not None and self._coming[2].query():
-            self.settle()
-
-    def settle(self, wait: Wait = torch.Event.synchronize) -> None:
-        """Wait for a part that arrives from the device, before its host memory is reused, and start writing it."""
-        if self._coming is not None:
-            part, own, arrived = self._coming
-            wait(arrived)
-            self._coming = None
-            self._start(part, own)
-
-    def finish(self, timeout_s: float) -> None:
-        self.settle()
-        self._writer.wait(timeout_s)
-        self._writer.tell()
+        if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):
+            self._copy = Slot(shard.kinds, shard.num_elements)
+        self._copy.raw.copy_(shard.raw)
+        self._checkpoints.start_writing(part.manifest.step, partial(write, part, self._copy.tensors))

@@ -14,7 +14,7 @@ from elaswave.core.engine import Engine, StepResult
 from elaswave.core.identity import everything, shapes_identity
 from elaswave.core.member import Member
 from elaswave.core.step import record_commit
-from elaswave.engines.layers.checkpoints import ShardCheckpoints
+from elaswave.engines.layers.checkpoints import ShardSaver
 from elaswave.engines.layers.holding import Holding, Migration, ShardedState, make_thread
 from elaswave.engines.layers.pacing import Governor, Pacing, here
 from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
@@ -118,7 +118,7 @@ class LayersEngine(Engine):
         self.model: ModelHandle | None = None
         self.optimizer: OptimizerHandle | None = None
         self.state = ShardedState(config.snapshot)
-        self.checkpoints = ShardCheckpoints(config, member.run_folder, member.recorder, self.state)
+        self.saver = ShardSaver(member, self.state, lambda: self.stage.layers)
         self.closing_step = LayersStep(self)
         self.governor = Governor(config, member.recorder)
         self.pacing = Pacing(config, self.governor)
@@ -178,7 +178,7 @@ class LayersEngine(Engine):
         self.member.mesh.poll()
         self.migration.progress()
         self.holding.pool.progress()
-        self.checkpoints.progress()
+        self.saver.poll_arrival()
         self.member.keep_pace()
         self.pacing.choose_clocks()
         if not self.member.began:
@@ -288,7 +288,7 @@ class LayersEngine(Engine):
     def _land(self) -> None:
         """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
         wait = self.member.mesh.await_device
-        self.checkpoints.settle(wait)
+        self.saver.await_arrival(wait)
         self.stage.weights.land(wait)
         for held in self.state.holdings():
             held.optimizer.land(wait)
@@ -347,13 +347,13 @@ class LayersEngine(Engine):
     # -- the end -----------------------------------------------------------------------------------------------
 
     def save(self, timeout_s: float | None = None) -> None:
-        self.checkpoints.write_last(self.member, timeout_s)
+        self.saver.save_last(timeout_s)
 
     def wait_saved(self, timeout_s: float) -> None:
-        self.checkpoints.finish(timeout_s)
+        self.saver.wait_saved(timeout_s)
 
     def stop_message(self) -> str:
-        return self.checkpoints.stop_message(self.member.step)
+        return self.member.checkpoints.stop_message(self.member.step)
 
     def finish(self) -> None:
         """Also proves a layout that was entered after the last step, which no vote has proved."""
@@ -371,7 +371,7 @@ class LayersEngine(Engine):
         leave_job(member, error)
         ended = not member.course.settled or member.done or member.departed
         if error is not None and not (ended or isinstance(error, ElasWaveError)):
-            self.checkpoints.write_alone(member)
+            self.saver.save_before_failing()
 
     def close(self) -> None:
         self.thread.shutdown(cancel_futures=True)

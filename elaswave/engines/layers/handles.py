@@ -48,7 +48,7 @@ class ModelHandle:
         samples = adapted(dataset, training.train_batch_size, training.seed)
         member.corpus = samples.identity()
         self._engine = engine
-        self.stage = engine.checkpoints.stage = build_stage(member.config, model, samples, loss)
+        self.stage = build_stage(member.config, model, samples, loss)
         self.hands_back = True
         self._collected: tuple[int, torch.Tensor] | None = None
         self._replica: Replica | None = None

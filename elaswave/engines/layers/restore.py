@@ -56,7 +56,7 @@ def source(engine: "LayersEngine") -> Path | None:
     wanted = engine.member.config.checkpoint.resume
     if not wanted:
         if engine.member.index == 0:
-            engine.checkpoints.warn_of_others()
+            engine.member.checkpoints.warn_of_others()
         return None
     if wanted != folders.AUTO:
         from elaswave.state.checkpoint import export  # imports torch's compiler
@@ -83,7 +83,7 @@ def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int 
     if (theirs := export.newest(str(folder))) is not None:
         return _load_universal(engine, held, theirs), None
     found = folders.read_manifest(folder)
-    engine.checkpoints.origin = folder
+    engine.member.checkpoints.origin = folder
     choose_denormals(engine.member, Denormals(found.setting("training", "denormals")))
     changed = folders.check_manifest(found, engine.member.config, folder)
     if found.corpus != engine.member.corpus:
@@ -191,10 +191,10 @@ def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) ->
             why = f"and damaged: {', '.join(survey.damaged)}"
         raise Unrecoverable(
             f"shards {list(lost.shards)} of step {lost.version} are gone with all their copies; {why}. "
-            f"{engine.checkpoints.advice()}"
+            f"{engine.member.checkpoints.advice()}"
         )
     if engine.member.began:
-        raise Unrecoverable(f"every worker that held state is gone. {engine.checkpoints.advice()}")
+        raise Unrecoverable(f"every worker that held state is gone. {engine.member.checkpoints.advice()}")
     version = 0
     total = None
     name = "the initial weights"

@@ -103,7 +103,7 @@ class LayersStep:
             engine.holding.pool.finish()
             own_report = Finished(
                 digest=self._proof.state,
-                writing=engine.checkpoints.busy,
+                writing=engine.saver.is_busy,
                 spoiled=self._is_spoiled,
                 mhz=engine.governor.applied_mhz(),
                 units=tuple(self._proof.units) if member.config.snapshot.verify_weights else (),
@@ -161,7 +161,7 @@ class LayersStep:
         engine.set_tasks(engine.plan.tasks)
         member.reach(StepPart.SNAPSHOT)
         engine.holding.renew_copies(member.config.snapshot.mode)
-        engine.checkpoints.after(member, member.step, busy=any(report.writing for report in self._reports))
+        engine.saver.save_if_due(is_anyone_busy=any(report.writing for report in self._reports))
         engine.governor.compare([report.mhz for report in self._reports], member.step)
         if engine.stage.layers.listed.modules:
             engine.stage.weights.land()  # the script may read them from here on
@@ -365,7 +365,7 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
         gradient = engine.member.carrier.carry(engine.member.world(), _groups(engine), engine.stage.device, work)
     engine.migration.finish()
     held.pool.finish()
-    engine.checkpoints.settle(engine.member.mesh.await_device)
+    engine.saver.await_arrival(engine.member.mesh.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
         engine.state.check_vote(engine.member.step, vote)

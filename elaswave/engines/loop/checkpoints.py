@@ -1,4 +1,4 @@
-"""Checkpoints of the state that a loop keeps: when to write them, and which one to resume from."""
+"""What is in a checkpoint of a training loop, and which one it resumes from."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -12,15 +12,7 @@ import torch
 
 from elaswave.base.device import CPU, never_used_memory, record_event
 from elaswave.core.carrier import gather_rows
-from elaswave.core.checkpoints import (
-    Writer,
-    changed_settings,
-    optimizer_settings,
-    print_origin,
-    record,
-    why_other_training,
-)
-from elaswave.errors import ConfigError
+from elaswave.core.checkpoints import Content, changed_settings, optimizer_settings, print_origin, why_other_training
 from elaswave.links.group import Group
 from elaswave.script.data.epochs import SEEDS
 from elaswave.script.kept import Kept
@@ -38,54 +30,49 @@ SHARE = 0.8  # of the device's unused memory that copies may take; some of it ma
 
 
 class Checkpoints:
-    """Checkpoints of one worker, which has the whole state.
+    """Gives the whole state, which this worker has, to the job's checkpoints.
 
     Attributes:
-        newest: step of the last one written or resumed from.
         tells: this worker tells the user for all from which one they resume.
     """
 
     def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
         self._member = member
+        self._checkpoints = member.checkpoints
         self._kept = kept
         self._state = state
-        self._writer = Writer(member.recorder)
-        self._begun = 0
-        self.newest = 0
         self.tells = True
-        member.checkpoints.is_later = member.training > 0
-        if member.config.checkpoint.folder and member.checkpoints.folder is not None:
-            member.checkpoints.folder = folders.of_training(member.checkpoints.folder, member.training)
+        member.checkpoints.set_training(member.training)
 
-    def due(self, crew: Group) -> bool:
+    @property
+    def newest(self) -> int:
+        return self._checkpoints.saved_step
+
+    @newest.setter
+    def newest(self, step: int) -> None:
+        self._checkpoints.saved_step = step
+
+    def due(self, group: Group) -> bool:
         """Whether the last step is still to be saved; the same on all members, which all call it."""
-        if not self._member.config.checkpoint.every_steps:
+        if not self._checkpoints.are_on:
             return False
-        self.newest = max(newest for (newest,) in gather_rows(crew, [self.progress()]))  # the writer knows first
+        self.newest = max(step for (step,) in gather_rows(group, [self.progress()]))  # the writer knows first
         return self._member.step > self.newest
 
     def save(self) -> None:
-        """Write the last step if need be, and delete old checkpoints; a full disk or an unstorable state ends no
-        training.
-        """
-        member = self._member
+        """Write the last step now, unless that was done; a full disk or an unstorable state ends no training."""
+        step = self._member.step
         self.settle()
-        if self.newest == member.step:
-            return
-        try:
-            self.write(self._path())
-            folders.prune(self._path(), member.config.checkpoint.keep)
-        except (ConfigError, OSError, RuntimeError) as error:  # torch raises the latter when a disk is full
-            record(member.recorder, Outcome(step=member.step, problem=str(error)))
+        if self.newest != step:
+            self._checkpoints.write(step, self._write_state)
 
     def write(self, path: Path) -> None:
-        state = self._state()
-        record(self._member.recorder, kept_file.write(state, self._manifest(self._kept.digest(), state), path))
+        """Write the state where the script wants it; errors are raised."""
+        self._checkpoints.report(self._write_state(path))
 
-    def _path(self) -> Path:
-        parent = self._member.checkpoints.folder
-        assert parent is not None
-        return folders.path_of_step(parent, self._member.step)
+    def _write_state(self, path: Path) -> Outcome:
+        state = self._state()
+        return kept_file.write(state, self._manifest(self._kept.digest(), state), path)
 
     # -- in the background -------------------------------------------------------------------------------------
 
@@ -100,43 +87,37 @@ class Checkpoints:
 
     def begin(self, digest: str) -> None:
         """Write the state of the last step in the background; `digest`: of all weights, if known."""
-        self.progress()
-        member = self._member
-        if self._begun == member.step:
+        checkpoints = self._checkpoints
+        step = self._member.step
+        checkpoints.poll()
+        if checkpoints.started_step == step:
             return  # repeated after the loss of a member
-        if self._writer.busy:
-            record(member.recorder, Outcome(step=member.step, problem="the previous one is still being written"))
-            return
-        work = self._writing(digest)
-        self._begun = member.step
-        self._writer.start(member.step, work)
+        if checkpoints.is_writing:
+            checkpoints.report_left_out(step)
+        else:
+            checkpoints.start_writing(step, self._snapshot(digest))
 
-    def _writing(self, digest: str) -> Callable[[], Outcome]:
-        """Copy the state, and return what writes it.
+    def _snapshot(self, digest: str) -> Content:
+        """The state as it is now.
 
         The copy is made on the device, as far as the training never needs that memory, so that the next step neither
         waits for the host's copy nor changes it.
         """
-        member = self._member
         device = self._device
         state = self._state()
-        manifest = self._manifest(int(digest, 16) if digest else self._kept.digest(member.mesh.read), state)
+        manifest = self._manifest(int(digest, 16) if digest else self._kept.digest(self._member.mesh.read), state)
         copies = [states.copy_state(state, self._copier())]
         copied = record_event(device)
-        path = self._path()
-        keep = member.config.checkpoint.keep
 
-        def work() -> Outcome:
+        def write_copy(path: Path) -> Outcome:
             torch.accelerator.set_device_index(device.index)  # every thread has its own
             stream = torch.Stream(device)
             stream.wait_event(copied)
             with stream:
-                near = states.copy_state(copies.pop(), states.on_host)  # frees memory of the device
-            outcome = kept_file.write(near, manifest, path)
-            folders.prune(path, keep)
-            return outcome
+                host_copy = states.copy_state(copies.pop(), states.on_host)  # frees memory of the device
+            return kept_file.write(host_copy, manifest, path)
 
-        return work
+        return write_copy
 
     def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
         """Copies tensors on their device while it has unused memory, and the others to the host."""
@@ -159,13 +140,11 @@ class Checkpoints:
 
     def progress(self) -> int:
         """Emit an event about a checkpoint that has been written; returns the step of the newest complete one."""
-        outcome = self._writer.tell()
-        if outcome is not None and outcome.path is not None:
-            self.newest = max(self.newest, outcome.step)
+        self._checkpoints.poll()
         return self.newest
 
     def settle(self) -> None:
-        self._writer.wait(self._member.config.elasticity.collective_timeout_s / 2)
+        self._checkpoints.wait(self._member.config.elasticity.collective_timeout_s / 2)
         self.progress()
 
     # -- which training it is ----------------------------------------------------------------------------------
@@ -173,9 +152,9 @@ class Checkpoints:
     def _manifest(self, digest: int, state: Mapping[str, Any]) -> Manifest:
         member = self._member
         manifest = member.checkpoints.manifest(member, member.step, digest, self._kept.shapes())
-        return replace(manifest, made=self._made(state["seed"][1]))
+        return replace(manifest, made=self._settings(state["seed"][1]))
 
-    def _made(self, script_seed: int) -> dict[str, str]:
+    def _settings(self, script_seed: int) -> dict[str, str]:
         return optimizer_settings(self._member) | ({SEED: str(script_seed)} if script_seed < SEEDS else {})
 
     def resume(self, script_seed: int) -> Mapping[str, Any] | None:
@@ -187,34 +166,34 @@ class Checkpoints:
                 member.checkpoints.warn_of_others()
             return None
         if wanted == folders.AUTO:
-            other = partial(self._differs, script_seed)
-            found = folders.find_resumable(member.config, member.run_folder, other, member.training, report_damage)
+            other = partial(self._why_other_training, script_seed)
+            origin = folders.find_resumable(member.config, member.run_folder, other, member.training, report_damage)
             if self.tells:
-                print_origin(found)
+                print_origin(origin)
         else:
-            found = folders.resolve(wanted, member.run_folder, report_damage)
-        if found is None:
+            origin = folders.resolve(wanted, member.run_folder, report_damage)
+        if origin is None:
             return None
-        state = self._read(found)
-        manifest = folders.read_manifest(found)
+        state = self._read(origin)
+        manifest = folders.read_manifest(origin)
         state["per_step"] = manifest.setting("training", "train_batch_size")
-        for text in changed_settings(member, manifest, self._made(script_seed)) if self.tells else ():
+        for text in changed_settings(member, manifest, self._settings(script_seed)) if self.tells else ():
             sys.stderr.write(f"elaswave: goes on as stored: {text}\n")
         self.newest = state["step"]
-        member.checkpoints.origin = found
+        member.checkpoints.origin = origin
         return state
 
     def _read(self, folder: Path) -> dict[str, Any]:
         return kept_file.read(folder)
 
-    def _differs(self, script_seed: int, manifest: Manifest) -> str:
+    def _why_other_training(self, script_seed: int, manifest: Manifest) -> str:
         """A checkpoint may have more models, from a later loop.
 
         Some scripts have a new seed whenever they start, so only a training that has done its last step is told by it.
         """
         shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
         same = all(shapes.get(name) == shape for name, shape in self._kept.shapes().items())
-        now = self._made(script_seed)
+        now = self._settings(script_seed)
         if manifest.step < manifest.setting("training", "steps"):
             now.pop(SEED, None)
         return why_other_training(self._member, manifest, now, same_model=same)

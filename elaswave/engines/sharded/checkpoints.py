@@ -9,8 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from elaswave.base.device import Block
-from elaswave.core.checkpoints import record
+from elaswave.core.checkpoints import Content
 from elaswave.engines.loop import checkpoints
 from elaswave.engines.sharded.kept import CutKept
 from elaswave.engines.sharded.shards import Held
@@ -32,9 +31,9 @@ def _spans(layout: Layout) -> list[Span]:
 
 def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
     """The shard of one worker in a layout, from a checkpoint of any."""
-    found = torch.empty(layout.size(index), dtype=torch.uint8)
-    read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: found})])
-    return found
+    rows = torch.empty(layout.size(index), dtype=torch.uint8)
+    read_into(folder, [*pieces(_spans(layout), layout.ranges(index), {MASTER: rows})])
+    return rows
 
 
 class CutCheckpoints(checkpoints.Checkpoints):
@@ -69,27 +68,20 @@ class CutCheckpoints(checkpoints.Checkpoints):
         if self._cut.is_first_replica:
             super().begin(digest)
 
-    def write(self, path: Path) -> None:
-        if self._cut.is_first_replica:
-            record(self._member.recorder, self._part(path, 0, self._digest())())
+    def _write_state(self, path: Path) -> Outcome:
+        if not self._cut.is_first_replica:
+            return Outcome(step=self._member.step)
+        return self._snapshot(self._digest())(path)
 
-    def _writing(self, digest: str) -> Callable[[], Outcome]:
-        return self._part(self._path(), self._member.config.checkpoint.keep, digest)
-
-    def _part(self, final: Path, keep: int, digest: str) -> Callable[[], Outcome]:
-        """Returns what writes this worker's part; that which completes the checkpoint gives it its name."""
+    def _snapshot(self, digest: str) -> Content:
         held = self._held()
         state = {**held.rest, **self._stored()}
         part = Part(
-            parent=final.parent,
-            final=final,
             index=held.own,
             epoch=held.cut,
             spans=_spans(held.layout),
             ranges=held.layout.ranges(held.own),
             manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=held.layout.num_shards),
-            keep=keep,
             files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
         )
-        own = held.shards[held.own]
-        return partial(write, part, Block({MASTER: torch.uint8}, len(own), lambda *_: own))
+        return partial(write, part, {MASTER: held.shards[held.own]})

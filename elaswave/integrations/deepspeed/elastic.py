@@ -13,7 +13,7 @@ from elaswave.core.joining import connect
 from elaswave.core.member import Member
 from elaswave.core.step import begin_attempt, end_attempt, offer_steps
 from elaswave.engines.deepspeed import engine
-from elaswave.engines.deepspeed.checkpoints import UniversalCheckpoints
+from elaswave.engines.deepspeed.checkpoints import check_folder
 from elaswave.engines.deepspeed.settings import Batch, batch_of, check_engine, read
 from elaswave.engines.deepspeed.training import Build, Training
 from elaswave.integrations import launched
@@ -50,11 +50,11 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
         }
     )
     pin_threads(config.training.threads)
-    saver = UniversalCheckpoints(config, current_run_folder())  # raises its errors before anything is connected
+    check_folder(config, current_run_folder())  # raises its errors before anything is connected
     client, mesh = connect(config)
     recorder = session.open_recorder(config)
     member = Member(config, client, mesh, recorder, session.open_probe(recorder))
-    member.engine = training = Training(member, known, build, saver)
+    member.engine = training = Training(member, known, build)
     return Job(training)
 
 

@@ -1,5 +1,5 @@
 """The state on disk: written in the background, complete or not there at all, and read by any number of workers.
 
-`folders` finds and prunes checkpoints, `tensors` has their format, `damage` checks them before they are loaded, and
-`export` converts them for other programs.
+`folders` finds and prunes checkpoints, `kept_file` and `tensors` have their formats, `damage` checks them before they
+are loaded, and `export` converts them for other programs. `core.checkpoints` decides when they are written.
 """

@@ -59,14 +59,14 @@ def write_parameter(
     torch.save(torch.tensor(float(step), dtype=torch.float32), place / "step.pt")
 
 
-def finish(aside: Path, rest: CommonState) -> Path:
+def finish(unfinished: Path, rest: CommonState) -> Path:
     """Write the rest once every parameter is written, and give the checkpoint its name; one worker does this."""
     info: dict[str, Any] = {"universal_checkpoint_version": 0.2}
     if any(name.startswith(TIED) for name in rest.shapes):
         info["pipeline_replicated_parameter_patterns"] = [r"tied_modules\..*"]
     groups = [{**group, "params": [number]} for number, group in enumerate(rest.groups or [{}])]
     optimizer = {"dynamic_loss_scale": False, "overflow": False, "clip_grad": rest.clip_norm, "param_groups": groups}
-    torch.save({**optimizer, "ds_version": VERSION, "universal_checkpoint_info": info}, aside / OPTIMIZER)
+    torch.save({**optimizer, "ds_version": VERSION, "universal_checkpoint_info": info}, unfinished / OPTIMIZER)
     follows = {"last_batch_iteration": rest.step - 1, "last_epoch": rest.step}
     model = {
         "module": dict(rest.module),
@@ -89,11 +89,11 @@ def finish(aside: Path, rest: CommonState) -> Path:
         "ds_version": VERSION,
         "universal_checkpoint_info": info,
     }
-    torch.save(model, aside / MODEL)
-    final = aside.with_name(aside.name.removeprefix(".").removesuffix(".universal"))
+    torch.save(model, unfinished / MODEL)
+    final = unfinished.with_name(unfinished.name.removeprefix(".").removesuffix(".universal"))
     if final.exists():
         shutil.rmtree(final)
-    os.rename(aside, final)
+    os.rename(unfinished, final)
     write_file(final.parent / LATEST, final.name)
     files.flush_to_disk(final.parent)
     return final
@@ -103,12 +103,12 @@ def newest(path: str | Path, damage: folders.DamageCheck = folders.unchecked) ->
     return folders.newest_by_pointer(path, LATEST, _is_complete, damage)
 
 
-def prune(parent: Path, keep: int) -> None:
+def prune(written: Path, keep: int) -> None:
     """Delete all but the newest checkpoints from `finish`, and unfinished ones; an earlier run may have later steps."""
-    whole = [path for path in parent.glob("step-*") if (path / MODEL).is_file()]
-    last = (parent / LATEST).read_text()
-    whole.sort(key=lambda path: (path.name == last, path.stat().st_mtime_ns, path.name))
-    for old in [*whole[:-keep], *parent.glob(".step-*.universal")]:
+    parent = written.parent
+    complete = [path for path in parent.glob("step-*") if (path / MODEL).is_file()]
+    complete.sort(key=lambda path: (path == written, path.stat().st_mtime_ns, path.name))
+    for old in [*complete[:-keep], *parent.glob(".step-*.universal")]:
         folders.remove(old)
 
 
@@ -172,8 +172,8 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
     """Convert a complete checkpoint, with optimizer state, to a universal one of DeepSpeed: `target`/step-<number>."""
     manifest = folders.read_manifest(folder)
     stored = reader_of(folder).read_metadata().state_dict_metadata
-    aside = unfinished_path(target, manifest.step)
-    shutil.rmtree(aside, ignore_errors=True)
+    unfinished = unfinished_path(target, manifest.step)
+    shutil.rmtree(unfinished, ignore_errors=True)
     module = {}
     for name, shape in manifest.shapes.items():
         size = math.prod(shape)
@@ -185,12 +185,12 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
         }
         tensors = {kind: torch.empty(size, dtype=dtype) for kind, dtype in {MASTER: torch.float32, **kinds}.items()}
         read_into(folder, list(pieces([(name, 0, size)], [(0, size)], tensors)))
-        write_parameter(aside, name, shape, tensors, float(manifest.scalars.get("0.step") or manifest.step))
+        write_parameter(unfinished, name, shape, tensors, float(manifest.scalars.get("0.step") or manifest.step))
         module[name] = tensors[MASTER].view(shape)
     samples = manifest.step * int(manifest.config["training"]["train_batch_size"])
     clip_norm = float(manifest.config["training"]["clip_norm"])
     rest = CommonState(step=manifest.step, samples=samples, shapes=manifest.shapes, module=module, clip_norm=clip_norm)
-    finish(aside, rest)
+    finish(unfinished, rest)
     return manifest
 
 

@@ -234,6 +234,10 @@ def path_of_step(parent: Path, step: int) -> Path:
     return parent / f"step-{step:08d}"
 
 
+def step_of(checkpoint: Path) -> int:
+    return int(checkpoint.name.partition("-")[2])
+
+
 def unfinished_path(parent: Path, step: int, epoch: int) -> Path:
     return parent / f".step-{step:08d}.{epoch}"
 
@@ -246,6 +250,10 @@ def list_checkpoints(parent: Path, run: str | None = None) -> list[Path]:
     candidates = [(run_of(path), step, path) for step, path in steps if (path / MANIFEST_FILE).is_file()]
     candidates.sort(key=lambda entry: (_run_order(entry[0]), entry[1]))
     return [path for writer, _, path in candidates if run in (None, writer)]
+
+
+def newest_of_run(parent: Path, run: str) -> Path | None:
+    return next(reversed(list_checkpoints(parent, run)), None)
 
 
 def of_training(parent: Path, number: int) -> Path:
@@ -426,11 +434,11 @@ def is_whole_archive(file: Path) -> bool:
         return b"PK\x05\x06" in opened.read()
 
 
-def publish(hidden: Path, final: Path) -> bool:
+def publish(unfinished: Path, final: Path) -> bool:
     """Rename a complete checkpoint to its final name, in place of an older one; false if another worker was faster."""
     for _ in range(2):
         try:
-            os.rename(hidden, final)
+            os.rename(unfinished, final)
         except FileNotFoundError:
             return False
         except OSError:
@@ -450,7 +458,7 @@ def prune(written: Path, keep: int) -> None:
     steps = sorted(list_checkpoints(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
     for old in steps[:-keep]:
         remove(old)
-    newest = int(written.name.partition("-")[2])
+    newest = step_of(written)
     if is_remote(parent):
         for path in list(parent.iterdir()):
             match = _COMPLETE.fullmatch(path.name)

@@ -30,7 +30,6 @@ from torch.distributed.checkpoint.planner import LoadPlan, ReadItem, SavePlan, T
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 from torch.distributed.checkpoint.storage import WriteResult
 
-from elaswave.base.device import Block
 from elaswave.base.files import flush_to_disk
 from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
@@ -114,9 +113,8 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
         for piece in shard
     ]
     writer = FileSystemWriter(folder)
-    plan = writer.prepare_global_plan([*[SavePlan([])] * part, SavePlan(items)])[
-        -1
-    ]  # its position in the list determines the file name
+    plans = [*[SavePlan([])] * part, SavePlan(items)]  # a plan's position in the list determines its file name
+    plan = writer.prepare_global_plan(plans)[-1]
     results = writer.write_data(plan, _Source(shard)).wait()
     by_index = {piece.index: piece for piece in shard}
     rows = [_row(by_index[result.index], result) for result in results]
@@ -142,18 +140,17 @@ def finish(folder: Path, num_parts: int, writer_name: str) -> None:
     tensors: dict[str, TensorStorageMetadata] = {}
     results: list[WriteResult] = []
     for part in range(num_parts):
-        for key, dtype, size, offset, length, path, start, num_bytes in json.loads(
-            (folder / part_file(part)).read_text()
-        ):
+        rows = json.loads((folder / part_file(part)).read_text())
+        for key, dtype, size, offset, length, path, start, num_bytes in rows:
             properties = TensorProperties(dtype=getattr(torch, dtype))
             entry = tensors.setdefault(key, TensorStorageMetadata(properties, torch.Size([size]), []))
             entry.chunks.append(ChunkStorageMetadata(torch.Size([offset]), torch.Size([length])))
             results.append(WriteResult(MetadataIndex(key, [offset]), num_bytes, _StorageInfo(path, start, num_bytes)))
-    aside = folder / f".{writer_name}"
-    aside.mkdir(exist_ok=True)
-    FileSystemWriter(aside).finish(Metadata(dict(tensors)), [results])
-    os.replace(aside / METADATA, folder / METADATA)
-    aside.rmdir()
+    unfinished = folder / f".{writer_name}"
+    unfinished.mkdir(exist_ok=True)
+    FileSystemWriter(unfinished).finish(Metadata(dict(tensors)), [results])
+    os.replace(unfinished / METADATA, folder / METADATA)
+    unfinished.rmdir()
 
 
 def reader_of(folder: Path) -> FileSystemReader:
@@ -235,53 +232,50 @@ class Part:
 
     Attributes:
         buffers: constant ones, and `files` by name, are written with the first part.
-        final: the folder, if it isn't the one for the step in `parent`.
     """
 
-    parent: Path
     index: int
     epoch: int
     spans: Sequence[Span]
     ranges: Sequence[Range]
     manifest: Manifest
-    keep: int
     buffers: Mapping[str, torch.Tensor] = field(default_factory=dict)
     files: Mapping[str, Callable[[IO[bytes]], object]] = field(default_factory=dict)
-    final: Path | None = None
 
 
-def write(part: Part, own: Block) -> folders.Outcome:
-    final = part.final or folders.path_of_step(part.parent, part.manifest.step)
-    whole = buffer_pieces(part.buffers) if part.index == 0 else []
-    shard = [*pieces(part.spans, part.ranges, own.tensors), *whole]
-    num_bytes, published = (_write_remote if folders.is_remote(final) else _write_local)(part, final, shard)
-    if published and part.keep:
-        folders.prune(final, part.keep)
-    return folders.Outcome(step=part.manifest.step, num_bytes=num_bytes, path=final if published else None)
+def write(part: Part, tensors: Mapping[str, torch.Tensor], final: Path) -> folders.Outcome:
+    """Write a part, whose flat `tensors` are given by kind; the outcome has a path if this has completed the whole."""
+    shard = [*pieces(part.spans, part.ranges, tensors)]
+    if part.index == 0:
+        shard += buffer_pieces(part.buffers)
+    write_there = _write_remote if folders.is_remote(final) else _write_local
+    num_bytes, is_published = write_there(part, final, shard)
+    return folders.Outcome(step=part.manifest.step, num_bytes=num_bytes, path=final if is_published else None)
 
 
 def _write_files(part: Part, folder: Path) -> None:
-    for name, content in part.files.items() if part.index == 0 else ():
-        write_file(folder / name, content)
+    if part.index == 0:
+        for name, content in part.files.items():
+            write_file(folder / name, content)
 
 
 def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
-    aside = folders.unfinished_path(part.parent, part.manifest.step, part.epoch)
+    unfinished = folders.unfinished_path(final.parent, part.manifest.step, part.epoch)
     num_parts = part.manifest.num_parts
-    aside.mkdir(parents=True, exist_ok=True)
-    _write_files(part, aside)
-    num_bytes = write_part(aside, part.index, shard)
+    unfinished.mkdir(parents=True, exist_ok=True)
+    _write_files(part, unfinished)
+    num_bytes = write_part(unfinished, part.index, shard)
     try:
-        if not all((aside / part_file(index)).exists() for index in range(num_parts)):
+        if not all((unfinished / part_file(index)).exists() for index in range(num_parts)):
             return num_bytes, False
-        finish(aside, num_parts, f"finish-{part.index}-{os.getpid()}")
-        write_file(aside / folders.MANIFEST_FILE, part.manifest.to_json())
-        flush_to_disk(aside)
+        finish(unfinished, num_parts, f"finish-{part.index}-{os.getpid()}")
+        write_file(unfinished / folders.MANIFEST_FILE, part.manifest.to_json())
+        flush_to_disk(unfinished)
     except FileNotFoundError:  # another worker has finished the checkpoint already
         if not final.exists():
             raise
         return num_bytes, False
-    return num_bytes, folders.publish(aside, final)
+    return num_bytes, folders.publish(unfinished, final)
 
 
 def _write_remote(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from support.checkpoint_parts import part_of, slot
+from support.checkpoint_parts import part_of, slot, write
 
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
-from elaswave.state.checkpoint import export, folders, kept_file, tensors
+from elaswave.state.checkpoint import export, folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
 
 VALUES = torch.arange(100) + 0.5
@@ -21,11 +21,11 @@ def write_sharded(parent: Path, step: int) -> None:
     for index in range(2):
         own = slot(index, step)
         own.tensors["master"].copy_(VALUES[: own.num_elements])
-        tensors.write(part_of(parent, index, step, keep=2), own)
+        write(parent, index, step, keep=2, shard=own)
 
 
 def write_kept(parent: Path, step: int) -> None:
-    manifest = replace(part_of(parent, 0, step).manifest, num_parts=0)
+    manifest = replace(part_of(0, step).manifest, num_parts=0)
     kept_file.write({"kept": [VALUES]}, manifest, folders.path_of_step(parent, step))
 
 

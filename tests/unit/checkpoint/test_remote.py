@@ -1,14 +1,11 @@
 """Checkpoints at a URL: whole by their last file, and read back in any cut."""
 
-from dataclasses import replace
-
 import pytest
 import torch
-from support.checkpoint_parts import check_whole, part_of, slot
+from support.checkpoint_parts import check_whole, part_of, write
 
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders, kept_file
-from elaswave.state.checkpoint.tensors import write
 
 
 @pytest.fixture(params=["memory", "local"])
@@ -19,28 +16,27 @@ def parent(request, tmp_path):
 
 def test_a_checkpoint_is_whole_when_its_last_part_is_there(parent):
     for step in (1, 2):
-        assert write(part_of(parent, 1, step), slot(1, step)).path is None
+        assert write(parent, 1, step) is None
         assert check_whole(parent) == ([] if step == 1 else [1])
-        assert write(part_of(parent, 0, step), slot(0, step)).path == folders.path_of_step(parent, step)
+        assert write(parent, 0, step) == folders.path_of_step(parent, step)
         assert check_whole(parent) == [step], "one is kept"
-    assert write(part_of(parent, 0, 2), slot(0, 2)).path is None, "it is there already"
+    assert write(parent, 0, 2) is None, "it is there already"
     assert folders.resolve(str(parent)) == folders.path_of_step(parent, 2)
-    again = replace(part_of(parent, 0, 2), epoch=7)
-    write(again, slot(0, 2))
+    write(parent, 0, 2, epoch=7)
     assert check_whole(parent) == [2], "another start that writes the same step harms nothing before it is done"
 
 
 def test_what_is_left_of_a_part_is_cleared_up(parent):
-    write(part_of(parent, 0, step=1), slot(0, 1))
+    write(parent, 0, step=1)
     for index in range(2):
-        write(part_of(parent, index, step=2), slot(index, 2))
+        write(parent, index, step=2)
     assert [path.name for path in parent.iterdir()] == ["step-00000002"]
 
 
 def test_the_state_of_a_loop_is_written_and_read(parent):
     final = folders.path_of_step(parent, 4)
     for value in (1.0, 2.0):
-        kept_file.write({"step": 4, "w": torch.full((3,), value)}, part_of(parent, 0, step=4).manifest, final)
+        kept_file.write({"step": 4, "w": torch.full((3,), value)}, part_of(0, step=4).manifest, final)
         assert torch.equal(kept_file.read(folders.resolve(str(parent)))["w"], torch.full((3,), value))
     assert folders.read_manifest(final).step == 4
     kept_file.save(parent / "best.pt", {"w": 1})

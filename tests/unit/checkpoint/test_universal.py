@@ -34,12 +34,12 @@ def test_values_without_state_are_no_damage(tmp_path: Path) -> None:
 def test_only_as_many_are_kept_as_wanted(tmp_path: Path) -> None:
     folders = [written(tmp_path, step) for step in (1, 2, 3)]
     export.unfinished_path(tmp_path, 4).mkdir()
-    export.prune(tmp_path, 2)
+    export.prune(folders[-1], 2)
     assert sorted(path for path in tmp_path.iterdir() if path.is_dir()) == folders[1:]
 
 
 def test_a_training_that_is_repeated_in_a_folder_keeps_its_own(tmp_path: Path) -> None:
     for step in (8, 9, 1):
         newest = written(tmp_path, step)
-        export.prune(tmp_path, 1)
+        export.prune(newest, 1)
         assert [path for path in tmp_path.iterdir() if path.is_dir()] == [export.newest(tmp_path)] == [newest]

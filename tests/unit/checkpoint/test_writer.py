@@ -3,7 +3,6 @@
 import os
 import threading
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -11,16 +10,13 @@ from typing import Any
 import pytest
 import torch
 from safetensors.torch import load_file
-from support.checkpoint_parts import RANGES, SPANS, check_whole, part_of, slot
+from support.checkpoint_parts import RANGES, SPANS, check_whole, checkpoints_in, part_of, slot, write
 from torch import nn
 from torch.utils.data import TensorDataset
 
 import elaswave as ew
 from elaswave.cli.main import main
-from elaswave.core.checkpoints import Writer
-from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, tensors
-from elaswave.state.checkpoint.tensors import write
 
 CALLS = ("fsync", "replace", "rename", "rmdir", "mkdir", "unlink")
 
@@ -55,9 +51,9 @@ def test_death_at_any_call_leaves_whole_checkpoints_only(tmp_path: Path):
     for deadly_call in range(1, 100):
         parent = tmp_path / str(deadly_call)
         for index in range(2):
-            write(part_of(parent, index, step=1), slot(index, step=1))
-        write(part_of(parent, 0, step=2), slot(0, step=2))
-        status = in_child(lambda folder=parent: write(part_of(folder, 1, step=2), slot(1, step=2)), deadly_call)
+            write(parent, index, step=1)
+        write(parent, 0, step=2)
+        status = in_child(lambda folder=parent: write(folder, 1, step=2), deadly_call)
         steps = check_whole(parent)
         assert status in (0, 9)
         assert steps in ([1], [2], [1, 2])
@@ -66,7 +62,7 @@ def test_death_at_any_call_leaves_whole_checkpoints_only(tmp_path: Path):
             break
         deaths += 1
         for index in range(2):  # a later one clears up
-            write(part_of(parent, index, step=3), slot(index, step=3))
+            write(parent, index, step=3)
         assert check_whole(parent) == [3]
         assert [path.name for path in parent.iterdir()] == ["step-00000003"]
     assert deaths > 5
@@ -79,29 +75,31 @@ def test_both_may_find_all_parts_at_once(tmp_path: Path):
     for index in range(2):
         shard = tensors.pieces(SPANS, RANGES[index], slot(index, 1).tensors)
         tensors.write_part(aside, index, list(shard))
-    assert write(part_of(tmp_path, 0, step=1), slot(0, 1)).path is not None
+    assert write(tmp_path, 0, step=1) is not None
     assert check_whole(tmp_path) == [1]
 
 
 def test_training_goes_on_when_the_disk_does_not(tmp_path: Path):
     (tmp_path / "file").touch()
-    writer = Writer(Recorder())
-    writer.start(1, partial(write, part_of(tmp_path / "file", 0, step=1), slot(0, 1)))
-    writer.wait(30)
-    outcome = writer.take()
+    checkpoints = checkpoints_in(tmp_path / "file")
+    checkpoints.start_writing(1, partial(tensors.write, part_of(0, step=1), slot(0, 1).tensors))
+    checkpoints.wait(30)
+    outcome = checkpoints.take_outcome()
     assert outcome is not None
     assert outcome.problem is not None
     assert "NotADirectoryError" in outcome.problem
-    assert writer.take() is None
+    assert checkpoints.take_outcome() is None
 
 
 def test_what_is_written_is_what_was_there_at_the_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """The disk is so slow that another step is done before anything is written."""
-    go_on, weights = threading.Event(), []
+    go_on = threading.Event()
+    weights = []
+    write_now = tensors.write
 
     def late(*arguments: Any) -> object:
         assert go_on.wait(30)
-        return write(*arguments)
+        return write_now(*arguments)
 
     monkeypatch.setattr(tensors, "write", late)
     words = ["--training.steps=3", "--training.train_batch_size=4", "--run.progress=false"]
@@ -122,18 +120,20 @@ def test_what_is_written_is_what_was_there_at_the_start(tmp_path: Path, monkeypa
     assert not torch.equal(weights[0], weights[1])
 
 
-def test_one_at_a_time(monkeypatch: pytest.MonkeyPatch):
-    writer = Writer(Recorder())
-    monkeypatch.setattr(Writer, "busy", property(lambda self: True))
+def test_one_at_a_time(tmp_path: Path):
+    checkpoints = checkpoints_in(tmp_path)
+    go_on = threading.Event()
+    checkpoints.start_writing(1, lambda _: folders.Outcome(step=go_on.wait(30)))
     with pytest.raises(ValueError, match="still being written"):
-        writer.start(1, lambda: folders.Outcome(step=1))
+        checkpoints.start_writing(2, lambda _: folders.Outcome(step=2))
+    go_on.set()
 
 
 def test_buffers_are_stored_once_and_older_checkpoints_lack_them(tmp_path: Path) -> None:
     own = {"a.mask": torch.tensor([[True, False]]).t(), "a.scale": torch.tensor(0.5), "b.ids": torch.arange(3)}
     for step, buffers in ((1, {}), (2, own)):
         for index in (0, 1):
-            write(replace(part_of(tmp_path, index, step, keep=2), buffers=buffers), slot(index, step))
+            write(tmp_path, index, step, keep=2, buffers=buffers)
     old, new = folders.list_checkpoints(tmp_path)
     found = {name: torch.zeros_like(buffer) for name, buffer in own.items()}
     assert not tensors.read_buffers(old, found)

@@ -10,6 +10,7 @@ from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.errors import ConfigError
 from elaswave.launch import exit_report
+from elaswave.run.events import Recorder
 from elaswave.session import check_resume
 from elaswave.state.checkpoint import folders
 
@@ -19,7 +20,7 @@ NAME = "20260102-000000-a"
 def written(parent: Path, step: int, run: str) -> Path:
     folder = folders.path_of_step(parent, step)
     folder.mkdir(parents=True, exist_ok=True)
-    whole = replace(part_of(parent, 0, step).manifest, run=run)
+    whole = replace(part_of(0, step).manifest, run=run)
     folders.write_file(folder / folders.MANIFEST_FILE, whole.to_json())
     return folder
 
@@ -28,21 +29,23 @@ def written(parent: Path, step: int, run: str) -> Path:
 def test_only_checkpoints_of_this_run_are_advised(tmp_path: Path, before: str):
     old = written(tmp_path / "saved", 9, before)
     settings = {"every_steps": 5, "folder": str(tmp_path / "saved")}
-    own = Checkpoints(from_mapping({"checkpoint": settings}), tmp_path / NAME)
+    own = Checkpoints(from_mapping({"checkpoint": settings}), tmp_path / NAME, Recorder())
     assert own.stop_message(9) == (
         "That step could not be saved. There is no checkpoint: start the job again from step 1"
     )
     five = written(tmp_path / "saved", 5, NAME)
     assert own.stop_message(9) == f"That step could not be saved. Start the job again with --checkpoint.resume={five}"
     assert own.stop_message(5) == f"To go on, start the same again with --checkpoint.resume={five}"
-    resumed = Checkpoints(from_mapping({"checkpoint": settings | {"resume": str(old)}}), tmp_path / "20260103-000000-a")
+    resumed = Checkpoints(
+        from_mapping({"checkpoint": settings | {"resume": str(old)}}), tmp_path / "20260103-000000-a", Recorder()
+    )
     resumed.origin = old
     assert resumed.stop_message(9).endswith(f"resume={old}"), "it was stopped before its first step"
     assert resumed.advice().endswith(f"resume={old}, as before")
 
 
 def test_without_checkpoints_nothing_is_advised(tmp_path: Path):
-    told = Checkpoints(from_mapping({}), tmp_path / NAME).stop_message(3)
+    told = Checkpoints(from_mapping({}), tmp_path / NAME, Recorder()).stop_message(3)
     assert "Nothing was saved" in told
     assert "--checkpoint.resume" not in told
 
@@ -50,8 +53,10 @@ def test_without_checkpoints_nothing_is_advised(tmp_path: Path):
 def test_one_of_several_trainings_of_a_script_is_resumed_with_auto(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Its path is refused, as the script begins with another training."""
     config = from_mapping({"checkpoint": {"every_steps": 5, "folder": str(tmp_path)}})
-    own = Checkpoints(config, tmp_path / f"{NAME}-training-2")
-    own.folder, own.is_later = folders.of_training(tmp_path, 1), True
+    own = Checkpoints(config, tmp_path / f"{NAME}-training-2", Recorder())
+    own.set_training(1)
+    own.set_training(1)  # as when a sharded loop takes the place of a plain one
+    assert own.folder == tmp_path / "training-2"
     saved = written(own.folder, 5, own.run)
     assert own.stop_message(5).endswith("--checkpoint.resume=auto")
     monkeypatch.setenv(exit_report.NODE_SOCKET, "there")
