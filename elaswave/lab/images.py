@@ -80,19 +80,20 @@ class _Classifier:
     shape: ClassVar[Callable[[Model], Profile]]
 
     def __init__(self, config: Model) -> None:
-        self._config, self._costs = config, type(self).shape(config).costs
+        self._config = config
+        self._costs = type(self).shape(config).costs
 
     def layers(self) -> list[LayerSpec]:
         """(batch, pixels) int64 -> logits (batch, classes). Costs are multiplications per image."""
         first, inner, last = self.names
         names = [first, *(f"{inner}.{number}" for number in range(self._config.layers)), last]
         named = enumerate(zip(names, self._costs, strict=True))
-        return [LayerSpec(partial(self._layer, place), name=name, cost=cost) for place, (name, cost) in named]
+        return [LayerSpec(partial(self._layer, position), name=name, cost=cost) for position, (name, cost) in named]
 
     def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return functional.cross_entropy(logits.float(), targets.flatten(), reduction="sum")
 
-    def _layer(self, place: int) -> nn.Module:
+    def _layer(self, position: int) -> nn.Module:
         raise NotImplementedError
 
 
@@ -102,9 +103,9 @@ class Mixer(_Classifier):
     names = ("patches", "blocks", "pool")
     shape = staticmethod(shapes.mixer)
 
-    def _layer(self, place: int) -> nn.Module:
+    def _layer(self, position: int) -> nn.Module:
         ends = {0: Patches, self._config.layers + 1: Pool}
-        return ends[place](self._config) if place in ends else Mixing(self._config, place)
+        return ends[position](self._config) if position in ends else Mixing(self._config, position)
 
 
 def _network(width: int, hidden: int) -> nn.Module:
@@ -162,13 +163,13 @@ class Perceptron(_Classifier):
     names = ("grey", "hidden", "classes")
     shape = staticmethod(shapes.perceptron)
 
-    def _layer(self, place: int) -> nn.Module:
+    def _layer(self, position: int) -> nn.Module:
         config = self._config
         width = self._config.width
-        if place > config.layers:
-            return self._linear(width, config.classes, place)
-        linear = self._linear(width if place else config.sequence_length, width, place)
-        return Hidden(linear) if place else Grey(config, linear)
+        if position > config.layers:
+            return self._linear(width, config.classes, position)
+        linear = self._linear(width if position else config.sequence_length, width, position)
+        return Hidden(linear) if position else Grey(config, linear)
 
     def _linear(self, inner: int, outer: int, layer: int) -> nn.Module:
         return nn.Linear(inner, outer)

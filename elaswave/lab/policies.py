@@ -32,8 +32,8 @@ def assemble(
     held: list[set[int]] = [set() for _ in view.members]
     for member, start, stop in {(leg.member, leg.start, leg.stop) for task in tasks for leg in task.legs}:
         held[member].update(range(start, stop))
-    layers = tuple(tuple(sorted(mine)) for mine in held)
-    idle = sum(not mine for mine in layers)
+    layers = tuple(tuple(sorted(own_layers)) for own_layers in held)
+    idle = sum(not own_layers for own_layers in layers)
     return Plan(
         epoch=view.epoch,
         worker_ids=view.worker_ids(),
@@ -173,13 +173,13 @@ def _templates(profile: Profile, depth: int, workers: int) -> dict[int, tuple[in
     sizes = [float(size) for size in profile.unit_elements[: profile.num_layers]]
     healthy = cut(profile.costs, [1.0] * depth)
     limit = ROOM * max(sum(sizes[start:stop]) for start, stop in pairwise(healthy))
-    found = {}
+    templates = {}
     for size in range(math.ceil(depth / ROOM), min(workers, profile.num_layers) + 1):
         try:
-            found[size] = cut(profile.costs, [1.0] * size, memory=sizes, limit=limit)
+            templates[size] = cut(profile.costs, [1.0] * size, memory=sizes, limit=limit)
         except ConfigError:
             continue
-    return found
+    return templates
 
 
 def _instantiations(left: list[int], workers: int, templates: Container[int]) -> list[list[int]]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from support.training import Starter
 
-from elaswave.lab.bench.campaign import GRIDS, case_of, differences, play, reference_of
+from elaswave.lab.bench.campaign import GRIDS, case_of, differences, reference_of, run_case
 from elaswave.run.monitor.history import Commit, History
 
 LONG_SEEDS = range(101, 121)
@@ -17,7 +17,7 @@ LONG_SEEDS = range(101, 121)
 def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int) -> None:
     case = case_of(seed, faults=faults, steps=steps)
     reference = reference_of(starter, folder / "one", case)
-    played = play(starter, folder / "wounded", case, reference, timeout_s=200)
+    played = run_case(starter, folder / "wounded", case, reference, timeout_s=200)
     assert not played.failure, f"seed {seed}: {case}\n{played.failure}"
     assert played.mismatches == 0
     assert played.loss_deviation == 0.0

@@ -14,7 +14,7 @@ from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import Config
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.campaign import Case, Grid, play, random_faults
+from elaswave.lab.bench.campaign import Case, Grid, random_faults, run_case
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.run.monitor.history import History, config_toml
 
@@ -60,7 +60,7 @@ def test_kills_hangs_leaves_and_joins(
     config = payloads.short(name)
     schedule = random_faults(seed, GRID.workers, config.training.steps, faults=5)
     case = Case(seed=seed, grid=GRID, model=name, config=config, schedule=schedule)
-    played = play(starter, folder, case, alone[name], timeout_s=200)
+    played = run_case(starter, folder, case, alone[name], timeout_s=200)
     assert not played.failure, f"{name}, seed {seed}\n{played.failure}"
     assert played.mismatches == 0
     assert played.tally["faults"]

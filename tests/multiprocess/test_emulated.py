@@ -5,14 +5,14 @@ import pytest
 from elaswave.config import Schedule
 from elaswave.lab.bench import throughput
 from elaswave.lab.bench.throughput_emulated import emulate
-from elaswave.lab.simulator.pipeline import Grid, Machine
+from elaswave.lab.simulator.pipeline import Grid, Overheads
 
 GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
 
 
 @pytest.mark.parametrize("schedule", list(Schedule))
 def test_as_long_as_simulated_and_with_the_same_losses(schedule: Schedule) -> None:
-    rows = emulate(GRID, [1], schedule, Machine(message=0.25, update=1.0))
+    rows = emulate(GRID, [1], schedule, Overheads(message=0.25, update=1.0))
     assert set(rows) == {"elaswave", "torchft", "recycle", "oobleck", "restart"}
     losses = rows["elaswave"].losses
     assert sorted(losses) == list(range(8))

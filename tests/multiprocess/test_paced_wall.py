@@ -5,7 +5,7 @@ import pytest
 from elaswave.config import Schedule
 from elaswave.lab.bench import throughput
 from elaswave.lab.bench.throughput_emulated import OVERSHOOT_MOST, Emulated, emulate
-from elaswave.lab.simulator.pipeline import Grid, Machine
+from elaswave.lab.simulator.pipeline import Grid, Overheads
 
 GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
 CASE = throughput.Case(name="2x2", grid=GRID, lost=1)
@@ -13,7 +13,7 @@ CASE = throughput.Case(name="2x2", grid=GRID, lost=1)
 
 @pytest.mark.parametrize("schedule", [Schedule.SPLIT, Schedule.ONE_F_ONE_B])
 def test_all_policies_take_their_time(schedule: Schedule) -> None:
-    rows = emulate(GRID, [1], schedule, Machine(message=0.25, update=1.0), unit_s=0.001)
+    rows = emulate(GRID, [1], schedule, Overheads(message=0.25, update=1.0), unit_s=0.001)
     assert set(rows) == {"elaswave", "torchft", "recycle", "oobleck", "restart"}
     for name, row in rows.items():
         assert row.overshoot >= 1, name

@@ -17,7 +17,7 @@ from elaswave.config import Collectives
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, UNALIGNED
-from elaswave.lab.bench.result import HERE, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
+from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
 from elaswave.launch.arrival import ON_HOST
 from elaswave.launch.launch_settings import free_port
 from elaswave.run.monitor.comparison import Verdict, compare
@@ -51,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> Result:
     with tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder:
         checks = Checks(Path(folder), arguments.workers)
-        HERE.so_far = lambda: checks.result
+        PROGRESS.so_far = lambda: checks.result
         for part in arguments.parts:
             checks.do(part)
     if arguments.out:
@@ -79,14 +79,14 @@ class Checks:
             self.result.notes.append("left out: NCCL, which needs two GPUs; gloo has taken its place")
 
     def do(self, part: str) -> None:
-        HERE.tell(JOBS[part][0] if part in JOBS else part)
+        PROGRESS.tell(JOBS[part][0] if part in JOBS else part)
         if self._deadline.passed():
             self.result.notes.append(f"left out: {part}, as the time is over")
             return
         try:
             self._job(part) if part in JOBS else self._alone(part)
         except BenchError as error:
-            HERE.tell(str(error))
+            PROGRESS.tell(str(error))
             self._tell(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
 
     def _tell(self, name: str, is_true: bool, why: str = "") -> None:

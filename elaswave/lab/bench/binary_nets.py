@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from elaswave.lab.bench.continual import Part, judged
+from elaswave.lab.bench.continual import Experiment, judged
 from elaswave.lab.bench.perceptrons import Learner, Run, descend, follow, loss_of
 from elaswave.lab.bench.result import at_least, at_most, summary
 from elaswave.lab.continual import binary
@@ -143,11 +143,11 @@ class MetaplasticAdam(torch.optim.Adam):
         super().step(closure)
         for weight, old in zip(weights, before, strict=True):
             change = weight - old
-            held = 1 - torch.tanh(self._metaplasticity * old).square()
-            weight.copy_(old + torch.where(change * old < 0, held * change, change))
+            damping = 1 - torch.tanh(self._metaplasticity * old).square()
+            weight.copy_(old + torch.where(change * old < 0, damping * change, change))
 
 
-def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Part:
+def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Experiment:
     runs = {name: train(stream, setting, seeds) for name, setting in SETTINGS.items()}
     about = f"{stream.about} Every weight is 1 or -1."
     part, leads = judged("binary weights", about, SETTINGS, runs, VARIATIONAL, epochs=EPOCHS)
@@ -162,7 +162,10 @@ def part_on_nets(stream: Stream, seeds: Sequence[int]) -> Part:
 def _drawn(seeds: Sequence[int], widths: Sequence[int], draw: Callable[..., Tensor]) -> list[nn.Parameter]:
     """(lanes, in, out) for each layer; each lane's are a function of its seed."""
     generators = [torch.Generator().manual_seed(seed) for seed in seeds]
-    return [nn.Parameter(torch.stack([draw(shape, generator=own) for own in generators])) for shape in pairwise(widths)]
+    return [
+        nn.Parameter(torch.stack([draw(shape, generator=generator) for generator in generators]))
+        for shape in pairwise(widths)
+    ]
 
 
 def _straight_through(soft: Tensor, hard: Tensor) -> Tensor:
@@ -214,7 +217,7 @@ def run(
     start = torch.randn((scale.runs, scale.width), generator=generator)
     x, y = _patterns(teacher, FIRST_ALPHA, generator)
     learned = _learn(start, torch.zeros_like(start), x, y, 1.0, scale.first_steps)
-    found = {}
+    by_cell = {}
     cells = list(cells)
     for alpha in sorted({alpha for _, alpha in cells}):
         chosen = [similarity for similarity, other in cells if other == alpha]
@@ -224,10 +227,10 @@ def run(
         x, y = _patterns(seconds, alpha, generator)
         held, free = (_learn(prior, prior, x, y, gamma, scale.second_steps) for gamma in (1.0, 0.0))
         errors = [binary.generalisation_error(*pair) for pair in ((held, firsts), (free, firsts), (held, seconds))]
-        lanes = zip(*(one.view(-1, scale.runs).tolist() for one in errors), strict=True)
+        lanes = zip(*(error.view(-1, scale.runs).tolist() for error in errors), strict=True)
         for similarity, (first, without, second) in zip(chosen, lanes, strict=True):
             theory = THEORY[similarity, alpha]
-            found[similarity, alpha] = {
+            by_cell[similarity, alpha] = {
                 "first_error": first,
                 "first_error_in_theory": [theory[0]],
                 "first_error_in_theory_as_published": [theory[2]],
@@ -236,12 +239,12 @@ def run(
                 "second_error_in_theory": [theory[1]],
                 "second_error_in_theory_as_published": [theory[3]],
             }
-    return found
+    return by_cell
 
 
-def part_on_teachers(seed: int, scale: Scale) -> Part:
-    found = run(seed, scale)
-    means = [{name: fmean(values) for name, values in errors.items()} for errors in found.values()]
+def part_on_teachers(seed: int, scale: Scale) -> Experiment:
+    by_cell = run(seed, scale)
+    means = [{name: fmean(values) for name, values in errors.items()} for errors in by_cell.values()]
 
     def apart(theory: str) -> float:
         errors = "first_error", "second_error"
@@ -250,8 +253,8 @@ def part_on_teachers(seed: int, scale: Scale) -> Part:
     protected = min(of["first_error_without_divergence"] - of["first_error"] for of in means)
     name = "two teachers"
     published = "theory_as_published"
-    cells = {f"{name}: alike by {like:g}, {alpha:g} patterns per weight": of for (like, alpha), of in found.items()}
-    return Part(
+    cells = {f"{name}: alike by {like:g}, {alpha:g} patterns per weight": of for (like, alpha), of in by_cell.items()}
+    return Experiment(
         bench=name,
         about="A perceptron of binary weights learns from one teacher, then from another; theory foretells its errors.",
         contenders=summary(cells),

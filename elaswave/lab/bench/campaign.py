@@ -9,8 +9,7 @@ from statistics import fmean
 from typing import Any
 
 from elaswave.base.clock import Deadline
-from elaswave.config import Config, Precision, SnapshotMode, Transport, ZeroLayout, from_mapping
-from elaswave.config import Schedule as Order
+from elaswave.config import Config, Precision, Schedule, SnapshotMode, Transport, ZeroLayout, from_mapping
 from elaswave.errors import BenchError
 from elaswave.faults import kinds
 from elaswave.faults.checker import check, violations
@@ -40,7 +39,8 @@ STOP_SHARE = 0.22
 NTH_MAX = 4  # of its micro-batches, the last in which a victim is hurt
 PAIR_SHARE = 0.55
 ARRIVAL_SHARE = 0.35
-LEAVE_SHARE = JOIN_SHARE = 0.12
+LEAVE_SHARE = 0.12
+JOIN_SHARE = 0.12
 START_SHARE = 0.25
 GATHER_SHARE = {False: 0.75, True: 0.25}
 """How often it is waited for those who come, by whether there is a recovery at hand that can be disturbed."""
@@ -65,7 +65,7 @@ class Leave:
 
 
 @dataclass(slots=True, kw_only=True)
-class Schedule:
+class FaultSchedule:
     """What happens in a run; the last `guests` workers have a node of their own each."""
 
     workers: int
@@ -76,84 +76,93 @@ class Schedule:
     leaves: list[Leave] = field(default_factory=list)
 
 
-def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: int = 2) -> Schedule:
+def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: int = 2) -> FaultSchedule:
     """Draw a schedule; seeds in a row go through all points of steps and recoveries.
 
     At no time are more members lost than copies make up for: what is lost from one commit to the next counts
     together. One member is never lost. Needs at least 2 workers and 4 steps.
     """
-    author = _Author(random.Random(f"{seed} {workers} {steps}"), seed, workers, steps, faults, copies)
-    for author.step in range(1, steps + 1):
-        author.write()
-    return author.plan
+    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, workers, steps, faults, copies)
+    for step in range(1, steps + 1):
+        writer.step = step
+        writer.write()
+    return writer.plan
 
 
-class _Author:
-    def __init__(self, chance: random.Random, seed: int, workers: int, steps: int, wanted: int, copies: int) -> None:
-        self.chance = chance
+class _ScheduleWriter:
+    def __init__(self, rng: random.Random, seed: int, workers: int, steps: int, wanted: int, copies: int) -> None:
+        self.rng = rng
         self.seed = seed
         self.wanted = wanted
         self.copies = copies
-        self.plan = Schedule(workers=workers, guests=min(GUESTS_MAX, workers - 2), steps=steps)
-        self.step = self.struck = self.leaving_until = 0
-        self.here = set(range(workers))
-        self.settled = workers  # members that have the state which the step begins from
-        self.hosted = set(range(workers - self.plan.guests, workers))
+        self.plan = FaultSchedule(workers=workers, guests=min(GUESTS_MAX, workers - 2), steps=steps)
+        self.step = 0
+        self.num_faults = 0
+        self.leaving_until = 0
+        self.members = set(range(workers))
+        self.num_with_state = workers  # members that have the state which the step begins from
+        self.guest_ranks = set(range(workers - self.plan.guests, workers))
         self.missing = set[int]()  # ranks that are lost, and nobody has been started for
         self.coming = set[int]()  # ranks for which a worker has been started that may be a member or not
         self.recovering = False  # this step begins with a recovery that no loss has caused
         self.in_doubt = False  # somebody who comes may be lost on arrival, and then comes a step later
-        self.faithful = self.chance.random() < 0.6
+        self.replaces_promptly = self.rng.random() < 0.6
 
     @property
-    def room(self) -> int:
+    def losses_allowed(self) -> int:
         """Members that may be lost in this step."""
-        return max(0, min(self.copies, self.settled - 1) - (self.step <= self.leaving_until))
+        return max(0, min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until))
 
     @property
-    def late(self) -> bool:
+    def is_near_end(self) -> bool:
         """Whether a worker that joins now may get no step to compute."""
         return self.step > self.plan.steps - 2
 
     def write(self) -> None:
         recovering = self.recovering
         self.recovering = False
-        before = len(self.here)
-        draw = self.chance.random()
-        may_leave = self.hosted & self.here and before > 2 and self.step > self.leaving_until
+        before = len(self.members)
+        draw = self.rng.random()
+        may_leave = self.guest_ranks & self.members and before > 2 and self.step > self.leaving_until
         # only when no rank waits for its worker, which the newcomer could get in its stead
         may_join = not (self.missing or self.coming) and before < self.plan.workers + EXTRA_MAX
         if self.step == 1:
             if draw < START_SHARE and self.wanted:
                 self._strike(recovering=True)
-        elif self.coming and not self.late and (not self.room or self.chance.random() < GATHER_SHARE[recovering]):
-            self._gather()
-        elif not self.late and self._short():
-            ranks = self.chance.sample(sorted(self.missing), self.chance.randint(1, len(self.missing)))
+        elif (
+            self.coming
+            and not self.is_near_end
+            and (not self.losses_allowed or self.rng.random() < GATHER_SHARE[recovering])
+        ):
+            self._wait_for_arrivals()
+        elif not self.is_near_end and self._should_refill():
+            ranks = self.rng.sample(sorted(self.missing), self.rng.randint(1, len(self.missing)))
             self._start(ranks, after_loss=False)
-            self._gather()
+            self._wait_for_arrivals()
             self.recovering = True
-        elif not self.late and draw < LEAVE_SHARE and may_leave:
+        elif not self.is_near_end and draw < LEAVE_SHARE and may_leave:
             self._leave()
-        elif not self.late and draw < LEAVE_SHARE + JOIN_SHARE and may_join:
+        elif not self.is_near_end and draw < LEAVE_SHARE + JOIN_SHARE and may_join:
             self._join()
-        elif self.room and self.struck < self.wanted:
+        elif self.losses_allowed and self.num_faults < self.wanted:
             self._strike(recovering)
-        self.settled = min(before, len(self.here))
+        self.num_with_state = min(before, len(self.members))
 
-    def _short(self) -> bool:
-        return bool(self.missing) and (len(self.here) == 1 or self.chance.random() < (0.5 if self.faithful else 0.15))
+    def _should_refill(self) -> bool:
+        return bool(self.missing) and (
+            len(self.members) == 1 or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
+        )
 
-    def _gather(self) -> None:
+    def _wait_for_arrivals(self) -> None:
         """Hold members until all who were started are members, too."""
         self._hold()
         if not self.in_doubt:
-            self.here |= self.coming
+            self.members |= self.coming
             self.coming = set()
         self.in_doubt = False
 
     def _hold(self) -> None:
-        ranks = tuple(sorted(self.here))
+        ranks = tuple(sorted(self.members))
         self.plan.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
 
     def _start(self, ranks: Sequence[int], *, after_loss: bool) -> None:
@@ -163,56 +172,56 @@ class _Author:
 
     def _join(self) -> None:
         self.plan.starts.append(Start(step=self.step, newcomers=1))
-        rank = min(set(range(len(self.here) + 1)) - self.here)
+        rank = min(set(range(len(self.members) + 1)) - self.members)
         self.coming.add(rank)
-        self.hosted.add(rank)
-        self._gather()
+        self.guest_ranks.add(rank)
+        self._wait_for_arrivals()
         self.recovering = True
 
     def _leave(self) -> None:
-        rank = self.chance.choice(sorted(self.hosted & self.here))
+        rank = self.rng.choice(sorted(self.guest_ranks & self.members))
         self.plan.leaves.append(Leave(step=self.step, rank=rank))
-        self.here.remove(rank)
-        self.hosted.remove(rank)
+        self.members.remove(rank)
+        self.guest_ranks.remove(rank)
         self._hold()
         self.leaving_until = self.step + 2
         self.recovering = True
 
     def _strike(self, recovering: bool) -> None:
-        point = self._phase() if recovering and self.chance.random() < 0.6 else self._part()
-        pair = self.room > 1 and self.struck + 1 < self.wanted and self.chance.random() < PAIR_SHARE
+        point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
+        pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
         # a member that is lost between two steps may meet those that the step before was to lose
         pair = pair and point is not StepPart.SNAPSHOT
-        victims = self.chance.sample(sorted(self.here), 2 if pair else 1)
+        victims = self.rng.sample(sorted(self.members), 2 if pair else 1)
         self._add(victims[0], point)
         if pair:
-            again = self.chance.random()
+            again = self.rng.random()
             # in the recovery that the first causes, at the same point, or anywhere
             other = self._phase() if again < 0.55 else point if again < 0.75 else self._part()
             self._add(victims[1], other)
-        self.here -= set(victims)
+        self.members -= set(victims)
         self.missing |= set(victims)
-        if self.late or not (self.faithful or self.chance.random() < 0.4):
+        if self.is_near_end or not (self.replaces_promptly or self.rng.random() < 0.4):
             return
-        ranks = victims if self.chance.random() < 0.8 else victims[:1]
+        ranks = victims if self.rng.random() < 0.8 else victims[:1]
         self._start(ranks, after_loss=True)
-        if self.struck < self.wanted and self.chance.random() < ARRIVAL_SHARE:
-            self._add(self.chance.choice(ranks), self._phase(), newcomer=True)
+        if self.num_faults < self.wanted and self.rng.random() < ARRIVAL_SHARE:
+            self._add(self.rng.choice(ranks), self._phase(), newcomer=True)
             self.in_doubt = True
 
     def _add(self, rank: int, point: StepPart | Phase, *, newcomer: bool = False) -> None:
-        kind = kinds.Stop if self.chance.random() < STOP_SHARE else kinds.Kill
-        nth = self.chance.randint(1, NTH_MAX) if point in (StepPart.FORWARD, StepPart.BACKWARD) else 1
+        kind = kinds.Stop if self.rng.random() < STOP_SHARE else kinds.Kill
+        nth = self.rng.randint(1, NTH_MAX) if point in (StepPart.FORWARD, StepPart.BACKWARD) else 1
         until = None if newcomer else self.step
         fault = kind(ranks=(rank,), step=self.step, until=until, phase=str(point), nth=nth, newcomer=newcomer)
         self.plan.faults.append(fault)
-        self.struck += 1
+        self.num_faults += 1
 
     def _part(self) -> StepPart:
-        return PARTS[(3 * self.seed + self.struck) % len(PARTS)]
+        return PARTS[(3 * self.seed + self.num_faults) % len(PARTS)]
 
     def _phase(self) -> Phase:
-        return PHASES[(2 * self.seed + self.struck) % len(PHASES)]
+        return PHASES[(2 * self.seed + self.num_faults) % len(PHASES)]
 
 
 LOOK_S = 0.02
@@ -226,21 +235,23 @@ class Conductor:
     struck where, such as "kill at forward".
     """
 
-    def __init__(self, job: MiniJob, schedule: Schedule) -> None:
+    def __init__(self, job: MiniJob, schedule: FaultSchedule) -> None:
         self._job = job
         self._starts = list(schedule.starts)
         self._leaves = list(schedule.leaves)
         # by the number of a fault, the step in which it holds workers until all that is to happen outside by then has
-        self._holds = {n: one.step for n, one in enumerate(schedule.faults) if isinstance(one, kinds.Hold)}
+        self._holds = {
+            number: fault.step for number, fault in enumerate(schedule.faults) if isinstance(fault, kinds.Hold)
+        }
         self._follower = Follower(job.folder)
         self._step = 0
-        self._victims: dict[int, int] = {}
-        self._struck = set[int]()
-        self._committed = set[int]()
-        self._late = set[int]()
-        self._ranks: dict[int, int] = {}
-        self._vacant: dict[int, int] = {}
-        self._owed: dict[int, int] = {}
+        self._victims: dict[int, int] = {}  # by pid, the step of its fault
+        self._steps_with_losses = set[int]()
+        self._committed = set[int]()  # pids that have committed a step
+        self._started_later = set[int]()  # pids
+        self._ranks: dict[int, int] = {}  # by pid
+        self._free_local_ranks: dict[int, int] = {}  # by the rank of a lost worker
+        self._to_replace: dict[int, int] = {}  # by rank, the step in which it is to be lost
         self.tally = Counter[str]()
         self.points = Counter[str]()
 
@@ -252,15 +263,15 @@ class Conductor:
             if deadline.passed():
                 self._job.show_stacks()
                 raise BenchError(f"not done in {timeout_s:g} s, the last step is {self._step}")
-            self._take(self._follower.poll())
-            found = self._job.ended(LOOK_S)
-            while found is not None:
-                self._take(self._follower.poll())
-                self._end(*found)
-                found = self._job.ended(0.0)
-            self._act()
+            self._observe(self._follower.poll())
+            ended = self._job.ended(LOOK_S)
+            while ended is not None:
+                self._observe(self._follower.poll())
+                self._on_worker_end(*ended)
+                ended = self._job.ended(0.0)
+            self._do_what_is_due()
 
-    def _take(self, events: Iterable[Mapping[str, Any]]) -> None:
+    def _observe(self, events: Iterable[Mapping[str, Any]]) -> None:
         for event in events:
             kind = event.get("kind")
             if kind == Kind.STEP_COMMITTED:
@@ -276,38 +287,38 @@ class Conductor:
             elif kind == Kind.LEFT and event.get("reason") == "asked to leave":
                 self.tally["leaves"] += 1
 
-    def _end(self, pid: int, local_rank: int, status: int) -> None:
+    def _on_worker_end(self, pid: int, local_rank: int, status: int) -> None:
         if status == 0 or self._job.service.finished:
             return
         if status > 0 and status != EXIT_FENCED:
             raise BenchError(f"worker {pid} ended with status {status}")
         planned = pid in self._victims
         self.tally["unplanned"] += not planned
-        arriving = pid in self._late and pid not in self._committed
+        arriving = pid in self._started_later and pid not in self._committed
         if planned:
-            self._struck.add(self._victims[pid])
+            self._steps_with_losses.add(self._victims[pid])
         if arriving or not planned:
-            self._late.add(self._job.spawn(local_rank))
+            self._started_later.add(self._job.spawn(local_rank))
         else:
-            self._vacant[self._ranks[pid]] = local_rank
+            self._free_local_ranks[self._ranks[pid]] = local_rank
 
-    def _act(self) -> None:
+    def _do_what_is_due(self) -> None:
         view = self._job.service.view
         if view is None or view.finished:
             return
         for start in list(self._starts):
-            is_lost = start.after_loss and start.step in self._struck
+            is_lost = start.after_loss and start.step in self._steps_with_losses
             if self._step >= start.step - (not start.after_loss) or is_lost:
                 self._starts.remove(start)
-                self._owed |= dict.fromkeys(start.ranks, start.step)
-                self._late |= {self._job.add_node() for _ in range(start.newcomers)}
+                self._to_replace |= dict.fromkeys(start.ranks, start.step)
+                self._started_later |= {self._job.add_node() for _ in range(start.newcomers)}
                 self.tally["joins"] += start.newcomers
-        for rank, step in list(self._owed.items()):
-            if rank in self._vacant:
-                self._late.add(self._job.spawn(self._vacant.pop(rank)))
-                del self._owed[rank]
+        for rank, step in list(self._to_replace.items()):
+            if rank in self._free_local_ranks:
+                self._started_later.add(self._job.spawn(self._free_local_ranks.pop(rank)))
+                del self._to_replace[rank]
             elif self._step > step:  # the loss has not happened in its step
-                del self._owed[rank]
+                del self._to_replace[rank]
         for leave in [leave for leave in self._leaves if self._step >= leave.step - 1]:
             self._leaves.remove(leave)
             for pid in [member.pid for member in view.members if member.rank == leave.rank]:
@@ -361,7 +372,7 @@ class Case:
     grid: Grid
     model: str
     config: Config
-    schedule: Schedule
+    schedule: FaultSchedule
 
     @property
     def identity(self) -> tuple[str, Precision, bool]:
@@ -386,26 +397,26 @@ def case_of(seed: int, *, faults: int, steps: int = STEPS) -> Case:
     grid = GRIDS[column]
     models = TEXT_MODELS if grid.loop else tuple(MODELS)
     model = models[(turn + column) % len(models)]
-    chance = random.Random(f"settings {seed}")
+    rng = random.Random(f"settings {seed}")
     values = _values(model, list(Precision)[turn % len(Precision)], steps)
-    values["training"]["activation_checkpointing"] = chance.random() < 0.3
+    values["training"]["activation_checkpointing"] = rng.random() < 0.3
     values["parallelism"] = {
         "stages": grid.stages,
-        "schedule": list(Order)[(turn + column) % len(Order)],
-        "virtual_stages": 2 if grid.stages == 2 and chance.random() < 0.5 else 1,
-        "fluid": grid.stages > 1 and chance.random() < 0.4,
-        "zero_layout": chance.choice(list(ZeroLayout)),
+        "schedule": list(Schedule)[(turn + column) % len(Schedule)],
+        "virtual_stages": 2 if grid.stages == 2 and rng.random() < 0.5 else 1,
+        "fluid": grid.stages > 1 and rng.random() < 0.4,
+        "zero_layout": rng.choice(list(ZeroLayout)),
     }
-    values["snapshot"] = {"mode": chance.choice(list(SnapshotMode))}
+    values["snapshot"] = {"mode": rng.choice(list(SnapshotMode))}
     values["elasticity"] |= {
-        "background_migration": chance.random() < 0.8,
-        "transport": chance.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),
+        "background_migration": rng.random() < 0.8,
+        "transport": rng.choice([Transport.AUTO, Transport.AUTO, Transport.TCP]),
     }
     config = from_mapping(values)
     schedule = random_faults(seed, grid.workers, steps, faults=faults, copies=config.snapshot.copies)
     if grid.loop:
-        phases = [{"phase": IN_LOOP.get(str(one.phase), one.phase)} for one in schedule.faults]
-        schedule.faults = [one.model_copy(update=phase) for one, phase in zip(schedule.faults, phases, strict=True)]
+        phases = [{"phase": IN_LOOP.get(str(fault.phase), fault.phase)} for fault in schedule.faults]
+        schedule.faults = [fault.model_copy(update=phase) for fault, phase in zip(schedule.faults, phases, strict=True)]
     return Case(seed=seed, grid=grid, model=model, config=config, schedule=schedule)
 
 
@@ -432,7 +443,7 @@ def _values(model: str, precision: Precision, steps: int) -> dict[str, dict[str,
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Played:
+class CaseResult:
     case: Case
     tally: Counter[str]
     points: Counter[str]
@@ -454,7 +465,9 @@ def _program(case: Case, config: Config, folder: Path) -> dict[str, Any]:
     return {"script": ("-m", *words), "variables": variables}
 
 
-def play(starter: Starter, folder: Path, case: Case, reference: History, timeout_s: float = RUN_TIMEOUT_S) -> Played:
+def run_case(
+    starter: Starter, folder: Path, case: Case, reference: History, timeout_s: float = RUN_TIMEOUT_S
+) -> CaseResult:
     """Compare a case with the `reference_of` one of the same identity; never raises for what the run does."""
     schedule = case.schedule
     job = MiniJob(
@@ -477,7 +490,7 @@ def play(starter: Starter, folder: Path, case: Case, reference: History, timeout
     history = read_history(folder)
     wrong = differences(history, reference)
     failure = failure or "\n".join(violations(check(folder)))
-    return Played(
+    return CaseResult(
         case=case,
         tally=conductor.tally,
         points=conductor.points,
@@ -497,9 +510,9 @@ def _replicas(history: History, epoch: int, grid: Grid) -> int:
 def differences(history: History, reference: History) -> set[int]:
     """Steps that are missing, or whose digest or loss some worker told differently from the unharmed run."""
     wanted = {commit.step: (commit.digest, commit.loss) for commit in reference.commits}
-    told = [(commit.step, (commit.digest, commit.loss)) for commit in history.commits]
-    wrong = {step for step, values in told if wanted.get(step) != values}
-    return wrong | (wanted.keys() - {step for step, _ in told})
+    reported = [(commit.step, (commit.digest, commit.loss)) for commit in history.commits]
+    wrong = {step for step, values in reported if wanted.get(step) != values}
+    return wrong | (wanted.keys() - {step for step, _ in reported})
 
 
 def loss_deviation(history: History, reference: History) -> float:

@@ -23,7 +23,7 @@ from elaswave.lab.bench import repair
 from elaswave.lab.bench.forked import FORK, Child, Rank, connect, run_ranks, store
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.repair import GRIDS
-from elaswave.lab.bench.result import HERE, Measured, Result, at_least, below, gathered, spread, summary
+from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, below, gathered, spread, summary
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.group import GroupSpec
 from elaswave.links.mesh import Mesh
@@ -63,22 +63,22 @@ def run(arguments: argparse.Namespace) -> Result:
             "every rebuild has a store that outlives the loss; a blocked gloo survivor would first have to time out",
         ],
     )
-    HERE.so_far = lambda: result
+    PROGRESS.so_far = lambda: result
 
     def add(measured: Measured, label: str = "") -> None:
         for name, metrics in summary(measured).items():
-            own = result.contenders.setdefault(name, {})
-            own |= {metric + label: values for metric, values in metrics.items()}
+            of_contender = result.contenders.setdefault(name, {})
+            of_contender |= {metric + label: values for metric, values in metrics.items()}
 
     if "recovery" in arguments.parts:
         for size in sizes:
-            HERE.tell(f"repair after a loss, {size} ranks")
+            PROGRESS.tell(f"repair after a loss, {size} ranks")
             measured = repair.measure(size, repetitions, timeout_s)
             add(measured, f", {size} ranks")
             result.ratios |= repair.ratios_of(measured, size)
         result.targets += repair.targets_of(result, sizes)
     if "collectives" in arguments.parts:
-        HERE.tell("collectives")
+        PROGRESS.tell("collectives")
         measured = measure_collectives(repetitions, timeout_s)
         add(measured)
         for name in TRANSPORTS:
@@ -138,10 +138,10 @@ def measure_collectives(repetitions: int, timeout_s: float) -> dict[str, dict[st
         for size in SIZES:
             for name in CONTENDERS:
                 laps = list(zip(*(rank[f"{operation} {size} {name}"] for rank in involved), strict=True))
-                own = measured[name]
+                metrics = measured[name]
                 what = f"{operation} {size}"
-                own[f"{what}, ms"] = [1e3 * max(wall for wall, _ in lap) / ways for lap in laps]
-                own[f"{what}, cpu_ms"] = [1e3 * sum(cpu for _, cpu in lap) / ways for lap in laps]
+                metrics[f"{what}, ms"] = [1e3 * max(wall for wall, _ in lap) / ways for lap in laps]
+                metrics[f"{what}, cpu_ms"] = [1e3 * sum(cpu for _, cpu in lap) / ways for lap in laps]
     return measured
 
 
@@ -170,9 +170,9 @@ def _laps(me: Rank, environment: Mapping[str, str], repetitions: int) -> dict[st
                 first = repetition % len(CONTENDERS)
                 for name in CONTENDERS[first:] + CONTENDERS[:first]:
                     whole.zero_()
-                    found = lap(calls[name], CALLS[size] if repetition >= 0 else 1)
+                    times = lap(calls[name], CALLS[size] if repetition >= 0 else 1)
                     if repetition >= 0:
-                        laps.setdefault(f"{operation} {size} {name}", []).append(found)
+                        laps.setdefault(f"{operation} {size} {name}", []).append(times)
     me.meet()  # others may still read from this rank
     for mesh in meshes.values():
         mesh.close()
@@ -206,16 +206,16 @@ PIDFD = "pidfd"
 
 def measure_freed(repetitions: int) -> dict[str, dict[str, list[float]]]:
     """Contender -> metric -> milliseconds since the SIGKILL, one value per repetition."""
-    found = []
+    runs = []
     for repetition in range(repetitions):
-        HERE.tell(f"interrupting blocked operations: {repetition + 1} of {repetitions}")
+        PROGRESS.tell(f"interrupting blocked operations: {repetition + 1} of {repetitions}")
         with local_node(RUN_ID, SURVIVORS + 1, Timeouts()) as environment:
             *survivors, killer = run_ranks(SURVIVORS + 1, partial(_rank, environment), FREED_TIMEOUT_S)
-        seen = {name: max(one[name] for one in survivors) for name in ("freed", "recovered")} | killer
+        seen = {name: max(survivor[name] for survivor in survivors) for name in ("freed", "recovered")} | killer
         ms = {name: 1e3 * (at - killer["killed"]) for name, at in seen.items()}
         freed = {"freed_ms": ms["freed"], "recovered_ms": ms["recovered"]}
-        found.append({MUTEX: freed, EOF: {"seen_ms": ms["eof"]}, PIDFD: {"seen_ms": ms["pidfd"]}})
-    return gathered(found)
+        runs.append({MUTEX: freed, EOF: {"seen_ms": ms["eof"]}, PIDFD: {"seen_ms": ms["pidfd"]}})
+    return gathered(runs)
 
 
 def _rank(environment: Mapping[str, str], me: Rank) -> dict[str, float]:
@@ -276,15 +276,15 @@ def _killer(me: Rank) -> dict[str, float]:
         time.sleep(max(0.0, me.meet() + SETTLE_S - time.monotonic()))
         pidfd = os.pidfd_open(victim.ident or 0)
         names: dict[Any, str] = {pidfd: "pidfd", near: "eof"}
-        found = {"killed": time.monotonic()}
+        times = {"killed": time.monotonic()}
         deadline = Deadline(FREED_TIMEOUT_S)
         victim.kill()
         while names and not deadline.passed():
             for ready in wait(list(names), deadline.left_s()):
-                found[names.pop(ready)] = time.monotonic()
+                times[names.pop(ready)] = time.monotonic()
         os.close(pidfd)
     me.meet()
-    return found
+    return times
 
 
 def _victim(link: Connection) -> None:

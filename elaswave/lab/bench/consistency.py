@@ -20,9 +20,9 @@ from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, Precision
 from elaswave.engines.layers.models.transformer import MaskSource, connect
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.campaign import GRIDS, Played, case_of, play, reference_config, reference_of
+from elaswave.lab.bench.campaign import GRIDS, CaseResult, case_of, reference_config, reference_of, run_case
 from elaswave.lab.bench.miniature import Starter
-from elaswave.lab.bench.result import HERE, Measured, Result, at_least, at_most, summary
+from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, summary
 from elaswave.lab.bench.workload import Workload
 from elaswave.run.monitor.history import History
 
@@ -47,95 +47,100 @@ def run(arguments: argparse.Namespace) -> Result:
     if importlib.util.find_spec("sklearn") is None:
         raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install -e .[bench]")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
-    played: list[Played] = []
-    HERE.so_far = partial(_result, arguments, played, {})
+    played: list[CaseResult] = []
+    PROGRESS.so_far = partial(_result, arguments, played, {})
     try:
         campaign(folder, arguments, played)
     finally:
-        if not any(one.failure for one in played):
+        if not any(run.failure for run in played):
             shutil.rmtree(folder, ignore_errors=True)
-    HERE.tell("deviation of other systems for the same faults")
+    PROGRESS.tell("deviation of other systems for the same faults")
     return _result(arguments, played, deviations(played))
 
 
-def _result(arguments: argparse.Namespace, played: Sequence[Played], others: Measured) -> Result:
-    def figures(some: Sequence[Played]) -> dict[str, list[int]]:
-        counts = {name: [one.tally[name] for one in some] for name in COUNTS}
-        return {**counts, "mismatches": [one.mismatches for one in some]}
+def _result(arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured) -> Result:
+    def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
+        counts = {name: [run.tally[name] for run in runs] for name in COUNTS}
+        return {**counts, "mismatches": [run.mismatches for run in runs]}
 
     sums = {name: sum(values) for name, values in figures(played).items()}
-    sums |= {"faults": sum(one.tally["faults"] for one in played), "failed_runs": sum(bool(o.failure) for o in played)}
-    by_grid = {f"grid {grid}": [one for one in played if one.case.grid == grid] for grid in GRIDS}
+    sums |= {
+        "faults": sum(run.tally["faults"] for run in played),
+        "failed_runs": sum(bool(run.failure) for run in played),
+    }
+    by_grid = {f"grid {grid}": [run for run in played if run.case.grid == grid] for grid in GRIDS}
     contenders = summary(
         {
-            ELASWAVE: {**sums, "loss_deviation": [one.loss_deviation for one in played]},
-            **{grid: figures(some) for grid, some in by_grid.items() if some},
+            ELASWAVE: {**sums, "loss_deviation": [run.loss_deviation for run in played]},
+            **{grid: figures(runs) for grid, runs in by_grid.items() if runs},
             **others,
         }
     )
-    points = sum((one.points for one in played), Counter[str]())
-    ours = contenders[ELASWAVE]
+    points = sum((run.points for run in played), Counter[str]())
+    totals = contenders[ELASWAVE]
     return Result(
         bench="consistency",
         config={
             "seed": arguments.seed,
             "runs": len(played),
             "steps_per_run": played[0].case.config.training.steps,
-            "cases": {str(one.case.seed): str(one.case) for one in played},
+            "cases": {str(run.case.seed): str(run.case) for run in played},
             "points": dict(sorted(points.items())),
         },
         contenders=contenders,
         targets=[
-            at_most("steps that are not those of one worker", ours["mismatches"], 0),
-            at_most("runs that failed", ours["failed_runs"], 0),
-            at_least("workers killed or hung", ours["faults"], FAULTS),
-            at_least("of these during a recovery", ours["in_recovery"], IN_RECOVERY),
-            at_most("elaswave: mean |loss - loss of the unharmed run|", ours["loss_deviation"].max, 0),
+            at_most("steps that are not those of one worker", totals["mismatches"], 0),
+            at_most("runs that failed", totals["failed_runs"], 0),
+            at_least("workers killed or hung", totals["faults"], FAULTS),
+            at_least("of these during a recovery", totals["in_recovery"], IN_RECOVERY),
+            at_most("elaswave: mean |loss - loss of the unharmed run|", totals["loss_deviation"].max, 0),
         ],
-        notes=[story(one) for one in played if one.failure],
+        notes=[failure_report(run) for run in played if run.failure],
     )
 
 
-def campaign(folder: Path, arguments: argparse.Namespace, played: list[Played]) -> None:
+def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResult]) -> None:
     runs = arguments.runs
     references = dict[object, History]()
 
     def enough() -> bool:
-        hurt = sum(one.tally["faults"] for one in played)
+        hurt = sum(run.tally["faults"] for run in played)
         return len(played) >= runs and (hurt >= arguments.faults or len(played) >= MORE_RUNS * runs)
 
     with closing(Starter("elaswave.engines.sharded.loop")) as starter:
         while not enough():
             case = case_of(arguments.seed + len(played), faults=FAULTS_PER_RUN)
-            HERE.tell(f"run {len(played) + 1} of at least {runs}: {case}")
+            PROGRESS.tell(f"run {len(played) + 1} of at least {runs}: {case}")
             if case.identity not in references:
                 references[case.identity] = reference_of(starter, folder / f"one-{len(references)}", case)
-            played.append(play(starter, folder / f"seed-{case.seed}", case, references[case.identity]))
-            HERE.tell(line(played[-1]))
+            played.append(run_case(starter, folder / f"seed-{case.seed}", case, references[case.identity]))
+            PROGRESS.tell(summary_line(played[-1]))
 
 
-def line(one: Played) -> str:
-    kills, hangs, in_recovery, leaves, joins, _ = (one.tally[name] for name in COUNTS)
+def summary_line(run: CaseResult) -> str:
+    kills, hangs, in_recovery, leaves, joins, _ = (run.tally[name] for name in COUNTS)
     return (
-        f"seed {one.case.seed} ({one.case}): {kills} kills, {hangs} hangs, {in_recovery} of them in recoveries, "
-        f"{leaves} leaves, {joins} joins, {f'FAILED: {one.failure.splitlines()[0]}' if one.failure else 'equal'}"
+        f"seed {run.case.seed} ({run.case}): {kills} kills, {hangs} hangs, {in_recovery} of them in recoveries, "
+        f"{leaves} leaves, {joins} joins, {f'FAILED: {run.failure.splitlines()[0]}' if run.failure else 'equal'}"
     )
 
 
-def story(one: Played) -> str:
-    again = f"elaswave bench consistency --runs 1 --faults 0 --seed {one.case.seed}"
-    return f"{line(one)}\nagain: {again}\nevents and logs: {one.folder}\n{one.failure}"
+def failure_report(run: CaseResult) -> str:
+    again = f"elaswave bench consistency --runs 1 --faults 0 --seed {run.case.seed}"
+    return f"{summary_line(run)}\nagain: {again}\nevents and logs: {run.folder}\n{run.failure}"
 
 
-def deviations(played: Sequence[Played]) -> dict[str, dict[str, list[float]]]:
+def deviations(played: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]]:
     """Of runs that have lost a whole replica, and compute in float32."""
-    exact = [one for one in played if not one.failure and one.case.config.training.precision is Precision.FP32]
-    usable = [one for one in exact if min(one.replicas.values()) < one.case.grid.replicas][:DEVIATION_RUNS]
-    found = {}
+    exact = [run for run in played if not run.failure and run.case.config.training.precision is Precision.FP32]
+    usable = [run for run in exact if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
+    by_behaviour = {}
     for behaviour in Behaviour if usable else ():
-        each = [deviation(behaviour, reference_config(o.case), o.replicas, o.case.grid.replicas) for o in usable]
-        found[str(behaviour)] = {"loss_deviation": each}
-    return found
+        each = [
+            deviation(behaviour, reference_config(run.case), run.replicas, run.case.grid.replicas) for run in usable
+        ]
+        by_behaviour[str(behaviour)] = {"loss_deviation": each}
+    return by_behaviour
 
 
 # How far the losses of a wounded job come to lie from an unharmed one's when it goes on as other systems do. Losses are
@@ -204,7 +209,7 @@ class Emulation(Workload):
         for step, count in enumerate(replicas, start=1):
             self._ranked.resize(count)
             with torch.no_grad():
-                losses.append(sum(self._part_of_loss(step, one, self._streams).item() for one in micro_batches))
+                losses.append(sum(self._part_of_loss(step, run, self._streams).item() for run in micro_batches))
             parts = self._gradient(step, count).split([parameter.numel() for parameter in self._parameters])
             for parameter, part in zip(self._parameters, parts, strict=True):
                 parameter.grad = part.view_as(parameter)
@@ -219,7 +224,7 @@ class Emulation(Workload):
     def _gradient(self, step: int, count: int) -> torch.Tensor:
         total = self.config.micro_batches
         if self._behaviour is Behaviour.DROPPED_BATCH:
-            kept = [one for rank in range(count) for one in range(rank, total, self._full)]
+            kept = [micro_batch for rank in range(count) for micro_batch in range(rank, total, self._full)]
             return self._share(step, 0, kept) * (total / len(kept))
         parts = [self._share(step, rank, self.share(rank, count)) for rank in range(count)]
         if self._behaviour is Behaviour.FLOAT_RING:
@@ -229,7 +234,7 @@ class Emulation(Workload):
     def _share(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
         self._ranked.rank = rank
         streams = self._ranked if self._behaviour is Behaviour.RANK_RNG else self._streams
-        losses = torch.stack([self._part_of_loss(step, one, streams) for one in micro_batches])
+        losses = torch.stack([self._part_of_loss(step, micro_batch, streams) for micro_batch in micro_batches])
         return parameters_to_vector(torch.autograd.grad(losses.sum(), self._parameters))
 
 

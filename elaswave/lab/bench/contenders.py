@@ -8,7 +8,7 @@ from pathlib import Path
 
 from elaswave.config import Config
 from elaswave.lab.bench import jobs, train
-from elaswave.lab.bench.jobs import Blow, LoggedJob, Outcome, Processes, Struck
+from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Outcome, Processes
 from elaswave.launch.launch_settings import SPARES, free_port
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Fault
@@ -22,7 +22,7 @@ from elaswave.run.monitor.runs import read_history
 class ElasWaveJob(LoggedJob):
     """A program in a job of ElasWave, of one torchrun or two, with as many warm spares as the config says."""
 
-    returns = (*jobs.RETURNS, Blow.HANG)
+    returns = (*jobs.RETURNS, FaultKind.HANG)
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         super().__init__(config, workers, word)
@@ -31,7 +31,7 @@ class ElasWaveJob(LoggedJob):
         self._epochs = dict[int, int]()
         self._spares = 0
 
-    def start(self, processes: Processes, blow: Blow) -> None:
+    def start(self, processes: Processes, blow: FaultKind) -> None:
         half = self._workers // 2
         self._nodes = 2 if blow in jobs.OF_NODES else 1
         counts = [half, self._workers - half] if self._nodes > 1 else [self._workers]
@@ -45,18 +45,18 @@ class ElasWaveJob(LoggedJob):
         variables[run_folder.PARENT_VARIABLE] = str(processes.folder / "runs")
         self._launch(processes, f"torchrun-{number}", workers, self._rendezvous, variables)
 
-    def _take(self, event: Raw) -> None:
+    def _observe(self, event: Raw) -> None:
         self._spares += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
             is_same = self._epochs.get(event["rank"]) == event["epoch"]
             self._epochs[event["rank"]] = event["epoch"]
             # what survivors had computed of the step that was hit is kept: it goes on with the new view
-            super()._take(event if is_same else {**event, "step_s": 0.0})
+            super()._observe(event if is_same else {**event, "step_s": 0.0})
 
     def ready(self) -> bool:
         return self._spares >= self._nodes * self._config.elasticity.spares
 
-    def strike(self, processes: Processes, blow: Blow, pids: Mapping[int, int]) -> Struck:
+    def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
         recorder = Recorder((JsonlSink(self.folder, node_id="bench"),))
         step = max(commit.step for commit in self.commits()) + 1
         for slot, pid in pids.items():
@@ -64,13 +64,17 @@ class ElasWaveJob(LoggedJob):
         recorder.close()
         return super().strike(processes, blow, pids)
 
-    def outcome(self, processes: Processes, struck: Struck) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
         """With the phases that the run's report tells."""
-        found = super().outcome(processes, struck)
-        if found is None:
+        outcome = super().outcome(processes, struck)
+        if outcome is None:
             return None
-        told = [one for one in recoveries(read_history(self.folder)) if {*struck.pids} & {*one.lost_ranks}]
-        return replace(found, phases_s={**told[-1].phases_s, "redo": told[-1].redo_s or 0.0} if told else {})
+        reported = [
+            recovery for recovery in recoveries(read_history(self.folder)) if {*struck.pids} & {*recovery.lost_ranks}
+        ]
+        return replace(
+            outcome, phases_s={**reported[-1].phases_s, "redo": reported[-1].redo_s or 0.0} if reported else {}
+        )
 
 
 # Plain torchrun: when a worker dies all are started again, and load the newest checkpoint. Also with DeepSpeed, FSDP2.
@@ -90,20 +94,20 @@ saves more seldom than the others."""
 class RestartJob(LoggedJob):
     """A job of one torchrun, or of two that meet where the first one keeps a store; `word`: what its workers run."""
 
-    returns = (*jobs.RETURNS, Blow.HANG)
+    returns = (*jobs.RETURNS, FaultKind.HANG)
 
     def __init__(self, config: Config, workers: int, every_steps: int, word: str = "restart") -> None:
         super().__init__(config, workers, word)
         self._rendezvous = list[str]()
-        self._told["every_steps"] = SAVED_EVERY * every_steps if word == "deepspeed" else every_steps
+        self._worker_options["every_steps"] = SAVED_EVERY * every_steps if word == "deepspeed" else every_steps
 
-    def start(self, processes: Processes, blow: Blow) -> None:
+    def start(self, processes: Processes, blow: FaultKind) -> None:
         self._follow(processes.folder)
-        self._told["timeout_ms"] = 1000 * (HANG_S if blow is Blow.HANG else COLLECTIVE_S)
+        self._worker_options["timeout_ms"] = 1000 * (HANG_S if blow is FaultKind.HANG else COLLECTIVE_S)
         nodes = 2 if blow in jobs.OF_NODES else 1
-        if nodes > 1 or blow is Blow.JOIN:
+        if nodes > 1 or blow is FaultKind.JOIN:
             self._rendezvous = [
-                f"--nnodes={nodes}:{nodes + 1}" if blow is Blow.JOIN else f"--nnodes=1:{nodes}",
+                f"--nnodes={nodes}:{nodes + 1}" if blow is FaultKind.JOIN else f"--nnodes=1:{nodes}",
                 "--rdzv-backend=c10d",
                 f"--rdzv-endpoint=127.0.0.1:{free_port()}",
                 "--rdzv-id=restart",
@@ -119,22 +123,22 @@ class RestartJob(LoggedJob):
         variables = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
         self._launch(processes, f"torchrun-{number}", workers, more, variables)
 
-    def _end_nodes(self, processes: Processes, blow: Blow, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
         """Ranks go by when nodes have come, so the slots may be those of the other half."""
-        return processes.end(f"torchrun-{int(blow is Blow.NODE)}")
+        return processes.end(f"torchrun-{int(blow is FaultKind.NODE)}")
 
-    def outcome(self, processes: Processes, struck: Struck) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
         commits = self.commits()
-        if struck.blow is Blow.JOIN:
+        if struck.blow is FaultKind.JOIN:
             return jobs.joined(commits, struck.t, self._workers)
         back = struck.blow in self.returns
         slots = list(range(self._workers if back else self._workers - len(struck.pids)))
-        found = jobs.new_steps(commits, struck.t, slots)
-        if found is None:
+        new_commits = jobs.new_steps(commits, struck.t, slots)
+        if new_commits is None:
             return None
-        back_t = max((commit.t for commit in found if commit.slot in struck.pids), default=None) if back else None
+        back_t = max((commit.t for commit in new_commits if commit.slot in struck.pids), default=None) if back else None
         survivors = self.survivors(struck) if back else slots
-        slowest = [commit for commit in found if commit.slot in survivors][-1]
+        slowest = [commit for commit in new_commits if commit.slot in survivors][-1]
         return jobs.outcome(commits, struck.t, survivors, slowest, back_t)
 
 
@@ -159,10 +163,10 @@ class UniversalJob(RestartJob):
         super().__init__(config, workers, every_steps, "deepspeed")
         self._stage = 0
 
-    def start(self, processes: Processes, blow: Blow) -> None:
-        super().start(processes, Blow.KILL)
+    def start(self, processes: Processes, blow: FaultKind) -> None:
+        super().start(processes, FaultKind.KILL)
 
-    def outcome(self, processes: Processes, struck: Struck) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
         fewer = next(n for n in range(self._workers - len(struck.pids), 0, -1) if self._config.micro_batches % n == 0)
         if self._stage == 0:
             processes.end("torchrun-0")
@@ -173,15 +177,15 @@ class UniversalJob(RestartJob):
         elif self._stage == 1 and processes.ended("convert") is not None:
             tag = newest_tag(processes.folder)
             (tag.parent / "latest_universal").write_text(f"{tag.name}-universal")
-            self._told["universal"] = True
+            self._worker_options["universal"] = True
             self._start_node(processes, 1, fewer)
             self._stage = 2
         commits = self.commits()
         slots = list(range(fewer))
-        found = jobs.new_steps(commits, struck.t, slots)
-        if self._stage < 2 or found is None:
+        new_commits = jobs.new_steps(commits, struck.t, slots)
+        if self._stage < 2 or new_commits is None:
             return None
-        return jobs.outcome(commits, struck.t, slots, found[-1], None)
+        return jobs.outcome(commits, struck.t, slots, new_commits[-1], None)
 
 
 def newest_tag(folder: Path) -> Path:
@@ -200,11 +204,11 @@ class TorchftJob(LoggedJob):
 
     def __init__(self, config: Config, workers: int, *, timeout_ms: int, heartbeat_ms: int, tick_ms: int) -> None:
         super().__init__(config, workers, "torchft")
-        self._told = {"timeout_ms": timeout_ms, "heartbeat_ms": heartbeat_ms}
+        self._worker_options = {"timeout_ms": timeout_ms, "heartbeat_ms": heartbeat_ms}
         self._lighthouse = {"quorum_tick_ms": tick_ms, "heartbeat_timeout_ms": timeout_ms}
         self._lighthouse["join_timeout_ms"] = self.JOIN_TIMEOUT_MS
 
-    def start(self, processes: Processes, blow: Blow) -> None:
+    def start(self, processes: Processes, blow: FaultKind) -> None:
         self._follow(processes.folder)
         address = processes.folder / "lighthouse"
         words = ["lighthouse", str(address), json.dumps(self._lighthouse)]
@@ -214,13 +218,13 @@ class TorchftJob(LoggedJob):
             self._start_group(processes, slot)
 
     def _start_group(self, processes: Processes, slot: int) -> None:
-        self._told |= {"rank": slot, "world": max(self._workers, slot + 1)}
+        self._worker_options |= {"rank": slot, "world": max(self._workers, slot + 1)}
         variables = {"TORCHFT_LIGHTHOUSE": (processes.folder / "lighthouse").read_text()}
         port = f"--master-port={free_port()}"  # of the store by which torchft's manager is found
         self._launch(processes, f"replica-{slot}", 1, ["--nnodes=1", port], variables)
 
-    def _end_nodes(self, processes: Processes, blow: Blow, pids: Mapping[int, int]) -> float:
-        leaders = ["lighthouse.process"] if blow is Blow.COORDINATOR else []
+    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
+        leaders = ["lighthouse.process"] if blow is FaultKind.COORDINATOR else []
         return processes.end(*leaders, *(f"replica-{slot}" for slot in pids))
 
     def _add_worker(self, processes: Processes) -> None:
@@ -250,7 +254,7 @@ class Contender:
     needs: str = ""
     beside: str = ELASWAVE  # which of ours a rival is set beside
     times: float = 0.0  # as long it should take at least
-    cannot: Mapping[Blow, str] = field(default_factory=dict)  # what it has no answer to, and why
+    cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
 
 
 CONTENDERS: Mapping[str, Contender] = {
@@ -291,7 +295,9 @@ CONTENDERS: Mapping[str, Contender] = {
         does="the same script under ElasWave's agent, as it is: all workers are forked again, and load the same "
         "checkpoint",
         make=UneditedJob,
-        cannot=dict.fromkeys((Blow.JOIN, Blow.NODE, Blow.COORDINATOR), "it keeps its processes, on one machine"),
+        cannot=dict.fromkeys(
+            (FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), "it keeps its processes, on one machine"
+        ),
     ),
     FSDP: Contender(
         does="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest distributed "
@@ -306,7 +312,7 @@ CONTENDERS: Mapping[str, Contender] = {
         needs="deepspeed",
         beside=KEPT,
         times=5,
-        cannot=dict.fromkeys((Blow.JOIN, Blow.NODE, Blow.COORDINATOR), FIXED_SIZE),
+        cannot=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
     ),
     UNIVERSAL: Contender(
         does="fewer workers go on: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
@@ -315,7 +321,7 @@ CONTENDERS: Mapping[str, Contender] = {
         needs="deepspeed",
         beside=KEPT,
         times=5,
-        cannot={Blow.JOIN: "a job that is under way does not take anybody in"},
+        cannot={FaultKind.JOIN: "a job that is under way does not take anybody in"},
     ),
     KEPT: Contender(
         does="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "

@@ -25,14 +25,14 @@ from rich.text import Text
 from elaswave.cli.arguments import whole_from
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import perceptrons
-from elaswave.lab.bench.result import HERE, Metrics, Result, as_table, at_least, at_most, gathered, summary
+from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
 from elaswave.lab.continual import mnist, tasks
 from elaswave.lab.continual.tasks import Interval, Stream, interval, paired, scores
 from elaswave.launch.bootstrap import die_with_parent
 
 
 @dataclass(slots=True, kw_only=True)
-class Part(Result):
+class Experiment(Result):
     """Figures of some contenders, whose names say the part, too; all parts are put together into one result."""
 
     about: str
@@ -47,35 +47,35 @@ def judged(
     runs: Mapping[str, Sequence[perceptrons.Run]],
     champion: str = perceptrons.CLASSP_FREE,
     **config: Any,
-) -> tuple[Part, dict[str, float]]:
+) -> tuple[Experiment, dict[str, float]]:
     """What all contenders have done on one stream, and by how many points the champion is ahead of each."""
-    told = {of: asdict(setting) for of, setting in settings.items()}
+    as_dicts = {of: asdict(setting) for of, setting in settings.items()}
     intervals = {}
-    part = Part(bench=name, about=about, config={"settings": told, "intervals": intervals, **config})
+    part = Experiment(bench=name, about=about, config={"settings": as_dicts, "intervals": intervals, **config})
     by_seed = [dict(zip(runs, each, strict=True)) for each in zip(*runs.values(), strict=True)]
-    found = gathered([{of: scores(run.matrix, run.untrained) for of, run in each.items()} for each in by_seed])
+    by_contender = gathered([{of: scores(run.matrix, run.untrained) for of, run in each.items()} for each in by_seed])
     leads = {}
     ahead = f"{champion.partition(',')[0].lower()}_ahead"
-    for contender, figures in found.items():
-        own = interval(figures["accuracy"])
-        lead = paired(found[champion]["accuracy"], figures["accuracy"])
-        intervals[contender] = {"mean": own.mean, "half_width": own.half_width}
+    for contender, figures in by_contender.items():
+        accuracy = interval(figures["accuracy"])
+        lead = paired(by_contender[champion]["accuracy"], figures["accuracy"])
+        intervals[contender] = {"mean": accuracy.mean, "half_width": accuracy.half_width}
         intervals[contender] |= {ahead: lead.mean, f"{ahead}_half_width": lead.half_width}
         if isinstance(setting := settings[contender], perceptrons.Setting):
             figures["state_multiple"] = [perceptrons.state_multiple(setting, len(runs[contender][0].matrix))]
         more = "" if contender == champion else f"; {champion} ahead by {lead}"
-        part.notes.append(f"{name}: {contender}: accuracy {own}{more}")
-        part.accuracies[contender] = own
+        part.notes.append(f"{name}: {contender}: accuracy {accuracy}{more}")
+        part.accuracies[contender] = accuracy
         leads[contender] = 100 * lead.mean
         part.matrices[contender] = np.mean([run.matrix for run in runs[contender]], 0).tolist()
-    part.contenders |= summary({f"{name}: {contender}": figures for contender, figures in found.items()})
+    part.contenders |= summary({f"{name}: {contender}": figures for contender, figures in by_contender.items()})
     return part, leads
 
 
 PAGE_WIDTH = 180  # characters in a line
 
 
-def render(parts: Mapping[str, Part]) -> str:
+def render(parts: Mapping[str, Experiment]) -> str:
     console = Console(record=True, file=io.StringIO(), width=PAGE_WIDTH)
     for name, part in parts.items():
         console.rule(Text(name.capitalize()))
@@ -83,7 +83,7 @@ def render(parts: Mapping[str, Part]) -> str:
     return console.export_html()
 
 
-def _accuracies(part: Part) -> list[Table | Text]:
+def _accuracies(part: Experiment) -> list[Table | Text]:
     """The best first: means with their intervals, and matrices in which what is right is dark."""
     order = sorted(part.accuracies, key=lambda contender: -part.accuracies[contender].mean)
     chart = Table("contender", "from 0 to 1", "accuracy", title="Mean on all tasks at the end, with its 95 % interval")
@@ -91,15 +91,15 @@ def _accuracies(part: Part) -> list[Table | Text]:
         of = part.accuracies[contender]
         bar = Bar(1, of.mean - of.half_width, of.mean + of.half_width, width=PAGE_WIDTH // 2)
         chart.add_row(contender, bar, str(of))
-    found: list[Table | Text] = [chart] if order else []
+    pieces: list[Table | Text] = [chart] if order else []
     for contender in order if part.matrices else ():
         matrix = part.matrices[contender]
         tasks = [str(number + 1) for number in range(len(matrix))]
         shown = Table("after task", *tasks)
         for after, row in enumerate(matrix):
             shown.add_row(tasks[after], *(_cell(value, ahead=task > after) for task, value in enumerate(row)))
-        found += [Text(f"{contender}: percent right on each task"), shown]
-    return found
+        pieces += [Text(f"{contender}: percent right on each task"), shown]
+    return pieces
 
 
 def _cell(value: float, *, ahead: bool) -> Text:
@@ -117,7 +117,7 @@ GEM = "gem"
 GEM_PARTS = ("gem, permuted", "gem, rotated")
 GOALS = {TWO_DOMAINS: (0.80, {perceptrons.SGD: 6}), PERMUTED: (0.65, {perceptrons.SGD: 10, perceptrons.ADAM: 8})}
 """Least accuracy of CLASSP, and by how many points it should be ahead of others."""
-Make = Callable[[argparse.Namespace], Part]
+Make = Callable[[argparse.Namespace], Experiment]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -137,11 +137,11 @@ def run(arguments: argparse.Namespace) -> Result:
     _check(asked, arguments)
     chosen = [name for name in PARTS if name in asked]
     workers = min(len(chosen), os.cpu_count() or 1)
-    done: dict[str, Part] = {}
-    HERE.so_far = partial(_result, arguments, done)
+    done: dict[str, Experiment] = {}
+    PROGRESS.so_far = partial(_result, arguments, done)
     if workers == 1:
         for name in chosen:
-            HERE.tell(name)
+            PROGRESS.tell(name)
             done[name] = _alone(PARTS[name], arguments)
     else:
         _beside_one_another(chosen, workers, arguments, done)
@@ -151,16 +151,16 @@ def run(arguments: argparse.Namespace) -> Result:
 
 
 def _beside_one_another(
-    chosen: Sequence[str], workers: int, arguments: argparse.Namespace, done: dict[str, Part]
+    chosen: Sequence[str], workers: int, arguments: argparse.Namespace, done: dict[str, Experiment]
 ) -> None:
-    HERE.tell(f"{len(chosen)} parts, {workers} at once")
+    PROGRESS.tell(f"{len(chosen)} parts, {workers} at once")
     with ProcessPoolExecutor(workers, multiprocessing.get_context("spawn"), _begin, (os.getpid(),)) as pool:
         # The longest are last, and so begin first.
         tasks = {pool.submit(_alone, PARTS[name], arguments): name for name in reversed(chosen)}
         try:
             for task in as_completed(tasks):
                 done[tasks[task]] = task.result()
-                HERE.tell(f"{tasks[task]} is done, {len(done)} of {len(chosen)} parts")
+                PROGRESS.tell(f"{tasks[task]} is done, {len(done)} of {len(chosen)} parts")
         except BaseException:
             pool.shutdown(wait=False, cancel_futures=True)
             for process in multiprocessing.active_children():  # or else leaving this block would wait for them
@@ -168,25 +168,25 @@ def _beside_one_another(
             raise
 
 
-def _result(arguments: argparse.Namespace, done: Mapping[str, Part]) -> Result:
-    found = {name: done[name] for name in PARTS if name in done}
+def _result(arguments: argparse.Namespace, done: Mapping[str, Experiment]) -> Result:
+    parts = {name: done[name] for name in PARTS if name in done}
     contenders: dict[str, Metrics] = {}
-    for part in found.values():
+    for part in parts.values():
         contenders |= part.contenders
     return Result(
         bench="continual",
         config={
             "judged_seeds": list(_seeds(arguments)),
-            "parts": {name: dict(part.config) for name, part in found.items()},
+            "parts": {name: dict(part.config) for name, part in parts.items()},
             "threads": 1,
             "cores": os.cpu_count(),
         },
         contenders=contenders,
-        targets=[target for part in found.values() for target in part.targets],
+        targets=[target for part in parts.values() for target in part.targets],
         notes=[
             "accuracy: mean over tasks at the end; state_multiple: numbers kept per weight besides the weight;"
             " separate elastic weights as the paper keeps them (collapsed into one spring they need 2)",
-            *(note for part in found.values() for note in part.notes),
+            *(note for part in parts.values() for note in part.notes),
         ],
         compact=True,
     )
@@ -197,7 +197,7 @@ def _begin(parent: int) -> None:
     die_with_parent(parent)
 
 
-def _alone(make: Make, arguments: argparse.Namespace) -> Part:
+def _alone(make: Make, arguments: argparse.Namespace) -> Experiment:
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
     try:
@@ -206,7 +206,7 @@ def _alone(make: Make, arguments: argparse.Namespace) -> Part:
         torch.set_num_threads(threads)
 
 
-def part_on_stream(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Part:
+def part_on_stream(name: str, stream: Stream, seeds: Sequence[int], draws: int) -> Experiment:
     settings = dict(perceptrons.KNOWN[name])
     if draws:
         settings = {
@@ -238,7 +238,7 @@ def _seeds(arguments: argparse.Namespace) -> Sequence[int]:
     return range(FIRST_SEED, FIRST_SEED + arguments.seeds)
 
 
-def _part(name: str, arguments: argparse.Namespace) -> Part:
+def _part(name: str, arguments: argparse.Namespace) -> Experiment:
     # these import this module
     from elaswave.lab.bench import binary_nets, gem_protocol, language, styles
 

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 
 from elaswave.base.clock import Deadline
 from elaswave.errors import BenchError
-from elaswave.lab.bench.result import HERE, Measured, Result, complete
+from elaswave.lab.bench.result import PROGRESS, Measured, Result, complete
 from elaswave.launch import bootstrap
 
 LEAD_S = 0.025  # from the parent's word until all ranks start: long enough for each of them to be awake and sleeping
@@ -105,12 +105,12 @@ def run_ranks(
                 raise BenchError(f"the ranks were not done after {timeout_s:g} s")
             for rank in (rank for rank, link in enumerate(links) if link in ready):
                 try:
-                    what, value = links[rank].recv()
+                    kind, value = links[rank].recv()
                 except (EOFError, OSError):
                     raise BenchError(f"rank {rank} died") from None
-                if what == "failed":
+                if kind == "failed":
                     raise BenchError(f"rank {rank}:\n{value}")
-                (done if what == "done" else met)[rank] = value
+                (done if kind == "done" else met)[rank] = value
             if len(met) == size:
                 values = [met.pop(rank) for rank in range(size)]
                 heard(values)
@@ -180,20 +180,20 @@ def take_turns(
     import_compiler()
     names = list(contenders)
     timeout_s = len(names) * (START_TIMEOUT_S + repetitions * BLOCK_TIMEOUT_S)
-    found: dict[str, dict[str, list[float]]] = {name: {} for name in names}
+    measured: dict[str, dict[str, list[float]]] = {name: {} for name in names}
 
     def heard(values: list[Lap | None]) -> None:
         if block := {rank: lap for rank, lap in enumerate(values) if lap is not None}:
-            own = found[names[min(block) // workers]]
+            metrics = measured[names[min(block) // workers]]
             for metric, value in merged(list(block.values())).items():
-                own.setdefault(metric, []).append(value)
-            done = sum(len(of["step_ms"]) for of in found.values() if of)
-            HERE.tell(f"{done} of {repetitions * len(names)} blocks of steps")
+                metrics.setdefault(metric, []).append(value)
+            done = sum(len(of["step_ms"]) for of in measured.values() if of)
+            PROGRESS.tell(f"{done} of {repetitions * len(names)} blocks of steps")
 
-    HERE.so_far = None if result is None else lambda: result(complete(found))
-    HERE.tell(f"starting {', '.join(names)}")
+    PROGRESS.so_far = None if result is None else lambda: result(complete(measured))
+    PROGRESS.tell(f"starting {', '.join(names)}")
     with ExitStack() as services:
-        environments = [services.enter_context(one.service()) for one in contenders.values()]
+        environments = [services.enter_context(contender.service()) for contender in contenders.values()]
 
         def body(me: Rank) -> None:
             turn, worker = divmod(me.rank, workers)
@@ -206,7 +206,7 @@ def take_turns(
                 raise BenchError(f"{names[turn]} failed") from error
 
         run_ranks(workers * len(names), body, timeout_s, heard)
-    return complete(found)
+    return complete(measured)
 
 
 def _compute(me: Rank, start: Callable[[], Trainer], turn: int, turns: int, steps: int, repetitions: int) -> None:
@@ -234,5 +234,5 @@ def _block(trainer: Trainer, steps: int) -> Lap:
 
 def merged(block: Sequence[Lap]) -> dict[str, float]:
     """What the workers of a contender tell of the same steps, as one."""
-    told = {metric: [value for lap in block if (value := lap[metric]) is not None] for metric in block[0]}
-    return {metric: (max if metric == "step_ms" else fmean)(values) for metric, values in told.items()}
+    by_metric = {metric: [value for lap in block if (value := lap[metric]) is not None] for metric in block[0]}
+    return {metric: (max if metric == "step_ms" else fmean)(values) for metric, values in by_metric.items()}

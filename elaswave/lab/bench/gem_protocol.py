@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from elaswave.lab.bench import binary_nets, perceptrons
-from elaswave.lab.bench.continual import Part, judged
+from elaswave.lab.bench.continual import Experiment, judged
 from elaswave.lab.bench.perceptrons import Learner, Run, Setting, follow, logits, loss_of
-from elaswave.lab.bench.result import HERE, at_most, spread
+from elaswave.lab.bench.result import PROGRESS, at_most, spread
 from elaswave.lab.continual import mnist
 from elaswave.lab.continual.binary import FieldAdam
 from elaswave.lab.continual.ewc import EWC, mean_squares
@@ -117,7 +117,7 @@ BENCHMARKS: Mapping[str, Benchmark] = {
 }
 
 
-def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) -> Part:
+def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) -> Experiment:
     """`draws`: so many other settings are tried for each of `TUNED`."""
     benchmark = BENCHMARKS[name]
     methods = dict(benchmark.methods)
@@ -125,7 +125,7 @@ def part(name: str, seeds: Sequence[int], draws: int, tasks: int = mnist.TASKS) 
         methods |= {contender: _tuned(benchmark, contender, draws, tasks) for contender in TUNED}
     runs: dict[str, list[Run]] = {contender: [] for contender in methods}
     for seed in seeds:  # one at a time: the tasks of a seed take 125 MB, and its weights fit into a core's cache
-        HERE.tell(f"{name}: seed {seed}")
+        PROGRESS.tell(f"{name}: seed {seed}")
         stream = mnist.stream(benchmark.pixel_map, seed, tasks)
         for contender, method in methods.items():
             runs[contender].append(train(stream, method, seed))

@@ -24,7 +24,7 @@ from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.lab.bench.result import HERE, Result, at_most, gathered, spread, summary
+from elaswave.lab.bench.result import PROGRESS, Result, at_most, gathered, spread, summary
 from elaswave.run.monitor.history import config_toml
 
 TIMES = 10
@@ -77,10 +77,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> Result:
     runs: list[dict[str, Mapping[str, float]]] = []
-    HERE.so_far = partial(_result, arguments, runs)
+    PROGRESS.so_far = partial(_result, arguments, runs)
     with closing(Starter()) as starter, tempfile.TemporaryDirectory(prefix="elaswave-growth-") as parent:
         for repetition in range(arguments.repetitions):
-            HERE.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
+            PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
             runs.append(dict(_measure(starter, Path(parent) / str(repetition))))
     return _result(arguments, runs)
 
@@ -138,17 +138,17 @@ def _measure(starter: Starter, folder: Path) -> Iterator[tuple[str, Mapping[str,
 def _train(starter: Starter, folder: Path, changes: Settings, losses: Sequence[int]) -> None:
     values = {section: {**BASE.get(section, {}), **changes.get(section, {})} for section in {*BASE, *changes}}
     faults = scenario_toml([Kill(ranks=(1,), step=step, phase="backward") for step in losses])
-    HERE.tell(folder.name.replace("-", " "))
+    PROGRESS.tell(folder.name.replace("-", " "))
     with MiniJob(starter, folder, config=config_toml(values), workers=WORKERS, faults=faults, suspicion_s=5.0) as job:
         job.wait(TIMEOUT_S)
 
 
 def _rows(folder: Path) -> list[list[dict[str, float]]]:
     files = sorted((folder / METERS).glob("*.jsonl"))
-    found = [[json.loads(line) for line in path.read_text().splitlines()] for path in files]
-    if not found:
+    by_worker = [[json.loads(line) for line in path.read_text().splitlines()] for path in files]
+    if not by_worker:
         raise BenchError(f"{folder.name}: no worker has told what it used")
-    return found
+    return by_worker
 
 
 def _used(rows: Sequence[Mapping[str, float]]) -> dict[int, float]:

@@ -27,7 +27,7 @@ from elaswave.run.event_files import Follower
 from elaswave.run.event_reading import Raw
 
 
-class Blow(StrEnum):
+class FaultKind(StrEnum):
     KILL = "kill"  # SIGKILL of a worker in the middle of a step
     HANG = "hang"  # SIGSTOP of a worker
     TWO = "two"  # SIGKILL of two workers at once
@@ -36,38 +36,38 @@ class Blow(StrEnum):
     JOIN = "join"  # another worker comes
 
 
-OF_NODES = (Blow.NODE, Blow.COORDINATOR)  # jobs are started on two nodes for these
-RETURNS = (Blow.KILL, Blow.TWO)
+OF_NODES = (FaultKind.NODE, FaultKind.COORDINATOR)  # jobs are started on two nodes for these
+RETURNS = (FaultKind.KILL, FaultKind.TWO)
 """Whoever is lost by these is replaced, and waited for. Whoever hangs may stay so: not all systems replace it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Struck:
+class InjectedFault:
     """A blow, dealt at `t`, wall seconds; `pids`: of the workers that were hurt, by slot."""
 
-    blow: Blow
+    blow: FaultKind
     t: float
     pids: Mapping[int, int] = field(default_factory=dict)
 
 
-def victims(blow: Blow, workers: int, repetition: int) -> tuple[int, ...]:
+def victims(blow: FaultKind, workers: int, repetition: int) -> tuple[int, ...]:
     """Slots that are hurt: another one each time, never the first alone."""
     half = workers // 2
-    one = 1 + repetition % (workers - 1)
-    hurt: Mapping[Blow, Sequence[int]] = {
-        Blow.TWO: sorted((one, one % (workers - 1) + 1)),
-        Blow.NODE: range(half, workers),
-        Blow.COORDINATOR: range(half),
-        Blow.JOIN: (),
+    first = 1 + repetition % (workers - 1)
+    hurt: Mapping[FaultKind, Sequence[int]] = {
+        FaultKind.TWO: sorted((first, first % (workers - 1) + 1)),
+        FaultKind.NODE: range(half, workers),
+        FaultKind.COORDINATOR: range(half),
+        FaultKind.JOIN: (),
     }
-    return tuple(hurt.get(blow, (one,)))
+    return tuple(hurt.get(blow, (first,)))
 
 
 HEALTHY_STEPS = 20  # most recent steps before the fault that tell how long a healthy step takes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Commit:
+class LoggedCommit:
     """A worker says that a step is complete; the attempt at it began at `begun`, wall seconds."""
 
     slot: int
@@ -95,17 +95,17 @@ class Outcome:
 # Commits are given in order of time.
 
 
-def healthy_step_s(commits: Iterable[Commit], until: float, slots: Sequence[int]) -> float:
+def healthy_step_s(commits: Iterable[LoggedCommit], until: float, slots: Sequence[int]) -> float:
     """Median time between commits of the same worker, over its last steps before an instant."""
     gaps: list[float] = []
-    known = [commit for commit in commits if commit.t <= until]
+    earlier = [commit for commit in commits if commit.t <= until]
     for slot in slots:
-        times = [commit.t for commit in known if commit.slot == slot][-HEALTHY_STEPS - 1 :]
+        times = [commit.t for commit in earlier if commit.slot == slot][-HEALTHY_STEPS - 1 :]
         gaps += [later - earlier for earlier, later in pairwise(times)]
     return median(gaps)
 
 
-def next_commits(commits: Iterable[Commit], killed: float, slots: Sequence[int]) -> list[Commit] | None:
+def next_commits(commits: Iterable[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
     """Each survivor's first commit of an attempt that began after the kill; None while one is missing.
 
     An older attempt does not count: it may still be completed by a reduction that was over before the kill.
@@ -113,51 +113,53 @@ def next_commits(commits: Iterable[Commit], killed: float, slots: Sequence[int])
     return _first((commit for commit in commits if commit.begun > killed), slots)
 
 
-def new_steps(commits: Sequence[Commit], killed: float, slots: Sequence[int]) -> list[Commit] | None:
+def new_steps(commits: Sequence[LoggedCommit], killed: float, slots: Sequence[int]) -> list[LoggedCommit] | None:
     """Each slot's first commit of a step that nobody had committed before the restart; None while one is missing."""
     old = {commit.pid for commit in commits if commit.t <= killed}
     last = max((commit.step for commit in commits if commit.pid in old), default=0)
     return _first((commit for commit in commits if commit.pid not in old and commit.step > last), slots)
 
 
-def _first(commits: Iterable[Commit], slots: Sequence[int]) -> list[Commit] | None:
-    found: dict[int, Commit] = {}
+def _first(commits: Iterable[LoggedCommit], slots: Sequence[int]) -> list[LoggedCommit] | None:
+    by_slot: dict[int, LoggedCommit] = {}
     for commit in commits:
         if commit.slot in slots:
-            found.setdefault(commit.slot, commit)
-    return list(found.values()) if len(found) == len(slots) else None
+            by_slot.setdefault(commit.slot, commit)
+    return list(by_slot.values()) if len(by_slot) == len(slots) else None
 
 
-def back(commits: Iterable[Commit], killed: float, slot: int, pid: int) -> Commit | None:
+def first_commit_of_replacement(
+    commits: Iterable[LoggedCommit], killed: float, slot: int, pid: int
+) -> LoggedCommit | None:
     return next((c for c in commits if c.slot == slot and c.pid != pid and c.t > killed), None)
 
 
 def outcome(
-    commits: Sequence[Commit],
+    commits: Sequence[LoggedCommit],
     struck_t: float,
     survivors: Sequence[int],
-    found: Commit,
+    recovered: LoggedCommit,
     back_t: float | None,
     since_t: float | None = None,
 ) -> Outcome:
     """`since_t`: when it began to cost something, if not with the blow."""
     healthy_s = healthy_step_s(commits, struck_t, survivors)
     since_t = struck_t if since_t is None else since_t
-    own = [commit for commit in commits if commit.slot == found.slot and commit.t <= found.t]
-    last = next((commit for commit in reversed(own) if commit.t <= since_t), None)
+    of_slot = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
+    last = next((commit for commit in reversed(of_slot) if commit.t <= since_t), None)
     return Outcome(
         struck_t=struck_t,
-        slot=found.slot,
-        recovered_t=found.t,
-        mttr_s=found.t - since_t,
-        stall_s=found.t - since_t - healthy_s,
-        cost_s=None if last is None else found.t - last.t - (found.step - last.step) * healthy_s,
+        slot=recovered.slot,
+        recovered_t=recovered.t,
+        mttr_s=recovered.t - since_t,
+        stall_s=recovered.t - since_t - healthy_s,
+        cost_s=None if last is None else recovered.t - last.t - (recovered.step - last.step) * healthy_s,
         healthy_step_s=healthy_s,
         back_s=None if back_t is None else back_t - struck_t,
     )
 
 
-def joined(commits: Sequence[Commit], started_t: float, workers: int) -> Outcome | None:
+def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> Outcome | None:
     """What it has cost that a worker has come, which has the slot behind all others; None while it is not there."""
     members = range(workers)
     came_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
@@ -179,10 +181,10 @@ TICK_S = 0.1  # between looks; the figures come from the workers' own stamps
 TAIL_BYTES = 2000
 MONITOR_INTERVAL_S = 0.05
 """How often torchrun looks at its workers; as in `elaswave launch`, and half of torchrun's default."""
-_OWN = ("ELASWAVE_", "PET_", "TORCHELASTIC_", "MASTER_", "TORCHFT_")
+_JOB_VARIABLES = ("ELASWAVE_", "PET_", "TORCHELASTIC_", "MASTER_", "TORCHFT_")
 """Beginnings of variables that describe this process or another job."""
 
-Found = TypeVar("Found")
+Result = TypeVar("Result")
 
 
 class Processes:
@@ -202,7 +204,7 @@ class Processes:
 
     def start(self, name: str, module: str, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
         """Run `python -m module arguments`, tied to this process's life; its output goes to a file."""
-        inherited = {key: value for key, value in os.environ.items() if not key.startswith(_OWN)}
+        inherited = {key: value for key, value in os.environ.items() if not key.startswith(_JOB_VARIABLES)}
         with (self.folder / f"{name}.out").open("ab") as output:
             self._started[name] = subprocess.Popen(
                 [sys.executable, "-m", train.__name__, "tied", module, *arguments],
@@ -252,22 +254,22 @@ class Processes:
         self._may_end.add(name)
         return self._started[name].poll() if name in self._started else 0
 
-    def wait(self, look: Callable[[], Found | None], timeout_s: float, what: str) -> Found:
-        """The first thing other than None that `look` finds.
+    def wait(self, look: Callable[[], Result | None], timeout_s: float, what: str) -> Result:
+        """The first thing other than None that `sample_process` finds.
 
         Raises BenchError, with the end of what was printed, when it took too long or a process ended by itself.
         """
         deadline = Deadline(timeout_s)
-        while (found := look()) is None:
+        while (result := look()) is None:
             running = {name: process for name, process in self._started.items() if name not in self._may_end}
             ended = [name for name, process in running.items() if process.poll() is not None]
             if deadline.passed() or ended:
                 why = f"{', '.join(ended)} ended" if ended else f"not within {timeout_s:g} s"
                 tails = {name: (self.folder / f"{name}.out").read_bytes()[-TAIL_BYTES:] for name in self._started}
-                story = (f"--- {name}\n{tail.decode(errors='replace')}" for name, tail in tails.items())
-                raise BenchError("\n".join([f"{what}: {why}", *story]))
+                outputs = (f"--- {name}\n{tail.decode(errors='replace')}" for name, tail in tails.items())
+                raise BenchError("\n".join([f"{what}: {why}", *outputs]))
             time.sleep(TICK_S)
-        return found
+        return result
 
     def close(self) -> None:
         self.end(*self._started)
@@ -303,25 +305,29 @@ class LoggedJob:
     """
 
     module = ""  # that runs the program, if it is another one than usual
-    returns: tuple[Blow, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
+    returns: tuple[FaultKind, ...] = RETURNS  # blows after which it is waited for those who take the places of the lost
 
     def __init__(self, config: Config, workers: int, word: str) -> None:
         self._config = config
         self._workers = workers
         self._word = word
-        self._told: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
-        self._commits: list[Commit] = []
+        self._worker_options: dict[str, Any] = {}  # what a `train.Worker` knows besides the config
+        self._commits: list[LoggedCommit] = []
 
-    def start(self, processes: Processes, blow: Blow) -> None:
+    def start(self, processes: Processes, blow: FaultKind) -> None:
         raise NotImplementedError
 
     def _launch(
         self, processes: Processes, name: str, workers: int, rendezvous: Sequence[str], variables: Mapping[str, str]
     ) -> None:
         """Start a torchrun with so many workers of this job."""
-        (module, *words), told = train.program(self._word, self._config, processes.folder, **self._told)
+        (module, *words), program_variables = train.program(
+            self._word, self._config, processes.folder, **self._worker_options
+        )
         arguments = torchrun_arguments(workers, self.module or module, *words, more=rendezvous)
-        processes.start(name, "torch.distributed.run", arguments, {**told, **train.FOR_DEEPSPEED, **variables})
+        processes.start(
+            name, "torch.distributed.run", arguments, {**program_variables, **train.FOR_DEEPSPEED, **variables}
+        )
 
     def _follow(self, folder: Path) -> None:
         self.folder = folder
@@ -330,15 +336,17 @@ class LoggedJob:
     def ready(self) -> bool:
         return True
 
-    def strike(self, processes: Processes, blow: Blow, pids: Mapping[int, int]) -> Struck:
-        if blow is Blow.JOIN:
+    def strike(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> InjectedFault:
+        if blow is FaultKind.JOIN:
             started_t = time.time()
             self._add_worker(processes)
-            return Struck(blow=blow, t=started_t)
+            return InjectedFault(blow=blow, t=started_t)
         if blow in OF_NODES:
-            return Struck(blow=blow, t=self._end_nodes(processes, blow, pids), pids=pids)
-        times = [processes.send(pid, signal.SIGSTOP if blow is Blow.HANG else signal.SIGKILL) for pid in pids.values()]
-        return Struck(blow=blow, t=times[0], pids=pids)
+            return InjectedFault(blow=blow, t=self._end_nodes(processes, blow, pids), pids=pids)
+        times = [
+            processes.send(pid, signal.SIGSTOP if blow is FaultKind.HANG else signal.SIGKILL) for pid in pids.values()
+        ]
+        return InjectedFault(blow=blow, t=times[0], pids=pids)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
         raise NotImplementedError
@@ -346,36 +354,36 @@ class LoggedJob:
     def _add_worker(self, processes: Processes) -> None:
         self._start_node(processes, 1, 1)
 
-    def _end_nodes(self, processes: Processes, blow: Blow, pids: Mapping[int, int]) -> float:
+    def _end_nodes(self, processes: Processes, blow: FaultKind, pids: Mapping[int, int]) -> float:
         """SIGKILL what has started these workers; returns the wall seconds just before."""
         return processes.end(*{processes.starter_of(pid) for pid in pids.values()})
 
-    def commits(self) -> list[Commit]:
+    def commits(self) -> list[LoggedCommit]:
         for event in self._follower.poll():
-            self._take(event)
+            self._observe(event)
         self._commits.sort(key=lambda commit: commit.t)
         return self._commits
 
-    def _take(self, event: Raw) -> None:
+    def _observe(self, event: Raw) -> None:
         t = event["t"]
-        commit = Commit(slot=event["rank"], pid=event["pid"], step=event["step"], begun=t - event["step_s"], t=t)
+        commit = LoggedCommit(slot=event["rank"], pid=event["pid"], step=event["step"], begun=t - event["step_s"], t=t)
         self._commits.append(commit)
 
-    def survivors(self, struck: Struck) -> list[int]:
+    def survivors(self, struck: InjectedFault) -> list[int]:
         return [slot for slot in range(self._workers) if slot not in struck.pids]
 
-    def outcome(self, processes: Processes, struck: Struck) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
         """What it has cost, once survivors have gone on and those who were lost are back; None before."""
         commits = self.commits()
         survivors = self.survivors(struck)
-        if struck.blow is Blow.JOIN:
+        if struck.blow is FaultKind.JOIN:
             return joined(commits, struck.t, self._workers)
-        found = next_commits(commits, struck.t, survivors)
-        returned = [back(commits, struck.t, slot, pid) for slot, pid in struck.pids.items()]
-        if found is None or (struck.blow in self.returns and None in returned):
+        recovered = next_commits(commits, struck.t, survivors)
+        returned = [first_commit_of_replacement(commits, struck.t, slot, pid) for slot, pid in struck.pids.items()]
+        if recovered is None or (struck.blow in self.returns and None in returned):
             return None
         back_t = max((commit.t for commit in returned if commit is not None), default=None)
-        return outcome(commits, struck.t, survivors, found[-1], back_t)
+        return outcome(commits, struck.t, survivors, recovered[-1], back_t)
 
 
 # What processes take, and whether it grows.
@@ -391,16 +399,16 @@ Sample = dict[str, Any]
 `memory_bytes` of its own, without pages of files, such as the text of libraries, `shared_bytes`, `files`, `threads`."""
 
 
-def look(t: float, pid: int, role: str, recoveries: int) -> Sample | None:
+def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | None:
     folder = Path("/proc") / str(pid)
     try:
-        told = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())
-        own, shared = (int(told[name].split()[0]) << 10 for name in ("RssAnon", "RssShmem"))
-        counts = {"files": len(os.listdir(folder / "fd")), "threads": int(told["Threads"])}
+        status = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())
+        anonymous, shared = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "RssShmem"))
+        counts = {"files": len(os.listdir(folder / "fd")), "threads": int(status["Threads"])}
     except (OSError, KeyError):  # a process that is ending has no memory any more
         return None
-    who = {"t": t, "pid": pid, "role": role, "recoveries": recoveries}
-    return {**who, "memory_bytes": own, "shared_bytes": shared, **counts}
+    identity = {"t": t, "pid": pid, "role": role, "recoveries": recoveries}
+    return {**identity, "memory_bytes": anonymous, "shared_bytes": shared, **counts}
 
 
 def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | None:
@@ -412,13 +420,13 @@ def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | No
     edge = int(len(counted) * EDGE_SHARE)
     if not edge:
         return None
-    found: dict[str, float] = {}
+    figures: dict[str, float] = {}
     for end, part in (("first", counted[:edge]), ("last", counted[-edge:])):
         values = {name: sorted(sample[name] for sample in part) for name in part[0] if name != "role"}
-        found[f"memory_{end}_mib"] = median(values["memory_bytes"]) / 2**20
-        found[f"shared_memory_{end}_mib"] = median(values["shared_bytes"]) / 2**20
-        found |= {f"{name}_{end}": values[name][int(OFTEN * edge)] for name in ("files", "threads")}
-        found[end] = median(values["recoveries"])
-    lived = round(found.pop("last") - found.pop("first"))
-    grown_kib = 2**10 * (found["memory_last_mib"] - found["memory_first_mib"])
-    return {"recoveries_lived_through": lived, **found, "memory_per_recovery_kib": grown_kib / max(1, lived)}
+        figures[f"memory_{end}_mib"] = median(values["memory_bytes"]) / 2**20
+        figures[f"shared_memory_{end}_mib"] = median(values["shared_bytes"]) / 2**20
+        figures |= {f"{name}_{end}": values[name][int(OFTEN * edge)] for name in ("files", "threads")}
+        figures[end] = median(values["recoveries"])
+    lived = round(figures.pop("last") - figures.pop("first"))
+    grown_kib = 2**10 * (figures["memory_last_mib"] - figures["memory_first_mib"])
+    return {"recoveries_lived_through": lived, **figures, "memory_per_recovery_kib": grown_kib / max(1, lived)}

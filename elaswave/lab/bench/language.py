@@ -17,7 +17,7 @@ from torch.nn import functional
 from elaswave.config import Model
 from elaswave.engines.layers.models.based import adapt, penalty
 from elaswave.engines.layers.models.transformer import GPT
-from elaswave.lab.bench.continual import Part
+from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary
 from elaswave.lab.continual.ewc import mean_squares
 
@@ -90,22 +90,22 @@ class Sources:
         return tokens, weights
 
 
-def part(seeds: Sequence[int], scale: Scale) -> Part:
-    found = [run(seed, scale) for seed in seeds]
-    return Part(
+def part(seeds: Sequence[int], scale: Scale) -> Experiment:
+    runs = [run(seed, scale) for seed in seeds]
+    return Experiment(
         bench="language",
         about="A small language model that knows one source learns another, and is then asked about both.",
-        contenders=summary({f"language: {name}": metrics for name, metrics in gathered(found).items()}),
-        targets=targets(found),
+        contenders=summary({f"language: {name}": metrics for name, metrics in gathered(runs).items()}),
+        targets=targets(runs),
         config={"seeds": list(seeds), "ewc_strength": EWC_STRENGTH, "ewc_lr": EWC_LR, "lora_lr": LORA_LR},
     )
 
 
-def targets(found: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
+def targets(runs: Sequence[Mapping[str, Mapping[str, float]]]) -> list[Target]:
     def over(other: str) -> float:
-        return max(of["EWC-LoRA"]["old_perplexity"] / of[other]["old_perplexity"] for of in found)
+        return max(of["EWC-LoRA"]["old_perplexity"] / of[other]["old_perplexity"] for of in runs)
 
-    accuracy = min(of["EWC-LoRA"]["new_accuracy"] for of in found)
+    accuracy = min(of["EWC-LoRA"]["new_accuracy"] for of in runs)
     return [
         at_most("language: EWC-LoRA's old perplexity over the base model's, worst seed", over("base"), 2),
         at_most("language: the same over that of LoRA at the same rate", over(UNHELD), 0.2),
@@ -128,13 +128,13 @@ def run(seed: int, scale: Scale) -> dict[str, dict[str, float]]:
     def learned(lr: float, strength: float | None = None) -> dict[str, float]:
         """By adapters that are held back with this strength, which may be 0; by all weights without one."""
         model = copy.deepcopy(base)
-        held = None
+        regularizer = None
         if strength is not None:
             adapters = adapt(model, TARGETS, scale.rank, scale.alpha, generator=torch.Generator().manual_seed(seed))
-            held = partial(penalty, adapters, fisher, strength) if strength else None
+            regularizer = partial(penalty, adapters, fisher, strength) if strength else None
         steps = scale.adaptation_steps
         batch = scale.adaptation_batch
-        _train(model, Sources(seed).new, steps, batch, lr, held, falling=strength is not None)
+        _train(model, Sources(seed).new, steps, batch, lr, regularizer, falling=strength is not None)
         return _judge(model, tests)
 
     return {
@@ -163,7 +163,7 @@ def _train(
     steps: int,
     batch: int,
     lr: float,
-    held: Callable[[], Tensor] | None = None,
+    regularizer: Callable[[], Tensor] | None = None,
     *,
     falling: bool = False,
 ) -> None:
@@ -174,8 +174,8 @@ def _train(
             optimizer.param_groups[0]["lr"] = lr * min(1.0, (step + 1) / (WARM_UP * steps)) * (1 - step / steps)
         tokens, weights = source(batch)
         loss = _loss(model(tokens[:, :-1]), tokens, weights)
-        if held is not None:
-            loss = loss + held()
+        if regularizer is not None:
+            loss = loss + regularizer()
         optimizer.zero_grad()
         loss.backward()
         nn.utils.clip_grad_norm_(trained, 1.0)

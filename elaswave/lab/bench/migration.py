@@ -28,7 +28,7 @@ from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.paced import Blocks, Vectors
 from elaswave.lab.bench.result import (
-    HERE,
+    PROGRESS,
     Measured,
     Result,
     Spread,
@@ -44,7 +44,9 @@ from elaswave.run.events import StepPart
 from elaswave.state.numerics.digests import combine
 
 STAGES = 2
-MODES = BLOCKING, BACKGROUND = "blocking", "non-blocking"
+BLOCKING = "blocking"
+BACKGROUND = "non-blocking"
+MODES = (BLOCKING, BACKGROUND)
 CONTENDERS = tuple(f"{kind}, {mode}" for kind in ZeroLayout for mode in MODES)
 LAYOUTS = 2  # between which a layer moves there and back
 BASELINE = f"{ZeroLayout.CONTIGUOUS}, {BLOCKING}"
@@ -77,8 +79,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int, default=8, help="of each job, half of them per stage (default 8)")
     add("--layers", type=int, default=16, help="of the model, half of them per stage (default 16)")
-    told = f"of models, in turns; a layer has 12 * width^2 parameters (default {' '.join(map(str, WIDTHS))})"
-    add("--widths", type=int, nargs="+", default=list(WIDTHS), help=told)
+    about = f"of models, in turns; a layer has 12 * width^2 parameters (default {' '.join(map(str, WIDTHS))})"
+    add("--widths", type=int, nargs="+", default=list(WIDTHS), help=about)
     add("--layer-ms", type=float, default=15.0, help="least time of a layer's forward (default 15)")
     add("--copies", type=whole_from(0), default=0, help="of every shard on neighbours (default 0)")
     add("--repetitions", type=whole_from(1), default=4, help="moves there and back, in turns (default 4)")
@@ -99,18 +101,18 @@ def run(arguments: argparse.Namespace) -> Result:
             "steps_compared": 0,
         },
     )
-    HERE.so_far = lambda: result
+    PROGRESS.so_far = lambda: result
     for width in arguments.widths:
-        HERE.tell(f"width {width}: starting the jobs")
+        PROGRESS.tell(f"width {width}: starting the jobs")
         ranks = measure(arguments, width)
         compare(ranks)
         moves = {name: [rank["moves"][name] for rank in ranks if name in rank["moves"]] for name in CONTENDERS}
         measured = {name: figures(workers) for name, workers in moves.items()}
-        found = ratios_of(measured)
+        ratios = ratios_of(measured)
         label = f"width {width}: "
         result.contenders |= {label + name: metrics for name, metrics in summary(measured).items()}
-        result.ratios |= {label + name: values for name, values in found.items()}
-        result.targets += [replace(target, name=label + target.name) for target in targets_of(found, data_parallel)]
+        result.ratios |= {label + name: values for name, values in ratios.items()}
+        result.targets += [replace(target, name=label + target.name) for target in targets_of(ratios, data_parallel)]
         result.config["steps_compared"] += len(ranks[-1]["digests"])
         result.notes = [
             f"{arguments.workers} paced workers share {os.cpu_count()} cores: {SHARED}",
@@ -158,7 +160,7 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
     until_computing_s = until_s[:, 0] - usual(until_s)
     healthy_s = usual(steps_s)
     state = of("state_bytes")
-    found = {
+    metrics = {
         "stall_ms": 1e3 * (until_computing_s + waited_at_end_s),
         "until_computing_ms": 1e3 * until_computing_s,
         "waited_at_end_ms": 1e3 * waited_at_end_s,
@@ -170,17 +172,17 @@ def figures(workers: Sequence[Sequence[Move]]) -> dict[str, list[float]]:
         "state_received_by_all_mib": state.sum(0) / 2**20,
         "weights_received_mib": of("weight_bytes").max(0) / 2**20,
     }
-    return {metric: values.tolist() for metric, values in found.items()}
+    return {metric: values.tolist() for metric, values in metrics.items()}
 
 
 def ratios_of(measured: Measured) -> dict[str, Spread]:
-    found = {}
+    ratios = {}
     for name in (name for name in CONTENDERS if name != BASELINE):
         bytes_too = ("state_received_mib",) if name.startswith(ZeroLayout.INTERLEAVED) else ()
         for metric in ("stall_ms", "step_longer_ms", *bytes_too):
             if pairs := paired_ratios(measured[name][metric], measured[BASELINE][metric]):
-                found[f"{name} / {BASELINE}, {metric}"] = spread(pairs)
-    return found
+                ratios[f"{name} / {BASELINE}, {metric}"] = spread(pairs)
+    return ratios
 
 
 def targets_of(ratios: dict[str, Spread], data_parallel: int) -> list[Target]:
@@ -226,7 +228,7 @@ def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
             return _work(me, arguments, width, kinds[turn])
 
         def heard(_: list[Any]) -> None:
-            HERE.tell(f"width {width}: move there and back {next(turns)} of {moves}")
+            PROGRESS.tell(f"width {width}: move there and back {next(turns)} of {moves}")
 
         ranks = run_ranks(workers * len(kinds), body, timeout_s, heard)
     steps = max(max(rank["digests"]) for rank in ranks)
@@ -257,8 +259,8 @@ class _Training:
         return committed
 
     def there_and_back(self) -> list[Move]:
-        there = self._move(self.step(), shifted=True)
-        return [there, self._move(there["committed"][-1], shifted=False)]
+        outward = self._move(self.step(), shifted=True)
+        return [outward, self._move(outward["committed"][-1], shifted=False)]
 
     def _move(self, before: float, *, shifted: bool) -> Move:
         engine = self.engine

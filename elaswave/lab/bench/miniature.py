@@ -43,8 +43,8 @@ class Starter:
     """
 
     def __init__(self, *modules: str, **variables: str) -> None:
-        own = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
-        self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **own, **variables}
+        of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
+        self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
         self._server = ForkServer(["-m", TRAINER], [STACKS, *modules], self._environment)
 
     def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
@@ -168,11 +168,11 @@ class MiniJob:
         """Replace the dead until the job is done; raises BenchError if it did not end in time, or a worker failed."""
         deadline = Deadline(timeout_s)
         while self.running:
-            found = self.ended(deadline.left_s())
-            if found is None:
+            ended = self.ended(deadline.left_s())
+            if ended is None:
                 self.show_stacks()
                 raise BenchError(f"{self.folder.name}: not done in {timeout_s} s\n{self.log()}")
-            _, local_rank, status = found
+            _, local_rank, status = ended
             if status < 0 and self._replace and not self.service.finished:
                 self.spawn(local_rank)
             elif status > 0:
@@ -243,12 +243,12 @@ def local_node(run_id: str, workers: int, timeouts: Timeouts) -> Iterator[dict[s
     with near, Child(_serve, far, run_id, workers, timeouts):
         far.close()
         try:
-            found = near.recv() if near.poll(START_TIMEOUT_S) else None
+            environment = near.recv() if near.poll(START_TIMEOUT_S) else None
         except EOFError:
-            found = None
-        if found is None:
+            environment = None
+        if environment is None:
             raise BenchError("the node's service did not start")
-        yield found
+        yield environment
 
 
 def _serve(link: Connection, run_id: str, workers: int, timeouts: Timeouts) -> None:

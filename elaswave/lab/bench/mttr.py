@@ -35,11 +35,11 @@ from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench import jobs, repair
 from elaswave.lab.bench.contenders import CONTENDERS, ELASWAVE, KEPT, LOOP, RESTART, SHARDED, TORCHFT, TORCHFT_TUNED
-from elaswave.lab.bench.jobs import Blow, LoggedJob, Outcome, Processes
+from elaswave.lab.bench.jobs import FaultKind, LoggedJob, Outcome, Processes
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.repair import GRIDS
 from elaswave.lab.bench.result import (
-    HERE,
+    PROGRESS,
     Metrics,
     Result,
     Target,
@@ -82,7 +82,7 @@ class Row:
     """One fault of one contender."""
 
     contender: str
-    blow: Blow
+    blow: FaultKind
     workers: int
     repetition: int
     raw: str  # folder of its events, beside the table; empty when nothing was run
@@ -95,20 +95,20 @@ class Row:
 
     def cells(self) -> list[str]:
         start = [self.contender, str(self.blow), str(self.workers), str(self.repetition)]
-        one = self.outcome
-        if one is None:
+        outcome = self.outcome
+        if outcome is None:
             return [*start, "", "", "", "did not recover" if self.raw else "cannot", "", "", "", ""]
-        figures = (one.mttr_s, one.healthy_step_s, one.stall_s, one.cost_s, one.back_s)
-        told = ["" if seconds is None else f"{seconds:.3f}" for seconds in figures]
-        return [*start, str(one.struck_t), str(one.slot), str(one.recovered_t), *told]
+        figures = (outcome.mttr_s, outcome.healthy_step_s, outcome.stall_s, outcome.cost_s, outcome.back_s)
+        texts = ["" if seconds is None else f"{seconds:.3f}" for seconds in figures]
+        return [*start, str(outcome.struck_t), str(outcome.slot), str(outcome.recovered_t), *texts]
 
 
 def grouped(rows: Sequence[Row]) -> dict[str, dict[str, list[Row]]]:
     """Fault and workers -> contender -> what that did."""
-    found: dict[str, dict[str, list[Row]]] = {}
+    groups: dict[str, dict[str, list[Row]]] = {}
     for row in rows:
-        found.setdefault(f"{row.blow}, {row.workers} workers", {}).setdefault(row.contender, []).append(row)
-    return found
+        groups.setdefault(f"{row.blow}, {row.workers} workers", {}).setdefault(row.contender, []).append(row)
+    return groups
 
 
 def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
@@ -117,22 +117,24 @@ def report(rows: Sequence[Row], grown: Growth, on: Mapping[str, Any]) -> str:
     where = f"{on['cpu']}, {on['cores']} cores, {on['memory_gib']} GiB, torch {on['torch']}, load {load} at the end."
     parts = [f"# {TITLE}", where]
     parts += [f"- {name}: {CONTENDERS[name].does}" for name in dict.fromkeys(row.contender for row in rows)]
-    for what, contenders in grouped(rows).items():
+    for title, contenders in grouped(rows).items():
         lines = []
-        for name, own in contenders.items():
-            metrics = figures(own)
-            recovered = sum(row.outcome is not None for row in own)
-            told = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", *SEGMENTS)]
-            lines.append([name, f"{recovered} of {len(own)}", *(f"{of.median:.3f}" if of else "" for of in told)])
+        for name, its_rows in contenders.items():
+            metrics = figures(its_rows)
+            recovered = sum(row.outcome is not None for row in its_rows)
+            spreads = [metrics.get(f"{key}_s") for key in ("mttr", "stall", "cost", "back", *SEGMENTS)]
+            lines.append(
+                [name, f"{recovered} of {len(its_rows)}", *(f"{of.median:.3f}" if of else "" for of in spreads)]
+            )
         header = ["medians", "recovered", "MTTR s", "stall s", "cost s", "back s", *SEGMENTS]
-        parts += [f"## {what}", _table(header, lines)]
+        parts += [f"## {title}", _table(header, lines)]
     lines = [[*row.cells(), row.raw and f"[{row.raw.removeprefix('raw/')}]({row.raw})"] for row in rows]
     parts += ["## Every fault", EXPLAINED, _table(HEADER, lines)]
-    if told := [f"- {row.name}: {row.why.splitlines()[0]}" for row in rows if row.why]:
-        parts += ["## What did not recover, and why", *told]
+    if failures := [f"- {row.name}: {row.why.splitlines()[0]}" for row in rows if row.why]:
+        parts += ["## What did not recover, and why", *failures]
     if grown:
         sizes = {str(workers): seconds for workers, seconds in grown.items()}
-        sizes |= {f"~{workers}": imagine(grown, workers) for workers in IMAGINED if len(grown) > 1}
+        sizes |= {f"~{workers}": extrapolate(grown, workers) for workers in EXTRAPOLATED if len(grown) > 1}
         header = ["workers", "MTTR s", *(part.removesuffix("_s").removesuffix(", s") for part in sizes[min(sizes)])]
         parts += ["## By workers", GROWTH_EXPLAINED]
         wholes = {name: sum(s for part, s in of.items() if part.endswith("_s")) for name, of in sizes.items()}
@@ -148,7 +150,7 @@ def _table(header: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
 # How a recovery grows with the workers: measured with up to 32 real ones, and drawn out from there. All share the cores
 # of one machine, so beyond what was measured the figures are too high rather than too low.
 
-IMAGINED = (64, 128, 256)
+EXTRAPOLATED = (64, 128, 256)
 FAULTS = 5
 STEPS_APART = 6
 REPAIRS = 3
@@ -163,20 +165,20 @@ GROWTH_EXPLAINED = (
 
 def measure(config: Config, sizes: Sequence[int], folder: Path) -> Growth:
     sizes = sorted(set(sizes))
-    HERE.tell(f"repair of communication alone, {', '.join(map(str, sizes))} workers")
+    PROGRESS.tell(f"repair of communication alone, {', '.join(map(str, sizes))} workers")
     repairs = {size: repair.measure(size, REPAIRS, TIMEOUT_S) for size in sizes}  # forks, so before there are threads
-    found = {}
+    by_size = {}
     with closing(Starter()) as starter:
         for size in sizes:
-            found[size] = _phases(starter, config, size, folder)
+            by_size[size] = _phases(starter, config, size, folder)
             for name in (repair.EDIT, repair.PARTIAL, repair.FULL):
-                found[size][f"{name}, s"] = median(repairs[size][name]["recovered_ms"]) / 1e3
-    return found
+                by_size[size][f"{name}, s"] = median(repairs[size][name]["recovered_ms"]) / 1e3
+    return by_size
 
 
 def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dict[str, float]:
     """Seconds by phase, and of the step that is computed again, in a job that loses one worker after another."""
-    HERE.tell(f"recoveries of {workers} workers in miniature")
+    PROGRESS.tell(f"recoveries of {workers} workers in miniature")
     faults = [
         Kill(ranks=(1 + number % (workers - 1),), step=STEPS_APART * (number + 1), phase="backward")
         for number in range(FAULTS)
@@ -185,15 +187,17 @@ def _phases(starter: Starter, config: Config, workers: int, folder: Path) -> dic
     batch = {"train_batch_size": 2 * max(8, workers), "micro_batch_size": 2}
     values["training"] |= {"steps": STEPS_APART * (FAULTS + 1), **batch}
     values["elasticity"] |= {"collective_timeout_s": 120.0, "hang_s": 60.0}
-    told = {"config": config_toml(values), "faults": scenario_toml(faults)}
-    with MiniJob(starter, folder / f"{workers}-workers", workers=workers, suspicion_s=5.0, **told) as job:
+    options = {"config": config_toml(values), "faults": scenario_toml(faults)}
+    with MiniJob(starter, folder / f"{workers}-workers", workers=workers, suspicion_s=5.0, **options) as job:
         history = job.wait(TIMEOUT_S)
-    found = [one for one in recoveries(history) if one.mttr_s is not None and one.superseded_by is None]
-    phases = {f"{phase}_s": median(one.phases_s[phase] for one in found) for phase in Phase}
-    return phases | {"redo_s": median(one.redo_s or 0.0 for one in found)}
+    complete = [
+        recovery for recovery in recoveries(history) if recovery.mttr_s is not None and recovery.superseded_by is None
+    ]
+    phases = {f"{phase}_s": median(recovery.phases_s[phase] for recovery in complete) for phase in Phase}
+    return phases | {"redo_s": median(recovery.redo_s or 0.0 for recovery in complete)}
 
 
-def imagine(measured: Growth, workers: int) -> dict[str, float]:
+def extrapolate(measured: Growth, workers: int) -> dict[str, float]:
     """Draw every part out along the straight line that fits the measured sizes best; none shrinks below the last."""
     return {
         name: max(last, float(np.polyval(np.polyfit([*measured], [of[name] for of in measured.values()], 1), workers)))
@@ -214,10 +218,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int, nargs="+", default=[4], help="worker processes, such as 4 8 16 (default 4)")
     add("--repetitions", type=whole_from(1), default=3, help="of every fault and contender, in turns (default 3)")
-    told = f"some of: {', '.join(CONTENDERS)} (default: the first, torchft and torchrun restart)"
-    add("--contenders", nargs="+", choices=list(CONTENDERS), default=USUAL, metavar="NAME", help=told)
-    told = f"some of: {', '.join(Blow)} (default: kill)"
-    add("--faults", nargs="+", choices=list(map(str, Blow)), default=["kill"], metavar="FAULT", help=told)
+    about = f"some of: {', '.join(CONTENDERS)} (default: the first, torchft and torchrun restart)"
+    add("--contenders", nargs="+", choices=list(CONTENDERS), default=USUAL, metavar="NAME", help=about)
+    about = f"some of: {', '.join(FaultKind)} (default: kill)"
+    add("--faults", nargs="+", choices=list(map(str, FaultKind)), default=["kill"], metavar="FAULT", help=about)
     add("--growth", type=int, nargs="*", default=[], metavar="N", help="also by workers, up to 32")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 2 layers of width 64)")
     add("--folder", metavar="FOLDER", help="for tables and raw events (default: runs/<utc>-mttr)")
@@ -229,8 +233,8 @@ def run(arguments: argparse.Namespace) -> Result:
     config = workload(arguments.config, max(arguments.workers))
     folder = Path(arguments.folder or f"runs/{run_folder.stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
-    HERE.so_far = partial(_result, arguments, config, rows, {}, folder)
-    for blow in map(Blow, arguments.faults):
+    PROGRESS.so_far = partial(_result, arguments, config, rows, {}, folder)
+    for blow in map(FaultKind, arguments.faults):
         for workers in arguments.workers:
             for row in _rounds(config, arguments, blow, workers, folder):
                 rows.append(row)
@@ -263,14 +267,14 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
         ],
     )
     groups = grouped(rows)
-    for what, contenders in groups.items():
-        for name, own in contenders.items():
-            label = f"{name}, {what}" if len(groups) > 1 else name
-            if metrics := figures(own):
+    for title, contenders in groups.items():
+        for name, its_rows in contenders.items():
+            label = f"{name}, {title}" if len(groups) > 1 else name
+            if metrics := figures(its_rows):
                 result.contenders[label] = metrics
             home = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
             for metric in ("mttr_s", "stall_s") if name != home and home in contenders else ():
-                sides = [[getattr(row.outcome, metric, None) for row in side] for side in (own, contenders[home])]
+                sides = [[getattr(row.outcome, metric, None) for row in side] for side in (its_rows, contenders[home])]
                 if len(sides[0]) == len(sides[1]) and (pairs := paired_ratios(*sides)):
                     result.ratios[f"{label} / {home}, {metric}"] = spread(pairs)
     result.contenders |= summary({f"{workers} workers in miniature": parts for workers, parts in grown.items()})
@@ -288,13 +292,15 @@ def _write(folder: Path, rows: Sequence[Row], grown: Growth) -> None:
     (folder / "rows.json").write_text(json.dumps([asdict(row) for row in rows], indent=1) + "\n")
 
 
-def _rounds(config: Config, arguments: argparse.Namespace, blow: Blow, workers: int, folder: Path) -> Iterator[Row]:
+def _rounds(
+    config: Config, arguments: argparse.Namespace, blow: FaultKind, workers: int, folder: Path
+) -> Iterator[Row]:
     names = list(arguments.contenders)
     for repetition in range(arguments.repetitions):
         first = repetition % len(names)
         for name in names[first:] + names[:first]:
             raw = folder / "raw" / f"{name.replace(' ', '-')}-{blow}-{workers}-{repetition}"
-            HERE.tell(f"{blow}, {workers} workers, repetition {repetition + 1} of {arguments.repetitions}: {name}")
+            PROGRESS.tell(f"{blow}, {workers} workers, repetition {repetition + 1} of {arguments.repetitions}: {name}")
             outcome = None
             cannot = CONTENDERS[name].cannot.get(blow, "")
             why = cannot
@@ -308,7 +314,7 @@ def _rounds(config: Config, arguments: argparse.Namespace, blow: Blow, workers: 
             yield Row(**row, raw="" if cannot else str(raw.relative_to(folder)), outcome=outcome, why=why)
 
 
-def once(job: LoggedJob, workers: int, blow: Blow, repetition: int, raw: Path) -> Outcome:
+def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> Outcome:
     """Start the job, hurt it in the middle of a step, and wait until all are back; else raises BenchError."""
 
     def under_way() -> dict[int, int] | None:
@@ -374,15 +380,15 @@ def check(arguments: argparse.Namespace) -> None:
 
 def figures(rows: Sequence[Row]) -> Metrics:
     """What recovering has cost one contender; empty if it never did."""
-    found = [row.outcome for row in rows if row.outcome is not None]
-    values = {metric: [v for one in found if (v := getattr(one, metric)) is not None] for metric in METRICS}
-    for phase in found[0].phases_s if found else ():
-        values[f"{phase}_s"] = [one.phases_s[phase] for one in found]
+    outcomes = [row.outcome for row in rows if row.outcome is not None]
+    values = {metric: [v for outcome in outcomes if (v := getattr(outcome, metric)) is not None] for metric in METRICS}
+    for phase in outcomes[0].phases_s if outcomes else ():
+        values[f"{phase}_s"] = [outcome.phases_s[phase] for outcome in outcomes]
     return {metric: spread(each) for metric, each in values.items() if each}
 
 
 def targets_of(result: Result, workers: int) -> Iterator[Target]:
-    several = f", {Blow.KILL}, {workers} workers"
+    several = f", {FaultKind.KILL}, {workers} workers"
     suffix = several if any(name.endswith(several) for name in result.contenders) else ""
     cost_s, back_s = (0.1, 0.2) if workers <= 4 else (0.3, 0.5)
     goals: list[tuple[str, str, str, float]] = []
@@ -391,10 +397,10 @@ def targets_of(result: Result, workers: int) -> Iterator[Target]:
         goals.append((name, "cost of a kill beyond healthy steps", "cost_s", cost_s))
         goals.append((name, "replacement from a warm spare back in", "back_s", 0.5 if name == LOOP else back_s))
     goals += [(SHARDED, "stall of the survivors", "stall_s", 0.3), (KEPT, "first new step", "mttr_s", 3.0)]
-    for name, what, metric, most in goals:
-        if found := result.contenders.get(name + suffix, {}).get(metric):
-            yield below(f"{name}: {what}, s", found, most)
-    for name, one in CONTENDERS.items():
-        ratio = f"{name}{suffix} / {one.beside}, mttr_s"
-        if one.times and ratio in result.ratios:
-            yield at_least(ratio, result.ratios[ratio], one.times)
+    for name, title, metric, most in goals:
+        if measured := result.contenders.get(name + suffix, {}).get(metric):
+            yield below(f"{name}: {title}, s", measured, most)
+    for name, contender in CONTENDERS.items():
+        ratio = f"{name}{suffix} / {contender.beside}, mttr_s"
+        if contender.times and ratio in result.ratios:
+            yield at_least(ratio, result.ratios[ratio], contender.times)

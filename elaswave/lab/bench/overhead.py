@@ -56,13 +56,13 @@ CONTENDERS = tuple(
     dict.fromkeys(
         name
         for kind, ours in OURS.items()
-        for name in (*ours, *(one + BARE for one in ours if one in (EXACT, FAST)), *RIVALS[kind])
+        for name in (*ours, *(mode + BARE for mode in ours if mode in (EXACT, FAST)), *RIVALS[kind])
     )
 )
 _PLAIN = [name for name in CONTENDERS if not name.startswith(TUNED)]
 IN_PARTS = [name for name in _PLAIN if name in (EXACT, FAST, DDP) or name.endswith(tuple(LOOPS))]
 """Contenders that tell what the parts of their steps take."""
-TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.Told]]] = {
+TRAINERS: Mapping[str, Callable[[Config, int, int], Iterator[trainers.StepFigures]]] = {
     DDP: trainers.ddp,
     ZERO: partial(trainers.ddp, sharded=True),
     DEEPSPEED: trainers.deepspeed_zero,
@@ -138,8 +138,10 @@ def _result(arguments: argparse.Namespace, base: Config, absent: Sequence[str], 
         "snapshot": base.snapshot.model_dump(mode="json"),
     }
 
-    def figures(told: Callable[[str], bool]) -> dict[str, Metrics]:
-        return summary({name: {key: each for key, each in of.items() if told(key)} for name, of in measured.items()})
+    def figures(is_shown: Callable[[str], bool]) -> dict[str, Metrics]:
+        return summary(
+            {name: {key: each for key, each in of.items() if is_shown(key)} for name, of in measured.items()}
+        )
 
     if arguments.parts:
         return Result(
@@ -180,7 +182,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
 
     def start(worker: int) -> Trainer:
         if in_parts:
-            trainers.HERE.begin()
+            trainers.METER.begin()
         if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
             flush(True)
             retain_freed_memory()
@@ -189,13 +191,13 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
         idle_bytes = trainers.now_bytes()
         trainers.forget_peak()
         if is_ours and not model:
-            return _Watched(trainers.OwnTrainer(config), idle_bytes)
+            return _Watched(trainers.LayersTrainer(config), idle_bytes)
         if is_ours:
             return _Watched(trainers.Steps(trainers.elastic_loop(model, config, workers)), idle_bytes)
         rival = partial(trainers.plain_loop, model) if model else TRAINERS[plain]
         return _Watched(trainers.Steps(rival(base, worker, workers)), idle_bytes)
 
-    own_service = partial(trainers.own_service, f"overhead-{name}", config, workers)
+    own_service = partial(trainers.node_service, f"overhead-{name}", config, workers)
     return Contender(service=own_service if is_ours else partial(store, **FOR_DEEPSPEED), start=start)
 
 
@@ -208,19 +210,19 @@ class _Watched:
         self._idle_bytes = idle_bytes
         self._done = 0
         self._first_loss = trainer.figures()["loss"]
-        trainers.HERE.take(1)
+        trainers.METER.take(1)
 
     def steps(self, count: int) -> None:
-        trainers.HERE.skip()
+        trainers.METER.skip()
         self._done += count
         self._trainer.steps(count)
 
     def figures(self) -> dict[str, float | None]:
-        parts = trainers.HERE.take(self._done)
+        parts = trainers.METER.take(self._done)
         self._done = 0
-        told = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts
+        others = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts
         peak_mib = (trainers.peak_bytes() - self._idle_bytes) / 2**20
-        return {"peak_mib": peak_mib, **told, "first_loss": self._first_loss}
+        return {"peak_mib": peak_mib, **others, "first_loss": self._first_loss}
 
 
 def _model_of(name: str) -> str:
@@ -229,17 +231,17 @@ def _model_of(name: str) -> str:
 
 
 def ratios_of(measured: Measured) -> dict[str, Spread]:
-    found: dict[str, Spread] = {}
+    ratios: dict[str, Spread] = {}
     pairs = [(ours, rival) for kind, rivals in RIVALS.items() for rival in rivals for ours in OURS[kind]]
     for ours, rival in ((ours, rival) for ours, rival in pairs if {ours, rival} <= measured.keys()):
         for name, metric in ((ours, "step_ms"), (ours, "cpu_per_worker_ms"), (ours + BARE, "peak_mib")):
             if name in measured:
                 values = paired_ratios(measured[name][metric], measured[rival][metric])
-                found[f"{name} / {rival}, {metric}"] = spread(values)
+                ratios[f"{name} / {rival}, {metric}"] = spread(values)
         more = measured[ours].get("snapshots_mib") or measured[ours]["sums_mib"]
         allowed = [peak + kept for peak, kept in zip(measured[rival]["peak_mib"], more, strict=True)]
-        found[memory_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed))
-    return found
+        ratios[memory_name(ours, rival)] = spread(paired_ratios(measured[ours]["peak_mib"], allowed))
+    return ratios
 
 
 def memory_name(ours: str, rival: str) -> str:

@@ -49,10 +49,10 @@ def make_optimizer(
 
 def state_multiple(setting: Setting, tasks: int) -> int:
     """Numbers kept per weight, besides the weight; for elastic weights as many as the paper keeps, not collapsed."""
-    own = {"sgd": 0, "adam": 2, "adagrad": 1, "classp": 1}[setting.optimizer]
+    of_optimizer = {"sgd": 0, "adam": 2, "adagrad": 1, "classp": 1}[setting.optimizer]
     if setting.strength is None:
-        return own
-    return own + (2 if setting.online else 2 * (tasks - 1))
+        return of_optimizer
+    return of_optimizer + (2 if setting.online else 2 * (tasks - 1))
 
 
 SGD = "SGD"
@@ -88,7 +88,7 @@ DRAWS: Mapping[str, tuple[Setting, Mapping[str, tuple[float, float]]]] = {
 # Known settings of the bench on streams of tasks: the best of 5 to 60 each that were tried on the seeds of tuning. By
 # contender: what they have besides the fixed part, on each of `STREAMS`.
 
-_FOUND: Mapping[str, Mapping[str, Sequence[float]]] = {
+_TUNED: Mapping[str, Mapping[str, Sequence[float]]] = {
     SGD: {"lr": (0.067, 0.026, 0.00368, 0.0125, 1.34)},
     ADAM: {"lr": (0.0011, 0.00032, 0.000127, 0.000252, 0.00636)},
     ADAGRAD: {"lr": (0.0581, 0.0132, 0.00242, 0.00634, 0.106)},
@@ -116,7 +116,7 @@ _FOUND: Mapping[str, Mapping[str, Sequence[float]]] = {
 
 
 def _known(at: int) -> dict[str, Setting]:
-    chosen = {name: {key: values[at] for key, values in found.items()} for name, found in _FOUND.items()}
+    chosen = {name: {key: values[at] for key, values in tuned.items()} for name, tuned in _TUNED.items()}
     return {name: replace(DRAWS[name][0], **cast(Any, values)) for name, values in chosen.items()}
 
 
@@ -155,8 +155,8 @@ def follow(
 
     `make` gets the tasks with a dimension of lanes in front. Samples that make no whole batch are left out of an epoch.
     """
-    made = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
-    tasks = [_stacked(at) for at in zip(*(made[seed] for seed in seeds), strict=True)]
+    by_seed = {seed: stream.make(seed) for seed in dict.fromkeys(seeds)}
+    tasks = [_stacked(at) for at in zip(*(by_seed[seed] for seed in seeds), strict=True)]
     learner = make(tasks)
     orders = [np.random.default_rng([4, seed]) for seed in seeds]
     untrained = [_accuracies(learner, task) for task in tasks]
@@ -176,11 +176,11 @@ def follow(
 
 def _stacked(tasks: Sequence[Task]) -> Task:
     """The same task of all seeds as one, (lanes, samples, ...), each as long as the shortest."""
-    found = {}
+    fields = {}
     for name in ("train_x", "train_y", "test_x", "test_y"):
         each = [getattr(task, name) for task in tasks]
-        found[name] = torch.stack([values[: min(map(len, each))] for values in each])
-    return Task(**found)
+        fields[name] = torch.stack([values[: min(map(len, each))] for values in each])
+    return Task(**fields)
 
 
 def _batches(task: Task, orders: Sequence[np.random.Generator], batch: int) -> Iterator[tuple[Tensor, Tensor]]:
@@ -224,8 +224,8 @@ class Perceptrons:
 
     def end_task(self, task: Task) -> None:
         if self._springs is not None:
-            found = importance(self._weights, task.train_x, task.train_y, self._setting.fisher)
-            self._springs.consolidate(found, self._weights)
+            fisher = importance(self._weights, task.train_x, task.train_y, self._setting.fisher)
+            self._springs.consolidate(fisher, self._weights)
         if self._setting.forgetful:
             self._optimizer = make_optimizer(self._setting, self._weights.values(), 0)
 
@@ -269,9 +269,9 @@ def importance(weights: Mapping[str, Tensor], x: Tensor, y: Tensor, kind: str) -
     return mean_squares(weights, (loss_of(logits(weights, inputs), targets) for inputs, targets in batches))
 
 
-def loss_of(found: Tensor, wanted: Tensor) -> Tensor:
+def loss_of(outputs: Tensor, targets: Tensor) -> Tensor:
     """The mean of each lane, summed over lanes."""
-    return functional.cross_entropy(found.flatten(0, 1), wanted.flatten(), reduction="sum") / wanted.shape[1]
+    return functional.cross_entropy(outputs.flatten(0, 1), targets.flatten(), reduction="sum") / targets.shape[1]
 
 
 def descend(optimizer: torch.optim.Optimizer, loss: Tensor) -> None:

@@ -14,7 +14,7 @@ from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.engines.layers.planner.plan import cut
 from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.lab.bench.result import HERE, Measured, Result, at_least, at_most, complete, spread, summary
+from elaswave.lab.bench.result import PROGRESS, Measured, Result, at_least, at_most, complete, spread, summary
 from elaswave.lab.simulator import pipeline
 from elaswave.lab.simulator.workload import ClockOptions, bound, drop_replicas, fluid_cuts, loads_of, plan_at_scale
 
@@ -70,13 +70,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(arguments: argparse.Namespace) -> Result:
-    HERE.tell("balance of the plans")
+    PROGRESS.tell("balance of the plans")
     balances = {str(grid): balance(grid) for grid in GRIDS}
     calls = {str(grid): _calls(grid) for grid in GRIDS}
     times: dict[str, dict[str, list[float]]] = {name: {} for name in calls}
-    HERE.so_far = partial(_result, arguments, balances, times)
+    PROGRESS.so_far = partial(_result, arguments, balances, times)
     for repetition in range(-1, arguments.repetitions):  # the first one is not counted: modules and caches are cold
-        HERE.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
+        PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}")
         for name, what, call in [(name, what, call) for name, each in calls.items() for what, call in each.items()]:
             start = time.perf_counter()
             cpu_s = time.process_time()

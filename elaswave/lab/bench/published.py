@@ -10,7 +10,7 @@ import numpy as np
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.planner.scheduler import POLICIES
-from elaswave.lab.bench.result import HERE, Result, spread
+from elaswave.lab.bench.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, failures
 from elaswave.lab.simulator.goodput import COSTS, Job, live
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
@@ -44,8 +44,8 @@ def whole_cuts_over(rival: str) -> float:
     config = PAPER.config(Schedule.ONE_F_ONE_B, fluid=False)
     profile = PAPER.profile()
     plan = POLICIES["elaswave"].make_plan(config, PAPER.view(), PAPER.view(LOST, epoch=2), profile)
-    found = compare(PAPER, LOST, Schedule.ONE_F_ONE_B, policies={rival: POLICIES[rival]})
-    return throughput(plan, config, profile) / found[rival].throughput
+    outcomes = compare(PAPER, LOST, Schedule.ONE_F_ONE_B, policies={rival: POLICIES[rival]})
+    return throughput(plan, config, profile) / outcomes[rival].throughput
 
 
 def recycle_over_oobleck() -> float:
@@ -180,12 +180,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> Result:
     result = Result(bench="published", config={})
-    HERE.so_far = lambda: result
-    for one in FIGURES:
-        HERE.tell(one.name)
-        simulated = one.simulate()
-        result.config[one.name] = {"source": one.source, "setup": one.setup}
-        result.contenders[one.name] = {"published": spread(one.figure), "simulated": spread(simulated)}
-        result.ratios[f"simulated / published, {one.name}"] = spread(simulated / one.figure)
-        result.notes.append(f"{one.name}: {one.setup}. They differ: {one.why}")
+    PROGRESS.so_far = lambda: result
+    for published in FIGURES:
+        PROGRESS.tell(published.name)
+        simulated = published.simulate()
+        result.config[published.name] = {"source": published.source, "setup": published.setup}
+        result.contenders[published.name] = {"published": spread(published.figure), "simulated": spread(simulated)}
+        result.ratios[f"simulated / published, {published.name}"] = spread(simulated / published.figure)
+        result.notes.append(f"{published.name}: {published.setup}. They differ: {published.why}")
     return result

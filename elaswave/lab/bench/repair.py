@@ -59,18 +59,20 @@ def build_groups(store: Store, prefix: str, rank: int, alive: Sequence[int], gro
     timeout = timedelta(seconds=TIMEOUT_S)
     where = {"store": PrefixStore(prefix, store), "rank": position[rank], "world_size": len(alive)}
     dist.init_process_group("gloo", timeout=timeout, **where)
-    made = {name: dist.new_group([position[one] for one in of if one in position]) for name, of in groups.items()}
+    created = {
+        name: dist.new_group([position[member] for member in of if member in position]) for name, of in groups.items()
+    }
     return {
         name: group
-        for name, group in made.items()
+        for name, group in created.items()
         if rank in groups[name] and isinstance(group, ProcessGroup) and group.size() > 1
     }
 
 
 def rebuild_in_part(rank: int, survivors: Groups) -> dict[str, Any]:
     """Rebuild groups that have lost a member, inside torch's world, which still contains the lost rank."""
-    mine = {name: list(members) for name, members in survivors.items() if rank in members and len(members) > 1}
-    return {name: dist.new_group(members, use_local_synchronization=True) for name, members in mine.items()}
+    own_groups = {name: list(members) for name, members in survivors.items() if rank in members and len(members) > 1}
+    return {name: dist.new_group(members, use_local_synchronization=True) for name, members in own_groups.items()}
 
 
 def rebuild_bare(store: Store, prefix: str, rank: int, survivors: Groups) -> dict[str, ProcessGroupGloo]:
@@ -91,14 +93,14 @@ class Contestant:
         self.me = me
         self.lost = me.size - 1
         self.groups = groups_of(me.size)
-        self.survivors = {name: [one for one in of if one != self.lost] for name, of in self.groups.items()}
+        self.survivors = {name: [rank for rank in of if rank != self.lost] for name, of in self.groups.items()}
         self.repaired = {name: of for name, of in self.survivors.items() if self.lost in self.groups[name]}
         self.order = sorted((n for n, of in self.groups.items() if me.rank in of), key=lambda n: n not in self.repaired)
         timeout = timedelta(seconds=TIMEOUT_S)
         self.store = dist.TCPStore("127.0.0.1", port, None, me.rank == 0, timeout, wait_for_workers=False)
         self.laps: dict[str, list[tuple[float, float, float]]] = {name: [] for name in CONTENDERS}
         self.meshes = {name: mesh(me, kind) for name, kind in ((EDIT, Transport.SHM), (EDIT_TCP, Transport.TCP))}
-        self.addresses = {name: self.me.exchange(one.address) for name, one in self.meshes.items()}
+        self.addresses = {name: self.me.exchange(links.address) for name, links in self.meshes.items()}
         self._numbers = count(1)  # of epochs and stores
 
     def run(self, repetitions: int) -> dict[str, list[tuple[float, float, float]]]:
@@ -109,14 +111,14 @@ class Contestant:
             first = repetition % len(CONTENDERS)
             for name in CONTENDERS[first:] + CONTENDERS[:first]:
                 (self._edited if name in self.meshes else self._rebuilt)(name)
-        for one in self.meshes.values():
-            one.close()
+        for links in self.meshes.values():
+            links.close()
         return {name: laps[-repetitions:] for name, laps in self.laps.items()}
 
     def _timed(self, name: str, repair: Callable[[], AllReduce]) -> None:
         """Time one repair; `repair` returns a function that all-reduces in a group."""
         tensors = {group: torch.ones(ELEMENTS) for group in self.order}
-        mine = [group for group in self.order if len(self.survivors[group]) > 1]
+        own_groups = [group for group in self.order if len(self.survivors[group]) > 1]
         start = self.me.meet()
         if self.me.rank == self.lost:
             self._meet_later()
@@ -124,18 +126,18 @@ class Contestant:
             return
         cpu_s = time.process_time()
         all_reduce = repair()
-        for group in mine:
+        for group in own_groups:
             if group in self.repaired:
                 all_reduce(group, tensors[group])
         repaired_s = time.monotonic() - start
         cpu_s = time.process_time() - cpu_s
         start = self._meet_later()
-        for group in mine:
+        for group in own_groups:
             if group not in self.repaired:
                 all_reduce(group, tensors[group])
         self.laps[name].append((repaired_s, time.monotonic() - start, cpu_s))
         self._meet_later()
-        for group in mine:
+        for group in own_groups:
             if float(tensors[group][0]) != len(self.survivors[group]):
                 raise BenchError(f"{name}: the sum in group {group} is wrong: {float(tensors[group][0])}")
 
@@ -179,22 +181,22 @@ class Contestant:
         return partial(self.meshes[name].edit, next(self._numbers), addresses, specs)
 
     def _edited(self, name: str) -> None:
-        own = self.meshes[name]
+        links = self.meshes[name]
         shrink = self._prepare(name, self.survivors)
 
         def repair() -> AllReduce:
             shrink()
-            return lambda group, x: own.group(group).all_reduce(x)
+            return lambda group, x: links.group(group).all_reduce(x)
 
         self._timed(name, repair)
         grow = self._prepare(name, self.groups)
-        own.poll()
+        links.poll()
         if self.me.rank == self.lost:
-            own.wait(lambda: not own.links)  # the survivors have closed them
+            links.wait(lambda: not links.links)  # the survivors have closed them
         self.me.meet()
         grow()
         for group in self.order:
-            own.group(group).all_reduce(torch.ones(ELEMENTS))
+            links.group(group).all_reduce(torch.ones(ELEMENTS))
         self.me.meet()
 
 
@@ -204,31 +206,31 @@ def worker_id(rank: int) -> str:
 
 def mesh(me: Rank, transport: Transport) -> Mesh:
     """This rank's end of a communicator between forked ranks."""
-    own = worker_id(me.rank)
-    return Mesh(worker_id=own, host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S)
+    own_id = worker_id(me.rank)
+    return Mesh(worker_id=own_id, host_id="bench", secret=bytes(32), transport=transport, timeout_s=TIMEOUT_S)
 
 
 def world(me: Rank, transport: Transport) -> Mesh:
     """The same with a group of all ranks, `world`."""
-    made = mesh(me, transport)
+    links = mesh(me, transport)
     ids = tuple(map(worker_id, range(me.size)))
-    made.edit(1, dict(zip(ids, me.exchange(made.address), strict=True)), {"world": GroupSpec(ids)})
-    return made
+    links.edit(1, dict(zip(ids, me.exchange(links.address), strict=True)), {"world": GroupSpec(ids)})
+    return links
 
 
 def measure(size: int, repetitions: int, timeout_s: float) -> dict[str, dict[str, list[float]]]:
     """Contender -> metric -> one value per repetition, milliseconds; the slowest survivor's."""
     port = free_port()
-    found = {}
+    measured = {}
     survivors = run_ranks(size, lambda me: Contestant(me, port).run(repetitions), timeout_s)[:-1]
     for name in CONTENDERS:
         repaired, others, cpu = np.moveaxis(1e3 * np.array([laps[name] for laps in survivors]), 2, 0)  # (ranks, laps)
-        found[name] = {
+        measured[name] = {
             "recovered_ms": repaired.max(0).tolist(),
             "every_group_used_ms": (repaired.max(0) + others.max(0)).tolist(),
             "cpu_per_rank_ms": cpu.mean(0).tolist(),
         }
-    return found
+    return measured
 
 
 def ratio(above: Sequence[float], below: Sequence[float]) -> Spread:

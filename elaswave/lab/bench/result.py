@@ -96,8 +96,8 @@ below = partial(_target, "<", operator.lt)
 HOLDS = "holds"
 
 
-def holds(name: str, found: bool) -> Target:
-    return Target(name=name, value=float(found), goal=HOLDS, met=found)
+def holds(name: str, is_true: bool) -> Target:
+    return Target(name=name, value=float(is_true), goal=HOLDS, met=is_true)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -156,8 +156,8 @@ def as_table(result: Result) -> RenderableType:
 def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], left: int = 1) -> Table:
     """Columns after the first `left` ones have numbers."""
     table = Table(title=escape(title), title_justify="left")
-    for place, column in enumerate(columns):
-        table.add_column(column, justify="left" if place < left else "right")
+    for number, column in enumerate(columns):
+        table.add_column(column, justify="left" if number < left else "right")
     for row in rows:
         table.add_row(*row)
     return table
@@ -194,7 +194,8 @@ def _digits(value: float) -> str:
     return f"{value:.{max(0, 2 - math.floor(math.log10(abs(value))))}f}"
 
 
-LINES, EVERY_S = 10, 2.0  # so many lines may follow each other at once; after that, one in so many seconds
+LINES = 10  # so many lines may follow each other at once
+EVERY_S = 2.0  # after that, one in so many seconds
 
 
 class Progress:
@@ -229,4 +230,4 @@ class Progress:
         self._out.flush()
 
 
-HERE = Progress()  # of this process
+PROGRESS = Progress()  # of this process

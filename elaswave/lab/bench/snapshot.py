@@ -9,7 +9,7 @@ from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.job import layers_of
 from elaswave.lab.bench.forked import Contender, take_turns
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
-from elaswave.lab.bench.trainers import OwnTrainer, own_service
+from elaswave.lab.bench.trainers import LayersTrainer, node_service
 
 NONE = "no copies"
 GOAL = 1.02
@@ -28,7 +28,7 @@ def run(arguments: argparse.Namespace) -> Result:
     result = partial(_result, arguments, base)
     jobs = {
         name: Contender(
-            service=partial(own_service, f"snapshot-{name}", config, arguments.workers),
+            service=partial(node_service, f"snapshot-{name}", config, arguments.workers),
             start=lambda worker, config=config: Sender(config),
         )
         for name, config in contenders(base).items()
@@ -60,13 +60,13 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
     )
 
 
-class Sender(OwnTrainer):
+class Sender(LayersTrainer):
     def figures(self) -> dict[str, float | None]:
-        held = layers_of(self.job).holding
+        holding = layers_of(self.job).holding
         settings = self.job.member.config.snapshot
-        state_bytes = held.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
-        sent_bytes = state_bytes + 4 * held.optimizer.num_elements  # and the gradient
-        return {"sent_per_worker_mib": sent_bytes * min(settings.copies, held.layout.num_shards - 1) / 2**20}
+        state_bytes = holding.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
+        sent_bytes = state_bytes + 4 * holding.optimizer.num_elements  # and the gradient
+        return {"sent_per_worker_mib": sent_bytes * min(settings.copies, holding.layout.num_shards - 1) / 2**20}
 
 
 def contenders(base: Config) -> dict[str, Config]:
@@ -77,4 +77,6 @@ def contenders(base: Config) -> dict[str, Config]:
     values = base.model_dump(mode="json")
     values["training"]["steps"] = 1_000_000
     values["elasticity"]["spares"] = 0
-    return {name: from_mapping({**values, "snapshot": values["snapshot"] | own}) for name, own in settings.items()}
+    return {
+        name: from_mapping({**values, "snapshot": values["snapshot"] | changes}) for name, changes in settings.items()
+    }

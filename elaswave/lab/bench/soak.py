@@ -23,9 +23,9 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.checker import digests
 from elaswave.lab.bench import train
-from elaswave.lab.bench.jobs import Processes, Sample, growth, look, rendezvous, torchrun_arguments
+from elaswave.lab.bench.jobs import Processes, Sample, growth, rendezvous, sample_process, torchrun_arguments
 from elaswave.lab.bench.miniature import MiniJob, Starter
-from elaswave.lab.bench.result import HERE, Result, at_least, at_most, summary
+from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summary
 from elaswave.launch import launch_settings
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Fault
@@ -44,7 +44,7 @@ LAST_ACT = 0.1  # in this last part of the time nobody is spared
 PATIENCE_S = 240.0  # for anything that a job of this size does, on a machine that others use, too
 ALIVE_AGAIN = 2  # steps that every member must have committed before the next fault: then all copies are whole
 SAMPLE_S = 2.0
-SETTLED = 60
+WARM_UP_RECOVERIES = 60
 """Recoveries after which a process has met every size of buffer that it needs, and the interpreter's own caches, which
 keep names of attributes and tuples for later, are nearly full."""
 RECOVERIES = 300
@@ -56,7 +56,7 @@ AGAIN = "kill again"
 FREEZE = "freeze"
 LEAVE = "leave"
 PAUSE = "pause node"
-HAVOC = {
+FAULT_KINDS = {
     "kill": (50, 1, signal.SIGKILL),
     "kill two": (15, 2, signal.SIGKILL),  # at once
     AGAIN: (15, 2, signal.SIGKILL),  # the second one in the recovery from the first
@@ -83,15 +83,15 @@ def run(arguments: argparse.Namespace) -> Result:
         raise ConfigError("--minutes", arguments.minutes, "give more than 0")
     folder = run_folder.create(Path(arguments.runs), "soak", option="--runs")
     words, variables = _program("Sleepy", STEPS, folder, sharded=arguments.sharded)
-    counts = dict.fromkeys(HAVOC, 0)
+    counts = dict.fromkeys(FAULT_KINDS, 0)
     with Processes() as started:
         job = SoakJob(folder, started, words, variables)
-        HERE.so_far = lambda: _result(arguments, job, 0, counts, job.left(), job.mismatches)
-        HERE.tell("starting the job")
+        PROGRESS.so_far = lambda: _result(arguments, job, 0, counts, job.left(), job.mismatches)
+        PROGRESS.tell("starting the job")
         job.start()
         spared = _soak(job, arguments, random.Random(arguments.seed), counts)
         left = job.stop()
-    HERE.tell(f"{max(job.digests)} steps again, by one worker that nobody harms")
+    PROGRESS.tell(f"{max(job.digests)} steps again, by one worker that nobody harms")
     wrong = job.mismatches | _compare(folder, job.digests, sharded=arguments.sharded)
     return _result(arguments, job, spared, counts, left, wrong)
 
@@ -113,7 +113,7 @@ _ELASTICITY = {"hang_s": 2, "hang_factor": 4, "collective_timeout_s": 40, "wait_
 _ELASTICITY |= {"heartbeat_s": 0.1, "suspicion_s": LEASE_S}
 
 
-def _soak(job: "SoakJob", arguments: argparse.Namespace, chance: random.Random, counts: dict[str, int]) -> int:
+def _soak(job: "SoakJob", arguments: argparse.Namespace, rng: random.Random, counts: dict[str, int]) -> int:
     """Hurt the job until the time is up, and count what is done; returns the pid of the worker that was spared."""
     seconds = 60 * arguments.minutes
     spared = job.members[max(job.members)]
@@ -123,23 +123,25 @@ def _soak(job: "SoakJob", arguments: argparse.Namespace, chance: random.Random, 
         last_act = deadline.left_s() < LAST_ACT * seconds
         home = job.node_of(spared)
         ranks = sorted(rank for rank, pid in job.members.items() if last_act or pid != spared)
-        what = chance.choices(list(HAVOC), [weight for weight, _, _ in HAVOC.values()])[0]
-        victims = chance.sample(ranks, HAVOC[what][1])
-        job.strike(what, victims, chance.choice([node for node in job.nodes if last_act or node != home]), chance)
-        counts[what] += 1
-        HERE.tell(f"{sum(counts.values())} faults, {job.recoveries} recoveries; {deadline.left_s() / 60:.0f} min left")
+        kind = rng.choices(list(FAULT_KINDS), [weight for weight, _, _ in FAULT_KINDS.values()])[0]
+        victims = rng.sample(ranks, FAULT_KINDS[kind][1])
+        job.strike(kind, victims, rng.choice([node for node in job.nodes if last_act or node != home]), rng)
+        counts[kind] += 1
+        PROGRESS.tell(
+            f"{sum(counts.values())} faults, {job.recoveries} recoveries; {deadline.left_s() / 60:.0f} min left"
+        )
         job.until(pause.passed, "the next fault is due")
     return spared
 
 
-def _compare(folder: Path, told: Mapping[int, str], *, sharded: bool) -> set[int]:
-    last = max(told)
+def _compare(folder: Path, wounded: Mapping[int, str], *, sharded: bool) -> set[int]:
+    last = max(wounded)
     words, variables = _program("Awake", last, folder / "unharmed", sharded=sharded)
     alone = partial(MiniJob, config="", workers=1, script=("-m", *words), variables=variables)
     with closing(Starter()) as starter, alone(starter, folder / "unharmed") as job:
         job.wait(REFERENCE_TIMEOUT_S)
         expected = digests(job.folder)
-    return {step for step in range(1, last + 1) if told.get(step) != expected[step]}
+    return {step for step in range(1, last + 1) if wounded.get(step) != expected[step]}
 
 
 class SoakJob:
@@ -181,7 +183,7 @@ class SoakJob:
     def start(self) -> None:
         for _ in range(NODES):
             self._start_node()
-        self._settle(0.0)
+        self._wait_until_whole(0.0)
 
     def _start_node(self) -> None:
         name = f"node-{next(self._numbers)}"
@@ -209,22 +211,22 @@ class SoakJob:
     def left(self) -> int:
         return sum(processes.started_ticks(pid) > 0 for pid in self._seen)
 
-    def until(self, done: Callable[[], bool], what: str) -> None:
+    def until(self, done: Callable[[], bool], kind: str) -> None:
         """Take in events and what processes take until something is so; raises BenchError if that takes too long."""
 
         def look() -> bool | None:
             events = self._follower.poll()
             self._state.observe_all(events)
             for event in events:
-                self._take(event)
+                self._observe(event)
             if (now := SYSTEM.wall()) >= self._sample_at:
                 self._sample_at = now + SAMPLE_S
                 self._sample(now)
             return done() or None
 
-        self._started.wait(look, PATIENCE_S, f"{self.folder}: {what}")
+        self._started.wait(look, PATIENCE_S, f"{self.folder}: {kind}")
 
-    def _take(self, event: Mapping[str, Any]) -> None:
+    def _observe(self, event: Mapping[str, Any]) -> None:
         kind = event["kind"]
         if kind == Kind.SPAN and event["name"] not in tuple(Phase):
             return
@@ -242,15 +244,15 @@ class SoakJob:
     def _sample(self, now: float) -> None:
         roles = dict.fromkeys(self.members.values(), "worker")
         roles |= {process.pid: "agent" for process in self._state.agents.values()}
-        found = [one for pid, role in roles.items() if (one := look(now, pid, role, self.recoveries))]
-        self.samples += found
+        samples = [sample for pid, role in roles.items() if (sample := sample_process(now, pid, role, self.recoveries))]
+        self.samples += samples
         with (self.folder / "vitals.jsonl").open("a") as file:
-            file.writelines(json.dumps(one) + "\n" for one in found)
+            file.writelines(json.dumps(sample) + "\n" for sample in samples)
         for pid in self.members.values():  # free memory is given back before the next look
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGRTMIN)
 
-    def _settle(self, since: float) -> None:
+    def _wait_until_whole(self, since: float) -> None:
         """Wait until all ranks have a worker, and each of these has committed steps since then."""
 
         def whole() -> bool:
@@ -260,41 +262,41 @@ class SoakJob:
 
         self.until(whole, "all workers train")
 
-    def strike(self, what: str, ranks: Sequence[int], node: str, chance: random.Random) -> None:
+    def strike(self, kind: str, ranks: Sequence[int], node: str, rng: random.Random) -> None:
         """Do it to these workers, or to a whole node, and wait until the job is whole again."""
         since = SYSTEM.wall()
         members = self.members
         victims = {rank: members[rank] for rank in ranks}
         if not ranks:
             victims = {rank: pid for rank, pid in members.items() if self.node_of(pid) == node}
-        if what not in (LEAVE, FREEZE):  # whoever is lost by these is lost without a fault
+        if kind not in (LEAVE, FREEZE):  # whoever is lost by these is lost without a fault
             for rank, pid in victims.items():
                 step = max(self.digests, default=0) + 1
-                self._recorder.emit(Fault, what=what, target_rank=rank, target_pid=pid, step=step, phase=None)
+                self._recorder.emit(Fault, what=kind, target_rank=rank, target_pid=pid, step=step, phase=None)
         for number, pid in enumerate(victims.values() if ranks else ()):
-            if number and what is AGAIN:
-                time.sleep(RECOVERY_S * chance.random())
+            if number and kind is AGAIN:
+                time.sleep(RECOVERY_S * rng.random())
             with suppress(ProcessLookupError):
-                os.kill(pid, HAVOC[what][2])
-        if what is FREEZE:
+                os.kill(pid, FAULT_KINDS[kind][2])
+        if kind is FREEZE:
             time.sleep(0.3 * LEASE_S)
             os.kill(next(iter(victims.values())), signal.SIGCONT)
         elif ranks:
-            self.until(lambda: not {*victims.values()} & {*self.members.values()}, f"{what} is noticed")
+            self.until(lambda: not {*victims.values()} & {*self.members.values()}, f"{kind} is noticed")
         else:
-            self._replace(what, node, {*victims.values()})
-        self._settle(since)
+            self._replace(kind, node, {*victims.values()})
+        self._wait_until_whole(since)
 
-    def _replace(self, what: str, node: str, workers: set[int]) -> None:
-        self._started.signal(node, HAVOC[what][2])
-        self.until(lambda: not workers & {*self.members.values()}, f"{what}: the others go on")
-        if what is PAUSE:  # it wakes up to a job that has gone on without it; one that led gives way, and stays
+    def _replace(self, kind: str, node: str, workers: set[int]) -> None:
+        self._started.signal(node, FAULT_KINDS[kind][2])
+        self.until(lambda: not workers & {*self.members.values()}, f"{kind}: the others go on")
+        if kind is PAUSE:  # it wakes up to a job that has gone on without it; one that led gives way, and stays
             self._started.signal(node, signal.SIGCONT)
 
         def over() -> bool:
             return self._started.ended(node) is not None or node in map(self.node_of, self.members.values())
 
-        self.until(over, f"{what}: the node ends or is back")
+        self.until(over, f"{kind}: the node ends or is back")
         if self._started.ended(node) is not None:
             self.nodes.remove(node)
             self._start_node()
@@ -304,8 +306,8 @@ def _result(
     arguments: argparse.Namespace, job: SoakJob, spared: int, counts: Mapping[str, int], left: int, wrong: set[int]
 ) -> Result:
     history = build_history(job.events)
-    found = recoveries(history)
-    unplanned = [one for one in found if not {*one.cause.split(", ")} & HAVOC.keys()]
+    measured = recoveries(history)
+    unplanned = [recovery for recovery in measured if not {*recovery.cause.split(", ")} & FAULT_KINDS.keys()]
     seconds = history.commits[-1].t - history.commits[0].t
     times = sorted(event["step_s"] for event in job.events if event["kind"] == Kind.STEP_COMMITTED)
     figures: dict[str, float] = {
@@ -327,14 +329,14 @@ def _result(
     oldest: dict[str, dict[str, float]] = {}
     for _, each in groupby(sorted(job.samples, key=itemgetter("pid")), itemgetter("pid")):
         samples = list(each)
-        grown = growth(samples, SETTLED)
+        grown = growth(samples, WARM_UP_RECOVERIES)
         role = f"oldest {samples[0]['role']}"
         if grown and grown["recoveries_lived_through"] >= oldest.get(role, grown)["recoveries_lived_through"]:
             oldest[role] = grown
     for name, of in oldest.items():
         targets.append(at_most(f"{name}: memory per recovery, KiB", of["memory_per_recovery_kib"], KIB_PER_RECOVERY))
-        more = {what: of[f"{what}_last"] - of[f"{what}_first"] for what in ("files", "threads")}
-        targets += [at_most(f"{name}: more {what} at the end", count, 0) for what, count in more.items()]
+        more = {kind: of[f"{kind}_last"] - of[f"{kind}_first"] for kind in ("files", "threads")}
+        targets += [at_most(f"{name}: more {kind} at the end", count, 0) for kind, count in more.items()]
     return Result(
         bench="soak",
         config={
@@ -345,22 +347,22 @@ def _result(
             "done": dict(counts),
             "spared_pid": spared,
         },
-        contenders=summary({"job": figures, **by_cause(found), **oldest}),
+        contenders=summary({"job": figures, **by_cause(measured), **oldest}),
         targets=targets,
         notes=[
             f"events, and what every process took every two seconds (vitals.jsonl): {job.folder}",
             f"every recovery with its phases: elaswave report {job.folder}",
-            *(f"unplanned loss in epoch {one.epoch}: {one.cause}" for one in unplanned),
+            *(f"unplanned loss in epoch {recovery.epoch}: {recovery.cause}" for recovery in unplanned),
         ],
     )
 
 
-def by_cause(found: Sequence[Recovery]) -> dict[str, dict[str, list[float]]]:
+def by_cause(measured: Sequence[Recovery]) -> dict[str, dict[str, list[float]]]:
     """What recoveries have taken, the most frequent cause first."""
     causes: dict[str, list[dict[str, float]]] = {}
-    for one in found:
-        if one.mttr_s is not None and one.superseded_by is None:
-            times = {"mttr_s": one.mttr_s, **{f"{phase}_s": one.phases_s[phase] for phase in Phase}}
-            causes.setdefault(one.cause, []).append({**times, "redo_s": one.redo_s or 0.0})
+    for recovery in measured:
+        if recovery.mttr_s is not None and recovery.superseded_by is None:
+            times = {"mttr_s": recovery.mttr_s, **{f"{phase}_s": recovery.phases_s[phase] for phase in Phase}}
+            causes.setdefault(recovery.cause, []).append({**times, "redo_s": recovery.redo_s or 0.0})
     ordered = sorted(causes.items(), key=lambda item: -len(item[1]))
-    return {f"after: {cause}": {name: [one[name] for one in ones] for name in ones[0]} for cause, ones in ordered}
+    return {f"after: {cause}": {name: [row[name] for row in rows] for name in rows[0]} for cause, rows in ordered}

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from elaswave.cli.arguments import whole_from
 from elaswave.lab.bench.jobs import Processes
-from elaswave.lab.bench.result import HERE, Result, at_most, complete, paired_ratios, spread, summary
+from elaswave.lab.bench.result import PROGRESS, Result, at_most, complete, paired_ratios, spread, summary
 from elaswave.launch.launch_settings import free_port
 
 DDP = "torchrun, DDP"
@@ -72,22 +72,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(arguments: argparse.Namespace) -> Result:
     measured: dict[str, dict[str, list[float]]] = {name: {"first_step_s": []} for name in commands(arguments.workers)}
-    HERE.so_far = partial(_result, arguments, measured)
+    PROGRESS.so_far = partial(_result, arguments, measured)
     for repetition in range(arguments.repetitions):
         for name, (module, words) in commands(arguments.workers).items():
-            HERE.tell(f"repetition {repetition + 1} of {arguments.repetitions}: {name}")
+            PROGRESS.tell(f"repetition {repetition + 1} of {arguments.repetitions}: {name}")
             measured[name]["first_step_s"].append(_first_step_s(module, words))
     return _result(arguments, measured)
 
 
 def _result(arguments: argparse.Namespace, measured: Mapping[str, Mapping[str, Sequence[float]]]) -> Result:
-    found = complete(measured)
-    taken = {name: metrics["first_step_s"] for name, metrics in found.items()}
+    completed = complete(measured)
+    taken = {name: metrics["first_step_s"] for name, metrics in completed.items()}
     ratios = {f"{name} / {DDP}": spread(paired_ratios(taken[name], taken[DDP])) for name in taken if name != DDP}
     return Result(
         bench="start",
         config={"workers": arguments.workers, "repetitions": arguments.repetitions},
-        contenders=summary(found),
+        contenders=summary(completed),
         ratios=ratios,
         targets=[at_most(name, ratio, GOAL) for name, ratio in ratios.items()],
     )
@@ -113,9 +113,9 @@ def _first_step_s(module: str, words: Sequence[str]) -> float:
             (processes.folder / name).write_text(COMMON + text)
         began = time.time()
         processes.start("job", module, [*words, str(stamp)], {"ELASWAVE_RUNS": str(processes.folder)})
-        return processes.wait(lambda: _told(stamp), TIMEOUT_S, "the first step") - began
+        return processes.wait(lambda: _read_time(stamp), TIMEOUT_S, "the first step") - began
 
 
-def _told(stamp: Path) -> float | None:
+def _read_time(stamp: Path) -> float | None:
     text = stamp.read_text() if stamp.exists() else ""
     return float(text) if text else None

@@ -19,7 +19,7 @@ from torch.nn import functional
 from elaswave.config import Config, Model
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.continual import Part
+from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.perceptrons import descend
 from elaswave.lab.bench.result import at_least, at_most, gathered, paired_ratios, summary
 from elaswave.lab.continual.ewc import EWC, mean_squares
@@ -128,9 +128,9 @@ def variation_loss(target: Tensor, offsets: Tensor, diversity: float = 1.0) -> T
     """
     directions = functional.normalize(offsets, dim=1)
     first, second = torch.triu_indices(len(offsets), len(offsets), 1)
-    alike = (directions @ directions.T)[first, second].abs().mean()
-    meant = 1 - functional.cosine_similarity(variations(target, offsets), target[None], dim=1)
-    return meant.mean() + diversity * alike
+    overlap = (directions @ directions.T)[first, second].abs().mean()
+    distance = 1 - functional.cosine_similarity(variations(target, offsets), target[None], dim=1)
+    return distance.mean() + diversity * overlap
 
 
 def least_variation_loss(count: int) -> float:
@@ -212,7 +212,8 @@ class Restyling:
         self._source = source
         self._encoders = encoders
         self._objective = objective
-        self._texts, self._springs = wording.changes, EWC(2 * objective.elastic)  # the paper's penalty has no half
+        self._texts = wording.changes
+        self._springs = EWC(2 * objective.elastic)  # the paper's penalty has no half
         if objective.elastic:
             latents = (source.latents(1, generator) for _ in range(FISHER_SAMPLES))
             fits = ((encoders.images(source(each)) @ wording.before).sum() for each in latents)
@@ -262,11 +263,11 @@ def find_wording(
     optimizer = torch.optim.Adam([offsets], 2e-3, betas=(0.0, 0.99))
     for _ in range(steps):
         descend(optimizer, variation_loss(target, offsets))
-    found = offsets.detach()
+    learned = offsets.detach()
     return Wording(
         before=text,
-        changes=torch.cat([target[None], variations(target, found)]) - text,
-        loss=float(variation_loss(target, found, diversity=0.0)),
+        changes=torch.cat([target[None], variations(target, learned)]) - text,
+        loss=float(variation_loss(target, learned, diversity=0.0)),
     )
 
 
@@ -302,8 +303,8 @@ def make_world(seed: int, scale: Scale) -> World:
 
 def save(world: World, wording: Wording, path: Path) -> None:
     tensors = nn.ModuleDict({"encoders": world.encoders, "source": world.source}).state_dict()
-    told = {"wording.before": wording.before, "wording.changes": wording.changes}
-    save_file({**tensors, **told, "wording.loss": torch.tensor(wording.loss)}, path)
+    of_wording = {"wording.before": wording.before, "wording.changes": wording.changes}
+    save_file({**tensors, **of_wording, "wording.loss": torch.tensor(wording.loss)}, path)
 
 
 def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
@@ -316,8 +317,8 @@ def load(path: str) -> tuple[SmallEncoders, SmallGenerator, Wording]:
         before, changes, loss = (tensors.pop(f"wording.{name}") for name in ("before", "changes", "loss"))
         nn.ModuleDict({"encoders": encoders, "source": source}).requires_grad_(False).load_state_dict(tensors)
     except (OSError, SafetensorError, RuntimeError, KeyError) as error:
-        told = f"cannot be read ({error}); make it with: elaswave bench continual --parts generator --keep FILE"
-        raise ConfigError("model.base", path, told) from error
+        problem = f"cannot be read ({error}); make it with: elaswave bench continual --parts generator --keep FILE"
+        raise ConfigError("model.base", path, problem) from error
     return encoders, source, Wording(before=before, changes=changes, loss=float(loss))
 
 
@@ -340,16 +341,18 @@ def _learn_images(
     source: SmallGenerator, critic: nn.Module, real: Tensor, steps: int, generator: torch.Generator
 ) -> None:
     """An adversarial pair, the critic with a penalty on its slope at real images."""
-    makes, tells = (torch.optim.Adam(part.parameters(), 1e-3, betas=(0.0, 0.99)) for part in (source, critic))
+    source_optimizer, critic_optimizer = (
+        torch.optim.Adam(part.parameters(), 1e-3, betas=(0.0, 0.99)) for part in (source, critic)
+    )
     for _ in range(steps):
         shown = real[torch.randint(0, len(real), (64,), generator=generator)].requires_grad_()
         with torch.no_grad():
-            made = source(source.latents(64, generator))
+            generated = source(source.latents(64, generator))
         believed = critic(shown)
         (slope,) = torch.autograd.grad(believed.sum(), shown, create_graph=True)
-        told = functional.softplus(-believed).mean() + functional.softplus(critic(made)).mean()
-        descend(tells, told + slope.square().sum(1).mean())
-        descend(makes, functional.softplus(-critic(source(source.latents(64, generator)))).mean())
+        critic_loss = functional.softplus(-believed).mean() + functional.softplus(critic(generated)).mean()
+        descend(critic_optimizer, critic_loss + slope.square().sum(1).mean())
+        descend(source_optimizer, functional.softplus(-critic(source(source.latents(64, generator)))).mean())
 
 
 def _learn_to_judge(
@@ -358,8 +361,8 @@ def _learn_to_judge(
     optimizer = torch.optim.Adam([*style_judge.parameters(), *digit_judge.parameters()], 2e-3)
     for _ in range(steps):
         images, style, digit = pictures.draw(256, 0.05, generator)
-        told = functional.cross_entropy(style_judge(images), style)
-        descend(optimizer, told + functional.cross_entropy(digit_judge(images), digit))
+        style_loss = functional.cross_entropy(style_judge(images), style)
+        descend(optimizer, style_loss + functional.cross_entropy(digit_judge(images), digit))
 
 
 def _judge(classes: int, hidden: int = 1) -> nn.Module:
@@ -400,12 +403,12 @@ def run(
     wording = find_wording(world.encoders, f"{STYLES[0]} {ANY}", f"{STYLE} {ANY}", generator, count=VARIATIONS)
     if keep:
         save(world, wording, keep)
-    found = {"source": look(world, world.source, STYLES[0])}
+    looks = {"source": look(world, world.source, STYLES[0])}
     for name, objective in OBJECTIVES.items():
         generator.manual_seed(seed)
         restyling = Restyling(world.source, world.encoders, wording, objective, generator)
-        found[name] = look(world, adapt(restyling, world.source, steps, generator), STYLE)
-    return found, wording.loss
+        looks[name] = look(world, adapt(restyling, world.source, steps, generator), STYLE)
+    return looks, wording.loss
 
 
 @torch.no_grad()
@@ -423,13 +426,13 @@ def look(world: World, generator: SmallGenerator, style: str) -> dict[str, float
     }
 
 
-def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Part:
+def part(seeds: Sequence[int], scale: Scale, keep: Path | None = None) -> Experiment:
     """All objectives on some seeds, and what is promised of the full one; `keep` is for the first seed's world."""
-    found = [run(seed, scale, keep=None if number else keep) for number, seed in enumerate(seeds)]
-    looks = gathered([of for of, _ in found])
+    runs = [run(seed, scale, keep=None if number else keep) for number, seed in enumerate(seeds)]
+    looks = gathered([of for of, _ in runs])
     ratios = paired_ratios(looks[FULL]["diversity"], looks[DIRECTION]["diversity"])
-    apart = max(abs(loss - least_variation_loss(VARIATIONS)) for _, loss in found)
-    return Part(
+    apart = max(abs(loss - least_variation_loss(VARIATIONS)) for _, loss in runs)
+    return Experiment(
         bench="generator",
         about="A generator of plain digits learns thick ones from words alone.",
         contenders=summary({f"generator: {name}": figures for name, figures in looks.items()}),
@@ -463,8 +466,8 @@ class Thickener:
     def layers(self) -> list[LayerSpec]:
         """(samples, 64) latents -> (samples, pixels)."""
         parts = list(self._source.synthesis)
-        places = range(0, len(parts), 2)
-        return [LayerSpec(lambda n=n: _layer(parts[n], parts[n + 1]), name=f"layer.{n}") for n in places]
+        starts = range(0, len(parts), 2)
+        return [LayerSpec(lambda n=n: _layer(parts[n], parts[n + 1]), name=f"layer.{n}") for n in starts]
 
     def loss_sum(self, images: Tensor, latents: Tensor) -> Tensor:
         """Once for each number of the latents, which is what the job divides by."""
@@ -494,8 +497,8 @@ def _layer(linear: nn.Module, activation: nn.Module) -> nn.Sequential:
     """A copy that can be trained, a little beside the original: where both are equal no direction has a gradient."""
     if not isinstance(linear, nn.Linear):
         raise TypeError(f"{type(linear).__name__}: a synthesis network has linear layers, each with an activation")
-    made = nn.Linear(linear.in_features, linear.out_features)
+    trainable = nn.Linear(linear.in_features, linear.out_features)
     with torch.no_grad():
-        for own, kept in zip(made.parameters(), linear.parameters(), strict=True):
-            own.copy_(kept + NUDGE * torch.randn(own.shape))
-    return nn.Sequential(made, copy.deepcopy(activation))
+        for parameter, original in zip(trainable.parameters(), linear.parameters(), strict=True):
+            parameter.copy_(original + NUDGE * torch.randn(parameter.shape))
+    return nn.Sequential(trainable, copy.deepcopy(activation))

@@ -12,8 +12,8 @@ import numpy as np
 
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Schedule
-from elaswave.lab.bench.result import HERE, Result, Target, at_least, at_most, paired_ratios, spread, summary
-from elaswave.lab.simulator.pipeline import PAPER, Grid, Machine, compare
+from elaswave.lab.bench.result import PROGRESS, Result, Target, at_least, at_most, paired_ratios, spread, summary
+from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
 
 if TYPE_CHECKING:  # needs torch
     from elaswave.lab.bench.throughput_emulated import Emulated
@@ -51,7 +51,7 @@ EMULATED = (Case(name="2x4", grid=Grid(replicas=2, stages=4, layers=24, micro_ba
 PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micro_batches // 2)) for case in EMULATED)
 """The same on a wall clock: steps half as long, of operations so long that waking up in time is little beside them."""
 UNIT_S = 0.024  # a layer's forward: so long that what messages and waking up cost is little beside it, on two cores too
-MACHINE = Machine(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
+MACHINE = Overheads(message=0.1, update=1.0)  # what messages and updates take there, in units of a layer's forward
 DEVIATION_GOAL = 0.03
 
 
@@ -86,17 +86,19 @@ def run(arguments: argparse.Namespace) -> Result:
             f"{LARGE_RANKS} ranks and more: one draw. 0: the policy cannot go on, and has no ratio",
         ],
     )
-    HERE.so_far = lambda: result
+    PROGRESS.so_far = lambda: result
     for case in CASES:
-        HERE.tell(f"{case}: simulated")
+        PROGRESS.tell(f"{case}: simulated")
         draws = range(1 if case.grid.ranks >= LARGE_RANKS else arguments.draws)
         outcomes = [compare(case.grid, lost_ranks(case, draw), schedule) for draw in draws]
         for name in outcomes[0]:
-            shares = {"share_of_bound": spread(found[name].of_bound for found in outcomes)}
-            shares["share_of_healthy"] = spread(found[name].of_healthy for found in outcomes)
+            shares = {"share_of_bound": spread(by_policy[name].of_bound for by_policy in outcomes)}
+            shares["share_of_healthy"] = spread(by_policy[name].of_healthy for by_policy in outcomes)
             result.contenders[f"{name}, {case}"] = shares
         for rival in RIVALS:
-            if each := paired_ratios(*([found[name].throughput for found in outcomes] for name in (OURS, rival))):
+            if each := paired_ratios(
+                *([by_policy[name].throughput for by_policy in outcomes] for name in (OURS, rival))
+            ):
                 result.ratios[f"{OURS} / {rival}, {case}"] = spread(each)
         result.targets += targets_of(case, result)
     skipped = {"emulated": arguments.no_emulation, "paced": arguments.no_pacing}
@@ -104,7 +106,7 @@ def run(arguments: argparse.Namespace) -> Result:
         for case in () if skipped[how] else cases:
             from elaswave.lab.bench.throughput_emulated import emulate
 
-            HERE.tell(f"{case}: {how}")
+            PROGRESS.tell(f"{case}: {how}")
             rows = emulate(case.grid, lost_ranks(case, 0), schedule, MACHINE, unit_s=unit_s)
             for name, row in rows.items():
                 figures = {"step": row.measured, "step_simulated": row.simulated}
@@ -121,16 +123,16 @@ def run(arguments: argparse.Namespace) -> Result:
 
 def lost_ranks(case: Case, draw: int) -> tuple[int, ...]:
     """Who is lost, ascending; drawn without regard to stages and replicas."""
-    chance = np.random.default_rng([SEED, draw])
-    return tuple(sorted(chance.choice(case.grid.ranks, case.lost, replace=False).tolist()))
+    rng = np.random.default_rng([SEED, draw])
+    return tuple(sorted(rng.choice(case.grid.ranks, case.lost, replace=False).tolist()))
 
 
 def pacing_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
     """On a wall clock a step takes as long as simulated; nothing is said where the machine did not keep the pace."""
     accepted = [row.deviation for row in rows.values() if row.accepted]
     if accepted:
-        told = f"{len(accepted)} of {len(rows)} policies accepted"
-        yield at_most(f"paced beside simulated, {case}, deviation, {told}", max(accepted), DEVIATION_GOAL)
+        count = f"{len(accepted)} of {len(rows)} policies accepted"
+        yield at_most(f"paced beside simulated, {case}, deviation, {count}", max(accepted), DEVIATION_GOAL)
 
 
 def emulation_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Target]:

@@ -26,7 +26,7 @@ from elaswave.errors import ConfigError
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.paced import Blocks, Vectors
 from elaswave.lab.bench.repair import world
-from elaswave.lab.simulator.pipeline import Grid, Machine, step_time
+from elaswave.lab.simulator.pipeline import Grid, Overheads, step_time
 from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
 from elaswave.run.events import StepPart
@@ -66,7 +66,7 @@ class Emulated:
 
 
 def emulate(
-    grid: Grid, lost: Sequence[int], schedule: Schedule, machine: Machine, *, unit_s: float = 0.0
+    grid: Grid, lost: Sequence[int], schedule: Schedule, machine: Overheads, *, unit_s: float = 0.0
 ) -> dict[str, Emulated]:
     """Run the plans of all policies that can go on, with a process for every survivor.
 
@@ -84,21 +84,21 @@ def emulate(
         torch.set_num_threads(1)
         mesh = world(me, Transport.SHM)
         group = mesh.group("world")
-        found = {name: _tries(me, group, grid, profile, machine, job, unit_s) for name, job in jobs.items()}
+        tried = {name: _tries(me, group, grid, profile, machine, job, unit_s) for name, job in jobs.items()}
         me.meet()  # others may still read from this one
         mesh.close()
-        return found
+        return tried
 
     survivors = max((len(plan.worker_ids) for _, _, plan in jobs.values()), default=0)
     ranks = run_ranks(survivors, body, TIMEOUT_S)
-    found = {}
+    by_policy = {}
     for name, (policy, config, plan) in jobs.items():
         losses = {number: loss for rank in ranks for number, loss in rank[name]["losses"].items()}
         tries = zip(*(rank[name]["tries"] for rank in ranks), strict=True)
         overshoot, measured = min((max(overshoot for _, overshoot in rows), rows[0][0]) for rows in tries)
         simulated = step_time(plan, profile, config.parallelism, machine, staggered=policy.staggered)
-        found[name] = Emulated(measured=measured, simulated=simulated, losses=losses, overshoot=overshoot)
-    return found
+        by_policy[name] = Emulated(measured=measured, simulated=simulated, losses=losses, overshoot=overshoot)
+    return by_policy
 
 
 def _stage(grid: Grid, config: Config) -> Stage:
@@ -106,18 +106,18 @@ def _stage(grid: Grid, config: Config) -> Stage:
 
 
 def _tries(
-    me: Rank, real: Group, grid: Grid, profile: Profile, machine: Machine, job: Job, unit_s: float
+    me: Rank, real: Group, grid: Grid, profile: Profile, machine: Overheads, job: Job, unit_s: float
 ) -> dict[str, Any]:
     """Losses that this member has found; and per try the time of a step of all members, and this one's overshoot."""
     policy, config, plan = job
     stage = _stage(grid, config)
-    mine = [bucket for bucket in plan.buckets if me.rank in bucket.members]
-    stage.hold(plan.layers[me.rank], [bucket.units for bucket in mine], 0)
+    own_buckets = [bucket for bucket in plan.buckets if me.rank in bucket.members]
+    stage.hold(plan.layers[me.rank], [bucket.units for bucket in own_buckets], 0)
     for unit in stage.weights.buckets.units:
         stage.weights.put(unit, stage.layers.initial(unit), 0)
     stage.bind()
     operations = operations_of(plan, plan.tasks, me.rank, config.parallelism, profile.costs)
-    sharers = {other for bucket in mine for other in bucket.members}
+    sharers = {other for bucket in own_buckets for other in bucket.members}
     losses: dict[int, float] = {}
     tries: list[tuple[float, float]] = []
     for pace_s in (0.0, *[unit_s] * TRIES) if unit_s else (0.0,):  # links are opened in the first
@@ -180,10 +180,10 @@ class TimedGroup:
     def gather(self, value: float, members: Iterable[int], me: int) -> float:
         """The largest value of these members, who all ask each other."""
         others = sorted(set(members) - {me})
-        mine = torch.tensor([value], dtype=torch.float64)
+        sent = torch.tensor([value], dtype=torch.float64)
         room = torch.empty(len(others), 1, dtype=torch.float64)
-        handles = [self._group.irecv(one, other, SHARE_TAG) for one, other in zip(room, others, strict=True)]
-        handles += [self._group.isend(mine, other, SHARE_TAG) for other in others]
+        handles = [self._group.irecv(row, other, SHARE_TAG) for row, other in zip(room, others, strict=True)]
+        handles += [self._group.isend(sent, other, SHARE_TAG) for other in others]
         self._group.wait(handles)
         return max([value, *room.flatten().tolist()])
 

@@ -34,8 +34,8 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
     `more`: what a `Worker` is told besides.
     """
     if word != "layers":
-        told = {"config": config.model_dump(mode="json"), "folder": str(folder), **more}
-        return (__name__, word), {TOLD: json.dumps(told)}
+        options = {"config": config.model_dump(mode="json"), "folder": str(folder), **more}
+        return (__name__, word), {TOLD: json.dumps(options)}
     from elaswave.run.monitor.history import config_toml
 
     folder.mkdir(parents=True, exist_ok=True)
@@ -47,22 +47,24 @@ def program(word: str, config: "Config", folder: Path, **more: Any) -> tuple[tup
 class Worker:
     """One of several, each with its share of every step; logs steps as jobs of ElasWave do.
 
-    `told`: the `config`, the `folder` of the logs, `rank` and `world` where these are not torchrun's, `timeout_ms` of
+    `options`: the `config`, the `folder` of logs, `rank` and `world` if these are not torchrun's, `timeout_ms` of
     the process group, `every_steps` between checkpoints, and what only one of the programs looks at.
     """
 
-    def __init__(self, told: Mapping[str, Any]) -> None:
+    def __init__(self, options: Mapping[str, Any]) -> None:
         from elaswave.config import from_mapping
         from elaswave.lab.bench.workload import Workload
         from elaswave.run.event_files import JsonlSink
 
-        self.told = told
-        self.workload = Workload(from_mapping(told["config"]))
-        self.folder = Path(told["folder"])
-        self.rank = int(told.get("rank", os.environ.get("RANK", "0")))
-        self.micro_batches = self.workload.share(self.rank, int(told.get("world", os.environ.get("WORLD_SIZE", "1"))))
-        self.timeout = timedelta(milliseconds=told.get("timeout_ms", 0))
-        self.every_steps = told.get("every_steps", 1)
+        self.options = options
+        self.workload = Workload(from_mapping(options["config"]))
+        self.folder = Path(options["folder"])
+        self.rank = int(options.get("rank", os.environ.get("RANK", "0")))
+        self.micro_batches = self.workload.share(
+            self.rank, int(options.get("world", os.environ.get("WORLD_SIZE", "1")))
+        )
+        self.timeout = timedelta(milliseconds=options.get("timeout_ms", 0))
+        self.every_steps = options.get("every_steps", 1)
         self._sink = JsonlSink(self.folder, node_id=f"slot-{self.rank}")
 
     def log(self, step: int, begun: float) -> None:
@@ -87,7 +89,7 @@ def deepspeed(worker: Worker) -> None:
 
     import_deepspeed().init_distributed(dist_backend="gloo", timeout=worker.timeout, verbose=False)
     folder = worker.folder / CHECKPOINTS
-    universal = worker.told.get("universal", False)
+    universal = worker.options.get("universal", False)
     engine = deepspeed_engine(worker.workload, len(worker.micro_batches), universal=universal)
     if (folder / ("latest_universal" if universal else "latest")).exists():
         engine.load_checkpoint(str(folder))
@@ -110,9 +112,9 @@ def engine(worker: Worker) -> None:
         optimizer = workload.optimizer(model, fused=True)
         return import_deepspeed().initialize(model=model, optimizer=optimizer, config=given)[0]
 
-    known = settings(config, 1)
-    del known["gradient_accumulation_steps"]
-    with elastic.join(known, build, steps=config.training.steps, config=config) as job:
+    deepspeed_config = settings(config, 1)
+    del deepspeed_config["gradient_accumulation_steps"]
+    with elastic.join(deepspeed_config, build, steps=config.training.steps, config=config) as job:
         for attempt in job.attempts():
             with attempt:
                 for micro_batch in attempt.micro_batches:
@@ -217,7 +219,7 @@ def torchft(worker: Worker) -> None:
         state_dict=lambda: {name: part.state_dict() for name, part in parts.items()},
         replica_id=f"replica_{worker.rank}",
         timeout=timedelta(seconds=MANAGER_TIMEOUT_S),
-        heartbeat_interval=timedelta(milliseconds=worker.told["heartbeat_ms"]),
+        heartbeat_interval=timedelta(milliseconds=worker.options["heartbeat_ms"]),
         hostname="localhost",
     )
     model = DistributedDataParallel(manager, worker.workload.model)

@@ -45,9 +45,15 @@ from elaswave.state.numerics.threads import pin_threads
 
 # What the parts of a step take in this process: instructions where the machine counts them, else processor time.
 
-FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST = PARTS = (
-    *("forward", "backward", "sums", "reduce", "optimizer", "gather", "commit", "rest"),
-)
+FORWARD = "forward"
+BACKWARD = "backward"
+SUMS = "sums"
+REDUCE = "reduce"
+OPTIMIZER = "optimizer"
+GATHER = "gather"
+COMMIT = "commit"
+REST = "rest"
+PARTS = (FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST)
 """In order: `sums` adds up gradients, `reduce` brings those of all workers together and has their norm, `gather` the
 weights; `commit` proves and copies the state. A rival without a part has that in the one before, or not at all."""
 OF_STAGES = {
@@ -78,7 +84,7 @@ def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
     return None if handle < 0 else lambda: int.from_bytes(os.read(handle, 8), "little")
 
 
-class Parts:
+class PartMeter:
     """Counts by part, from `begin` on; before that it counts nothing."""
 
     def __init__(self) -> None:
@@ -90,9 +96,9 @@ class Parts:
 
     def begin(self) -> None:
         """Count from now on; call it before this process has threads that compute."""
-        found = counter()
-        self._count = found or time.process_time_ns
-        self._unit = "m_instructions" if found else "cpu_ms"
+        instructions = counter()
+        self._count = instructions or time.process_time_ns
+        self._unit = "m_instructions" if instructions else "cpu_ms"
         self._at = self._count()
 
     def skip(self) -> None:
@@ -122,12 +128,12 @@ class Parts:
         if not self._unit:
             return {}
         self.enter(REST)
-        found = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._taken.items()}
+        by_part = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._taken.items()}
         self._taken = dict.fromkeys(PARTS, 0)
-        return found | {f"all_{self._unit}": sum(found.values())}
+        return by_part | {f"all_{self._unit}": sum(by_part.values())}
 
 
-HERE = Parts()  # of this process
+METER = PartMeter()  # of this process
 
 
 # How much memory this process takes; of shared memory, its share. Pages that a fork has in common with its parent count
@@ -161,7 +167,7 @@ def _values(name: str) -> dict[str, int]:
 
 
 @contextmanager
-def own_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str, str]]:
+def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str, str]]:
     """A job's node and a folder for its events; yields the workers' environment. Call it before there are threads."""
     run_id = "bench-" + "".join(letter if letter.isalnum() else "-" for letter in name)
     with (
@@ -171,7 +177,7 @@ def own_service(name: str, config: Config, workers: int) -> Iterator[Mapping[str
         yield {**environment, VARIABLE: folder, FOLLOWED: "1"}
 
 
-class OwnTrainer:
+class LayersTrainer:
     """One worker; it stays in the job, since a node ends workers that have hung up."""
 
     def __init__(self, config: Config) -> None:
@@ -179,7 +185,7 @@ class OwnTrainer:
         self._model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
         self._optimizer = self.job.shard(optimizer_maker(config.optimizer), self._model, schedule=schedule_of(config))
         self._attempts = self.job.attempts()
-        HERE.follow(self.job.member)
+        METER.follow(self.job.member)
 
     def steps(self, count: int) -> None:
         goal = self.job.step + count
@@ -189,9 +195,9 @@ class OwnTrainer:
                 self._optimizer.step()
 
     def figures(self) -> dict[str, float | None]:
-        held = layers_of(self.job).holding
-        kept_bytes = held.optimizer.state().raw.nbytes  # the other version
-        for copy in held.pool.copies.values():
+        holding = layers_of(self.job).holding
+        kept_bytes = holding.optimizer.state().raw.nbytes  # the other version
+        for copy in holding.pool.copies.values():
             kept_bytes += 2 * copy.state(copy.versions[0]).raw.nbytes  # a whole version, and room for the next
             kept_bytes += 4 * copy.num_elements  # the gradient that this can be computed from
         return {"loss": self.job.loss, "snapshots_mib": kept_bytes / 2**20}
@@ -260,15 +266,17 @@ WORKLOADS = {"ResNet": _resnet, "transformer": _transformer, "sharded transforme
 """What make a model, its inputs and targets, and the number of samples in a batch."""
 
 
-Told = dict[str, Any]  # by a worker of a step: the loss, or None where another one tells it, and what else it tells
+StepFigures = dict[
+    str, Any
+]  # by a worker of a step: the loss, or None where another one tells it, and what else it tells
 
 
 class Steps:
     """Takes steps of a generator that goes on for ever."""
 
-    def __init__(self, taken: Iterator[Told]) -> None:
+    def __init__(self, taken: Iterator[StepFigures]) -> None:
         self._taken = taken
-        self._last = Told()
+        self._last = StepFigures()
 
     def steps(self, count: int) -> None:
         for _ in range(count):
@@ -278,55 +286,55 @@ class Steps:
         return {name: None if value is None else float(value) for name, value in self._last.items()}
 
 
-def _made(name: str, *, fused: bool = True) -> tuple[Any, DataLoader, torch.optim.Optimizer]:
+def _build_loop(name: str, *, fused: bool = True) -> tuple[Any, DataLoader, torch.optim.Optimizer]:
     torch.manual_seed(0)
     model, data, batch_size = WORKLOADS[name]()
     # weights hardly move: others would change how long a step takes
     return model, DataLoader(data, batch_size), torch.optim.AdamW(model.parameters(), lr=1e-5, fused=fused)
 
 
-def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Told]:
+def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[StepFigures]:
     pin_threads(config.training.threads)
     connect(rank, world)
-    model, loader, optimizer = _made(name)
+    model, loader, optimizer = _build_loop(name)
     is_sharded = isinstance(model, FSDPModule)
     parallel: Any = model if is_sharded else DistributedDataParallel(model, gradient_as_bucket_view=True)
     for x, y in (batch for _ in count() for n, batch in enumerate(loader) if n % world == rank):
         optimizer.zero_grad()
-        HERE.enter(FORWARD)
+        METER.enter(FORWARD)
         loss = cross_entropy(parallel(x), y)
-        HERE.enter(BACKWARD)
+        METER.enter(BACKWARD)
         loss.backward()
-        HERE.enter(OPTIMIZER)
+        METER.enter(OPTIMIZER)
         optimizer.step()
-        HERE.enter(REST)
+        METER.enter(REST)
         yield {"loss": loss.detach()}
 
 
-def elastic_loop(name: str, config: Config, workers: int) -> Iterator[Told]:
+def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigures]:
     job = session.join(config)
     exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
-    model, loader, optimizer = _made(name, fused=not (exact and WORKLOADS[name] is _sharded))
+    model, loader, optimizer = _build_loop(name, fused=not (exact and WORKLOADS[name] is _sharded))
     job.keep(model, optimizer)
-    trained = sum(one.numel() for one in model.parameters())
+    trained = sum(parameter.numel() for parameter in model.parameters())
     if isinstance(model, FSDPModule):  # weights and moments, of which each worker has a part, and copies
         states = 2 * (1 + min(config.snapshot.copies, workers - 1)) / workers
         kept = {"snapshots_mib": states * 12 * trained / 2**20}
     else:
         kept = {"sums_mib": 8 * trained / 2**20 if exact else 0.0}
-    HERE.follow(job.member)
+    METER.follow(job.member)
     for step in job.steps(loader, batches_per_step=workers, steps=1_000_000):
         for x, y in step:
-            HERE.enter(FORWARD)
+            METER.enter(FORWARD)
             loss = cross_entropy(model(x), y)
-            HERE.enter(BACKWARD)
+            METER.enter(BACKWARD)
             loss.backward()
-            HERE.enter(SUMS)
+            METER.enter(SUMS)
             step.log(loss=loss)
-        HERE.enter(OPTIMIZER)
+        METER.enter(OPTIMIZER)
         optimizer.step()
-        HERE.enter(REST)
+        METER.enter(REST)
         yield {"loss": step["loss"], **kept}
 
 
@@ -337,7 +345,7 @@ def elastic_loop(name: str, config: Config, workers: int) -> Iterator[Told]:
 # - torch.distributed.pipelining, 1F1B: shapes are given, outputs are not collected, and AdamW is fused.
 
 
-def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iterator[Told]:
+def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iterator[StepFigures]:
     """`sharded` cuts the optimizer's state over the ranks."""
     connect(rank, world)
     workload = Workload(config)
@@ -349,17 +357,17 @@ def ddp(config: Config, rank: int, world: int, *, sharded: bool = False) -> Iter
     optimizer = kind(parameters, **workload.adamw, fused=True)
     for step in count(1):
         optimizer.zero_grad()
-        loss = workload.backward(model, step, micro_batches, HERE.enter)
-        HERE.enter(REDUCE)
+        loss = workload.backward(model, step, micro_batches, METER.enter)
+        METER.enter(REDUCE)
         if clip_norm := config.training.clip_norm:
             clip_grad_norm_(parameters, clip_norm, foreach=True)
-        HERE.enter(OPTIMIZER)
+        METER.enter(OPTIMIZER)
         optimizer.step()
-        HERE.enter(REST)
+        METER.enter(REST)
         yield {"loss": loss}
 
 
-def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[Told]:
+def deepspeed_zero(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
     deepspeed = import_deepspeed()
     connect(rank, world)
     deepspeed.init_distributed(dist_backend="gloo", verbose=False)
@@ -425,7 +433,7 @@ class StageLayers(nn.Module):
         return x
 
 
-def pipelining(config: Config, rank: int, world: int) -> Iterator[Told]:
+def pipelining(config: Config, rank: int, world: int) -> Iterator[StepFigures]:
     connect(rank, world)
     workload = Workload(config)
     is_first = rank == 0
@@ -433,23 +441,25 @@ def pipelining(config: Config, rank: int, world: int) -> Iterator[Told]:
     layers = list(workload.model.stack)
     # equally many in each stage, or one more in the earlier ones, since the last layer is light
     start, stop = (-(-len(layers) * stage // world) for stage in (rank, rank + 1))
-    own = StageLayers(layers[start:stop], workload)
-    parameters = list(own.parameters())
+    stage_layers = StageLayers(layers[start:stop], workload)
+    parameters = list(stage_layers.parameters())
     for layer in (*layers[:start], *layers[stop:]):
         if {*map(id, layer.parameters())} & {*map(id, parameters)}:
             raise BenchError("torch.distributed.pipelining has no weights that stages share; use a model without")
         layer.to("meta")
-    optimizer = workload.optimizer(own, fused=True)
+    optimizer = workload.optimizer(stage_layers, fused=True)
     size = config.model
     batch_size = config.training.micro_batch_size
     tokens = torch.empty(batch_size, size.sequence_length, dtype=torch.int64)
     between = torch.empty(batch_size, size.sequence_length, size.width, requires_grad=True)
     logits = torch.empty(batch_size, size.sequence_length, size.vocabulary, requires_grad=True)
-    given = tokens if is_first else between
-    made = logits if is_last else between
+    example_input = tokens if is_first else between
+    example_output = logits if is_last else between
     targets_per_step = config.training.train_batch_size * size.sequence_length
     schedule = Schedule1F1B(
-        PipelineStage(own, rank, world, torch.device("cpu"), input_args=given, output_args=made),
+        PipelineStage(
+            stage_layers, rank, world, torch.device("cpu"), input_args=example_input, output_args=example_output
+        ),
         config.micro_batches,
         loss_fn=lambda logits, targets: workload.model.loss_sum(logits, targets) / targets_per_step,
         scale_grads=False,

@@ -53,21 +53,21 @@ def run(argv: Sequence[str]) -> int:
         os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, **added})  # for all contenders
     from rich.console import Console
 
-    from elaswave.lab.bench.result import HERE, as_json, as_table, machine
+    from elaswave.lab.bench.result import PROGRESS, as_json, as_table, machine
 
     bench = importlib.import_module(f"elaswave.lab.bench.{args.bench}")
     options = _options(args.bench, bench.add_arguments, args.rest)
     on = machine()
     stopped_by = None
-    HERE.begin(sys.stderr)
+    PROGRESS.begin(sys.stderr)
     before = {number: signal.signal(number, _stop) for number in STOPPING}
     try:
         result = bench.run(options)
     except Stopped as stopped:  # by now the bench has ended what it had started
         stopped_by = signal.Signals(stopped.args[0])
-        result = _so_far(HERE.so_far, stopped_by.name)
+        result = _so_far(PROGRESS.so_far, stopped_by.name)
     finally:
-        HERE.end()
+        PROGRESS.end()
         for number, handler in before.items():
             signal.signal(number, handler)
     if result is None:
@@ -113,7 +113,9 @@ def _parse(words: Sequence[str]) -> argparse.Namespace:
     parser = Parser("bench", about, "\n".join(["names:", *lines]))
     parser.add_argument("bench", metavar="NAME", help="one of the names below")
     parser.add_argument("rest", nargs=argparse.REMAINDER, metavar="...", help="see: elaswave bench NAME --help")
-    found = parser.parse_args(list(words))
-    if found.bench not in BENCHES:
-        raise ConfigError("NAME", found.bench, f"{did_you_mean(found.bench, BENCHES)}use one of {', '.join(BENCHES)}")
-    return found
+    arguments = parser.parse_args(list(words))
+    if arguments.bench not in BENCHES:
+        raise ConfigError(
+            "NAME", arguments.bench, f"{did_you_mean(arguments.bench, BENCHES)}use one of {', '.join(BENCHES)}"
+        )
+    return arguments

@@ -125,9 +125,9 @@ def _parser() -> Parser:
     add("--per-pipeline", type=int, default=32, metavar="N", help="micro-batches per step and pipeline (32)")
     add("--step-s", type=float, default=10.0, metavar="S", help="step time with all workers, in seconds (10)")
     add("--checkpoint-s", type=float, default=1800.0, metavar="S", help="seconds between checkpoints (1800)")
-    for one in fields(Cluster):
-        if one.metadata:
-            letter = "N" if isinstance(one.default, int) else "H" if one.name.endswith("_h") else "X"
-            told = {"metavar": letter, "help": one.metadata["about"], "default": one.default}
-            add(f"--{one.name.replace('_', '-')}", type=type(one.default), **told)
+    for field in fields(Cluster):
+        if field.metadata:
+            letter = "N" if isinstance(field.default, int) else "H" if field.name.endswith("_h") else "X"
+            options = {"metavar": letter, "help": field.metadata["about"], "default": field.default}
+            add(f"--{field.name.replace('_', '-')}", type=type(field.default), **options)
     return parser

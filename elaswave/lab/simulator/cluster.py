@@ -22,7 +22,7 @@ from elaswave.state.zero import ring
 HOUR_S = 3600.0
 
 
-class Kind(IntEnum):
+class FailureKind(IntEnum):
     DOWN = 0
     HANGS = 1
     RACK_DOWN = 2
@@ -72,30 +72,30 @@ class Cluster:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Failure:
     at_s: float
-    kind: Kind
+    kind: FailureKind
     ranks: range
     lasts_s: float
 
 
-def failures(cluster: Cluster, hours: float, chance: np.random.Generator) -> tuple[Failure, ...]:
-    found: list[Failure] = []
-    for kind, mtbf_h, places, lasts_h in (
-        (Kind.DOWN, cluster.mtbf_h, cluster.ranks, cluster.repair_h),
-        (Kind.RACK_DOWN, cluster.rack_mtbf_h, cluster.racks, cluster.repair_h),
-        (Kind.SLOW, cluster.slow_mtbf_h, cluster.ranks, cluster.slow_h),
+def failures(cluster: Cluster, hours: float, rng: np.random.Generator) -> tuple[Failure, ...]:
+    drawn: list[Failure] = []
+    for kind, mtbf_h, num_units, lasts_h in (
+        (FailureKind.DOWN, cluster.mtbf_h, cluster.ranks, cluster.repair_h),
+        (FailureKind.RACK_DOWN, cluster.rack_mtbf_h, cluster.racks, cluster.repair_h),
+        (FailureKind.SLOW, cluster.slow_mtbf_h, cluster.ranks, cluster.slow_h),
     ):
-        for at in np.sort(chance.random(chance.poisson(places * hours / mtbf_h))) if mtbf_h else ():
-            place = int(chance.integers(places))
-            size = cluster.per_node * cluster.nodes_per_rack if kind is Kind.RACK_DOWN else 1
-            ranks = range(place * size, min((place + 1) * size, cluster.ranks))
-            hangs = kind is Kind.DOWN and chance.random() < cluster.hang_share
+        for at in np.sort(rng.random(rng.poisson(num_units * hours / mtbf_h))) if mtbf_h else ():
+            unit = int(rng.integers(num_units))
+            size = cluster.per_node * cluster.nodes_per_rack if kind is FailureKind.RACK_DOWN else 1
+            ranks = range(unit * size, min((unit + 1) * size, cluster.ranks))
+            hangs = kind is FailureKind.DOWN and rng.random() < cluster.hang_share
             at_s = float(at) * hours * HOUR_S
-            lasts_s = chance.exponential(lasts_h) * HOUR_S
-            found.append(Failure(at_s=at_s, kind=Kind.HANGS if hangs else kind, ranks=ranks, lasts_s=lasts_s))
-    return tuple(sorted(found, key=lambda failure: (failure.at_s, failure.kind, failure.ranks.start)))
+            lasts_s = rng.exponential(lasts_h) * HOUR_S
+            drawn.append(Failure(at_s=at_s, kind=FailureKind.HANGS if hangs else kind, ranks=ranks, lasts_s=lasts_s))
+    return tuple(sorted(drawn, key=lambda failure: (failure.at_s, failure.kind, failure.ranks.start)))
 
 
-def detected_s(kind: Kind, timeouts: Timeouts) -> float:
+def detected_s(kind: FailureKind, timeouts: Timeouts) -> float:
     """From a failure until the detector tells it, at the pace of heartbeats; raises ElasWaveError if it never does."""
     for beat in range(round(10 * timeouts.suspicion_s / timeouts.heartbeat_s) + 1):
         passed_s = beat * timeouts.heartbeat_s
@@ -104,12 +104,12 @@ def detected_s(kind: Kind, timeouts: Timeouts) -> float:
     raise ElasWaveError(f"the detector does not see that a worker is {kind.name}")
 
 
-def _seen(kind: Kind, passed_s: float, timeouts: Timeouts) -> bool:
-    if kind is Kind.RACK_DOWN:
+def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
+    if kind is FailureKind.RACK_DOWN:
         patience_s = timeouts.reconnect_s
-        found = examine_node(timeouts, disconnected_s=passed_s, patience_s=patience_s, silence_s=passed_s)
-        return found is Standing.UNKNOWN
-    return kind is not Kind.HANGS or examine_worker(timeouts, silence_s=passed_s) is not None
+        standing = examine_node(timeouts, disconnected_s=passed_s, patience_s=patience_s, silence_s=passed_s)
+        return standing is Standing.UNKNOWN
+    return kind is not FailureKind.HANGS or examine_worker(timeouts, silence_s=passed_s) is not None
 
 
 class World:
@@ -131,10 +131,10 @@ class World:
         self._state = State(view=None, nodes=self._nodes, min_workers=min_workers)
         self.view = self._next(0.0)
 
-    def lose(self, ranks: Collection[int], kind: Kind, now_s: float) -> View:
+    def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:
         for number in {self._cluster.node_of(rank) for rank in ranks}:
             name = f"node {number}"
-            down = kind is Kind.RACK_DOWN
+            down = kind is FailureKind.RACK_DOWN
             gone = {self._name(rank) for rank in ranks if self._cluster.node_of(rank) == number}
             node = self._nodes[name]
             report = self._nodes[name].report
@@ -209,13 +209,13 @@ def moments(
         noticed_s = 0.0
         state_lost = False
         if not begins:
-            if failure.kind is not Kind.SLOW:
+            if failure.kind is not FailureKind.SLOW:
                 alive = np.isin(everyone, world.join(ends.pop(number), at_s).ranks())
         else:
             hit = tuple(rank for rank in failure.ranks if alive[rank])
             if not hit:
                 continue
-            if failure.kind is Kind.SLOW:
+            if failure.kind is FailureKind.SLOW:
                 slow_until[list(hit)] = at_s + failure.lasts_s
             else:
                 noticed_s = detected_s(failure.kind, timeouts)

@@ -115,16 +115,16 @@ def live(
     for life in lives.values():
         life.enter(0.0, everyone, nobody)
     powered_s = 0.0
-    there = cluster.ranks
+    num_alive = cluster.ranks
     since_s = 0.0
     for moment in moments(cluster, job.min_workers, job.copies, happenings, hours, timeouts):
-        powered_s += there * (moment.at_s - since_s)
-        there = int(moment.alive.sum())
+        powered_s += num_alive * (moment.at_s - since_s)
+        num_alive = int(moment.alive.sum())
         since_s = moment.at_s
         for life in lives.values():
             life.pass_through(moment)
         reached(moment.at_s / HOUR_S)
-    powered_s += there * (hours * HOUR_S - since_s)
+    powered_s += num_alive * (hours * HOUR_S - since_s)
     whole_s = PASSES * sum(job.work.profile.costs) * job.work.micro_batches * unit_s  # of a step, all workers together
     for life in lives.values():
         life.work_until(hours * HOUR_S)
@@ -254,7 +254,9 @@ class Study:
         """One policy, the mean of its lives; shares are of the wall time of the full grid."""
         wall_s = self.days * 24 * HOUR_S
         shares = [account.done_s / wall_s for account in accounts]
-        energy_kwh = mean(one.energy_j(self.clocks, self.devices_per_worker) / JOULE_PER_KWH for one in accounts)
+        energy_kwh = mean(
+            account.energy_j(self.clocks, self.devices_per_worker) / JOULE_PER_KWH for account in accounts
+        )
         return {
             "goodput": mean(shares),
             "goodput_min": min(shares),
@@ -293,12 +295,12 @@ def report_of(study: Study, settings: Mapping[str, Any]) -> dict[str, Any]:
 
 def _sweep(study: Study, name: str, values: Iterable[Any]) -> list[dict[str, Any]]:
     """Goodput by policy, where the cluster has each of these values instead of its own."""
-    found = []
+    points = []
     for value in values:
         rows = summary(study, study.lives(replace(study.cluster, **{name: value})))
         goodput = {policy: row["goodput"] for policy, row in rows.items()}
-        found.append({"at": value * study.devices_per_worker, "goodput": goodput})
-    return found
+        points.append({"at": value * study.devices_per_worker, "goodput": goodput})
+    return points
 
 
 def _sizes(study: Study) -> list[int]:

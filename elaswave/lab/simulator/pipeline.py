@@ -19,7 +19,7 @@ Ops = Sequence[Sequence[Op]]  # per member its operations in order
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Machine:
+class Overheads:
     """What a cluster takes besides computing, in units of the profile's costs."""
 
     message: float = 0.0  # from the end of an operation until what it gives is at another worker
@@ -27,18 +27,18 @@ class Machine:
 
 
 def step_time(
-    plan: Plan, profile: Profile, parallelism: Parallelism, machine: Machine = Machine(), *, staggered: bool = False
+    plan: Plan, profile: Profile, parallelism: Parallelism, machine: Overheads = Overheads(), *, staggered: bool = False
 ) -> float:
     """Of a plan's steps in the long run, under a virtual clock.
 
     `staggered`: members wait only for those with whom they share gradients before they begin the next step.
     """
-    found = plan_timetable(plan, plan.tasks, profile.costs, parallelism.schedule, parallelism.virtual_stages)
+    timetable = plan_timetable(plan, plan.tasks, profile.costs, parallelism.schedule, parallelism.virtual_stages)
     total = list(accumulate(profile.costs, initial=0.0))
     begins = [0.0] * len(plan.worker_ids)
     last = [0.0]
     for _ in range(3 if staggered else 1):
-        ends = _ends(plan, found.ops, total, machine.message, begins)
+        ends = _ends(plan, timetable.ops, total, machine.message, begins)
         last.append(max(ends) + machine.update)
         begins = [end + machine.update for end in (after_sharing(plan, ends) if staggered else [max(ends)] * len(ends))]
     return last[-1] - last[-2]
@@ -74,7 +74,7 @@ def _ends(plan: Plan, ops: Ops, total: Sequence[float], message: float, begins: 
             if gives in waiting:
                 awake.append(waiting.pop(gives))
             at[member] += 1
-    assert all(place == len(mine) for place, mine in zip(at, ops, strict=True)), "all members wait"
+    assert all(position == len(own_ops) for position, own_ops in zip(at, ops, strict=True)), "all members wait"
     return now
 
 
@@ -144,7 +144,7 @@ def compare(
     """
     gone = set(lost)
     healthy: dict[tuple[Schedule, bool], float] = {}
-    found = {}
+    outcomes = {}
     for name, policy in policies.items():
         config = policy.config(grid.config(schedule))
         profile = grid.profile()
@@ -155,10 +155,10 @@ def compare(
         try:
             plan = policy.make_plan(config, grid.view(), grid.view(gone, epoch=2), profile)
         except ConfigError:
-            found[name] = Outcome(throughput=0.0, of_healthy=0.0, of_bound=0.0)
+            outcomes[name] = Outcome(throughput=0.0, of_healthy=0.0, of_bound=0.0)
             continue
         rate = throughput(plan, config, profile, staggered=policy.staggered)
         share = rate / healthy[key]
         bound = (grid.ranks - len(gone)) / grid.ranks
-        found[name] = Outcome(throughput=rate, of_healthy=share, of_bound=share / bound)
-    return found
+        outcomes[name] = Outcome(throughput=rate, of_healthy=share, of_bound=share / bound)
+    return outcomes

@@ -29,12 +29,12 @@ class Cuts:
     def num_micro_batches(self) -> int:
         return int(self.begins[-1])
 
-    def place(self, micro_batch: int) -> int:
+    def position(self, micro_batch: int) -> int:
         """A micro-batch's position in assignment order: its id, or the bit-reversed order if cuts differ."""
-        return micro_batch if len(self.bounds) == 1 else reversed_place(micro_batch, self.num_micro_batches)
+        return micro_batch if len(self.bounds) == 1 else reversed_position(micro_batch, self.num_micro_batches)
 
-    def of(self, place: int) -> tuple[int, ...]:
-        return tuple(self.bounds[int(np.searchsorted(self.begins, place, side="right")) - 1].tolist())
+    def of(self, position: int) -> tuple[int, ...]:
+        return tuple(self.bounds[int(np.searchsorted(self.begins, position, side="right")) - 1].tolist())
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -50,10 +50,10 @@ class ScalePlan:
 
     def legs(self, micro_batch: int) -> tuple[tuple[int, int, int], ...]:
         """The legs of a micro-batch: (rank, start, stop), in order of layers."""
-        place = self.cuts.place(micro_batch)
+        position = self.cuts.position(micro_batch)
         members = self.members
-        way = way_through(self.cuts.of(place), len(members))
-        return tuple((int(members[stage][place % len(members[stage])]), start, stop) for stage, start, stop in way)
+        way = way_through(self.cuts.of(position), len(members))
+        return tuple((int(members[stage][position % len(members[stage])]), start, stop) for stage, start, stop in way)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -138,17 +138,17 @@ def drop_replicas(alive: np.ndarray, num_stages: int, costs: Sequence[float], nu
     return PASSES * _slowest(costs, num_stages) * math.ceil(num_micro_batches / pipelines) if pipelines else math.inf
 
 
-def reversed_place(number: int, count: int) -> int:
+def reversed_position(number: int, count: int) -> int:
     """Position of a number among 0 .. count - 1 when they are sorted by their reversed binary digits.
 
     It counts, for each digit that is 1, the numbers with equal lower digits and a 0 in that place.
     """
-    place = 0
+    position = 0
     for digit in range(number.bit_length()):
         if number >> digit & 1:
             low = number & ((1 << digit) - 1)
-            place += (count - low + (2 << digit) - 1) // (2 << digit)
-    return place
+            position += (count - low + (2 << digit) - 1) // (2 << digit)
+    return position
 
 
 def _work(cuts: Cuts, costs: Sequence[float], num_stages: int) -> np.ndarray:
@@ -163,11 +163,11 @@ def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple
         np.add.at(edges[chunk % num_stages], bounds[0], 1)
         np.add.at(edges[chunk % num_stages], bounds[1], -1)
     held = edges.cumsum(axis=1)[:, :-1] > 0  # (P, L)
-    found: dict[tuple[int, ...], list[int]] = {}
+    units_by_stages: dict[tuple[int, ...], list[int]] = {}
     for unit, users in enumerate(profile.users):
         stages = np.flatnonzero(held[:, list(users)].any(axis=1))
-        found.setdefault(tuple(stages.tolist()), []).append(unit)
-    return tuple((tuple(units), stages) for stages, units in found.items())
+        units_by_stages.setdefault(tuple(stages.tolist()), []).append(unit)
+    return tuple((tuple(units), stages) for stages, units in units_by_stages.items())
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -228,14 +228,14 @@ TIMES: Mapping[str, Callable[[Workload, np.ndarray], float]] = {
 @dataclass(slots=True)
 class Periods:
     work: Workload
-    _known: dict[tuple[str, bytes], float] = field(default_factory=dict)
+    _cache: dict[tuple[str, bytes], float] = field(default_factory=dict)
 
     def of(self, policy: str, alive: np.ndarray) -> float:
         """Time of a step under a policy with these workers, (ranks,) bool; infinite if it cannot go on."""
         key = (policy, self._key(policy, alive))
-        if key not in self._known:
-            self._known[key] = TIMES[policy](self.work, alive)
-        return self._known[key]
+        if key not in self._cache:
+            self._cache[key] = TIMES[policy](self.work, alive)
+        return self._cache[key]
 
     def _key(self, policy: str, alive: np.ndarray) -> bytes:
         if policy == "elaswave":

@@ -11,7 +11,7 @@ from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import ends_of, plan_timetable, timetable
-from elaswave.lab.simulator.pipeline import Machine, step_time
+from elaswave.lab.simulator.pipeline import Overheads, step_time
 
 
 @settings(max_examples=100, deadline=None)
@@ -40,7 +40,7 @@ def test_with_messages_a_step_takes_what_the_simulator_says(job, message):
         plan, plan.tasks, profile.costs, config.parallelism.schedule, config.parallelism.virtual_stages
     )
     ends = ends_of(order, plan.tasks, profile.costs, plan.message)
-    simulated = step_time(plan, profile, config.parallelism, Machine(message=message))
+    simulated = step_time(plan, profile, config.parallelism, Overheads(message=message))
     assert ends([1.0] * len(view.members)) == pytest.approx(simulated)
 
 

@@ -5,7 +5,7 @@ from importlib.util import find_spec
 
 import pytest
 
-from elaswave.lab.bench.campaign import Played, case_of
+from elaswave.lab.bench.campaign import CaseResult, case_of
 
 BEHAVIOURS = {"rank-keyed RNG", "dropped batch", "float32 ring"}
 
@@ -15,7 +15,7 @@ def deviations(bench):
     """Of each behaviour, when a job of two replicas has had so many of them in its steps."""
 
     def of(*replicas: int) -> dict[str, float]:
-        one = Played(
+        one = CaseResult(
             case=case_of(0, faults=0), tally=Counter(), points=Counter(), replicas=dict(enumerate(replicas, start=1))
         )
         found = bench("consistency", campaign=lambda folder, arguments, played: played.append(one))["contenders"]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from elaswave.faults.fault import Fault
 from elaswave.faults.kinds import Hold, Kill, Stop
 from elaswave.faults.scenario import load, scenario_toml
-from elaswave.lab.bench.campaign import Schedule, random_faults
+from elaswave.lab.bench.campaign import FaultSchedule, random_faults
 from elaswave.run.events import Phase, StepPart
 
 SEEDS = st.integers(0, 10**9)
@@ -19,11 +19,11 @@ FAULTS = st.integers(0, 40)
 COPIES = st.integers(1, 3)
 
 
-def strikes_of(schedule: Schedule) -> list[Fault]:
+def strikes_of(schedule: FaultSchedule) -> list[Fault]:
     return [fault for fault in schedule.faults if not isinstance(fault, Hold)]
 
 
-def audit(schedule: Schedule, copies: int) -> int:
+def audit(schedule: FaultSchedule, copies: int) -> int:
     """Walk through a schedule with what is certain about the members; returns how many are lost.
 
     Raises:

@@ -3,9 +3,9 @@
 import pytest
 
 from elaswave.lab.bench.jobs import (
-    Blow,
-    Commit,
-    back,
+    FaultKind,
+    LoggedCommit,
+    first_commit_of_replacement,
     healthy_step_s,
     joined,
     new_steps,
@@ -15,8 +15,8 @@ from elaswave.lab.bench.jobs import (
 )
 
 
-def commit(slot: int, step: int, t: float, *, pid: int = 0, took: float = 0.1) -> Commit:
-    return Commit(slot=slot, pid=pid or 100 + slot, step=step, begun=t - took, t=t)
+def commit(slot: int, step: int, t: float, *, pid: int = 0, took: float = 0.1) -> LoggedCommit:
+    return LoggedCommit(slot=slot, pid=pid or 100 + slot, step=step, begun=t - took, t=t)
 
 
 HEALTHY = [commit(slot, step, step + 0.01 * slot) for step in range(1, 6) for slot in range(3)]
@@ -49,10 +49,10 @@ def test_steps_computed_again_do_not_count_after_a_restart() -> None:
 
 def test_the_replacement_is_another_process_in_the_same_slot() -> None:
     commits = [*HEALTHY, commit(1, 6, 6.0), commit(2, 6, 6.0, pid=900), commit(2, 7, 7.0, pid=900)]
-    found = back(commits, KILLED, 2, 102)
+    found = first_commit_of_replacement(commits, KILLED, 2, 102)
     assert found is not None
     assert (found.pid, found.t) == (900, 6.0)
-    assert back(HEALTHY, KILLED, 2, 102) is None
+    assert first_commit_of_replacement(HEALTHY, KILLED, 2, 102) is None
 
 
 def test_the_cost_is_the_delay_beyond_healthy_steps() -> None:
@@ -64,12 +64,12 @@ def test_the_cost_is_the_delay_beyond_healthy_steps() -> None:
 
 @pytest.mark.parametrize("workers", [3, 4, 16])
 def test_victims_are_workers_and_not_all(workers: int) -> None:
-    for blow in Blow:
+    for blow in FaultKind:
         for repetition in range(2 * workers):
             slots = victims(blow, workers, repetition)
             assert len(set(slots)) == len(slots) < workers
             assert set(slots) <= set(range(workers))
-    assert len(victims(Blow.TWO, workers, 0)) == 2
+    assert len(victims(FaultKind.TWO, workers, 0)) == 2
 
 
 def test_whoever_joins_costs_the_longest_pause_that_it_has_caused() -> None:

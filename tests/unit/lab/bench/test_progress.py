@@ -10,7 +10,7 @@ from types import ModuleType, SimpleNamespace
 
 import pytest
 
-from elaswave.lab.bench.result import EVERY_S, HERE, LINES, Progress, Result, complete, spread
+from elaswave.lab.bench.result import EVERY_S, LINES, PROGRESS, Progress, Result, complete, spread
 from elaswave.lab.cli.bench import run
 
 
@@ -40,8 +40,8 @@ def install(monkeypatch: pytest.MonkeyPatch, number: signal.Signals, so_far: Cal
     """In place of a bench, one that is stopped by a signal while it measures."""
 
     def measure(_: object) -> Result:
-        HERE.so_far = so_far
-        HERE.tell("repetition 2 of 3")
+        PROGRESS.so_far = so_far
+        PROGRESS.tell("repetition 2 of 3")
         os.kill(os.getpid(), number)
         signal.pause()
         raise AssertionError("went on")

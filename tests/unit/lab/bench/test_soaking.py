@@ -2,7 +2,7 @@
 
 import os
 
-from elaswave.lab.bench.jobs import Sample, growth, look
+from elaswave.lab.bench.jobs import Sample, growth, sample_process
 
 
 def sample(number: int, memory_bytes: int, files: int = 20) -> Sample:
@@ -30,9 +30,9 @@ def test_who_lives_too_short_tells_nothing() -> None:
 
 
 def test_processes_are_looked_at_by_their_pids() -> None:
-    mine = look(1.0, os.getpid(), "test", 0)
+    mine = sample_process(1.0, os.getpid(), "test", 0)
     assert mine is not None
     assert mine["memory_bytes"] > 1 << 20
     assert mine["threads"] >= 1
     assert mine["files"] >= 3
-    assert look(1.0, 2**22 + 1, "nobody", 0) is None
+    assert sample_process(1.0, 2**22 + 1, "nobody", 0) is None

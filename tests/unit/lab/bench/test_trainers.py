@@ -8,7 +8,7 @@ import pytest
 
 from elaswave.config import Config
 from elaswave.lab.bench import trainers
-from elaswave.lab.bench.trainers import BACKWARD, FORWARD, PARTS, REDUCE, Parts, counter, settings
+from elaswave.lab.bench.trainers import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter, settings
 from elaswave.run.events import Phase, StepPart
 
 MIB = 1 << 20
@@ -24,7 +24,7 @@ def counting(monkeypatch, *, machine: bool) -> list[int]:
 
 @pytest.mark.parametrize(("machine", "unit"), [(True, "m_instructions"), (False, "cpu_ms")])
 def test_every_count_goes_to_the_part_that_was_entered_last(monkeypatch, machine, unit):
-    found = Parts()
+    found = PartMeter()
     assert found.take(1) == {}  # before it begins it counts nothing
     counts = counting(monkeypatch, machine=machine)
     counts += [0, 1_000_000, 5_000_000, 11_000_000, 12_000_000]
@@ -46,7 +46,7 @@ def test_every_count_goes_to_the_part_that_was_entered_last(monkeypatch, machine
 
 
 def test_a_job_enters_parts_as_it_reaches_its_stages(monkeypatch):
-    reached, found = [], Parts()
+    reached, found = [], PartMeter()
     job = SimpleNamespace(reach=reached.append)
     found.follow(job)
     assert job.reach == reached.append

@@ -8,7 +8,7 @@ import pytest
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.errors import ConfigError
-from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Kind, World, detected_s, failures, moments
+from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind, World, detected_s, failures, moments
 from elaswave.lab.simulator.goodput import Job, live
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.lab.simulator.workload import Workload
@@ -20,7 +20,7 @@ JOB = Job(work=WORK, step_s=10.0)
 DAY_S = 24 * HOUR_S
 
 
-def one(kind: Kind, first: int = 5, last: int = 5, lasts_s: float = 1e9) -> tuple[Failure, ...]:
+def one(kind: FailureKind, first: int = 5, last: int = 5, lasts_s: float = 1e9) -> tuple[Failure, ...]:
     return (Failure(at_s=DAY_S / 2, kind=kind, ranks=range(first, last + 1), lasts_s=lasts_s),)
 
 
@@ -40,10 +40,12 @@ def test_a_seed_is_the_same_run_again(seed: int) -> None:
 
 def test_rates_are_what_was_asked_for() -> None:
     found = failures(CLUSTER, 10_000, np.random.default_rng(1))
-    counts = {kind: sum(failure.kind is kind for failure in found) for kind in Kind}
-    assert counts[Kind.DOWN] + counts[Kind.HANGS] == pytest.approx(32 * 10_000 / 100, rel=0.1)
-    assert counts[Kind.HANGS] / (counts[Kind.DOWN] + counts[Kind.HANGS]) == pytest.approx(0.1, rel=0.3)
-    assert counts[Kind.RACK_DOWN] == pytest.approx(4 * 10_000 / 500, rel=0.4)
+    counts = {kind: sum(failure.kind is kind for failure in found) for kind in FailureKind}
+    assert counts[FailureKind.DOWN] + counts[FailureKind.HANGS] == pytest.approx(32 * 10_000 / 100, rel=0.1)
+    assert counts[FailureKind.HANGS] / (counts[FailureKind.DOWN] + counts[FailureKind.HANGS]) == pytest.approx(
+        0.1, rel=0.3
+    )
+    assert counts[FailureKind.RACK_DOWN] == pytest.approx(4 * 10_000 / 500, rel=0.4)
     assert [failure.at_s for failure in found] == sorted(failure.at_s for failure in found)
 
 
@@ -55,7 +57,7 @@ def test_without_failures_nothing_is_lost() -> None:
 
 
 def test_a_loss_costs_a_survivor_little_and_a_restart_what_was_since_the_checkpoint() -> None:
-    accounts = lived(one(Kind.DOWN))
+    accounts = lived(one(FailureKind.DOWN))
     assert accounts["elaswave"].again_s < accounts["torchft"].again_s == 5.0
     assert accounts["elaswave"].stopped_s == 1.0
     assert accounts["restart"].fallbacks == 1
@@ -70,27 +72,27 @@ def test_a_loss_costs_a_survivor_little_and_a_restart_what_was_since_the_checkpo
 
 def test_a_silent_worker_is_found_by_its_lease_and_a_dark_rack_by_its_connections() -> None:
     timeouts = Timeouts(heartbeat_s=0.5, suspicion_s=4.0)
-    assert detected_s(Kind.DOWN, timeouts) == 0.0
-    assert detected_s(Kind.HANGS, timeouts) == 8.0
-    assert detected_s(Kind.RACK_DOWN, timeouts) == 1.0
+    assert detected_s(FailureKind.DOWN, timeouts) == 0.0
+    assert detected_s(FailureKind.HANGS, timeouts) == 8.0
+    assert detected_s(FailureKind.RACK_DOWN, timeouts) == 1.0
 
 
 def test_a_rack_that_holds_all_copies_takes_the_job_back_to_a_checkpoint() -> None:
-    small, large = lived(one(Kind.RACK_DOWN, 0, 7)), lived(one(Kind.RACK_DOWN, 0, 15), nodes_per_rack=4)
+    small, large = lived(one(FailureKind.RACK_DOWN, 0, 7)), lived(one(FailureKind.RACK_DOWN, 0, 15), nodes_per_rack=4)
     assert small["elaswave"].fallbacks == 0
     assert large["elaswave"].fallbacks == 1
     assert large["elaswave"].stopped_s > 300
 
 
 def test_a_slow_worker_is_left_out_by_us_and_delays_everyone_else() -> None:
-    accounts = lived(one(Kind.SLOW), slowdown=2.0)
+    accounts = lived(one(FailureKind.SLOW), slowdown=2.0)
     assert accounts["elaswave"].done_s > 0.97 * DAY_S
     assert accounts["recycle"].done_s < 0.8 * DAY_S
     assert accounts["torchft"].losses == 0
 
 
 def test_a_worker_that_comes_back_takes_its_rank_again() -> None:
-    happenings = one(Kind.DOWN, lasts_s=HOUR_S)
+    happenings = one(FailureKind.DOWN, lasts_s=HOUR_S)
     lost, back = moments(CLUSTER, JOB.min_workers, JOB.copies, happenings, 24, Timeouts())
     assert (int(lost.alive.sum()), int(back.alive.sum())) == (31, 32)
     assert back.at_s == DAY_S / 2 + HOUR_S
@@ -101,7 +103,7 @@ def test_a_worker_that_comes_back_takes_its_rank_again() -> None:
 def test_views_are_those_of_the_membership() -> None:
     world = World(CLUSTER, 1)
     assert world.view.ranks() == tuple(range(32))
-    assert world.lose([3, 17], Kind.DOWN, 1.0).reason == "lost rank 3; lost rank 17"
+    assert world.lose([3, 17], FailureKind.DOWN, 1.0).reason == "lost rank 3; lost rank 17"
     assert world.join([17], 2.0).reason == "joined rank 17"
     assert world.view.epoch == 3
     assert world.view.ranks() == tuple(rank for rank in range(32) if rank != 3)

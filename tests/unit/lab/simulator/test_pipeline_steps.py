@@ -7,7 +7,7 @@ from support.planning import jobs, model_of, plan_of
 from elaswave.config import Parallelism, Schedule
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import plan_timetable
-from elaswave.lab.simulator.pipeline import PAPER, Grid, Machine, compare, step_time
+from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare, step_time
 
 
 @settings(max_examples=100, deadline=None)
@@ -25,15 +25,15 @@ def test_without_messages_a_step_takes_as_long_as_its_timetable(job):
 
 def test_messages_and_updates_take_time():
     plan, profile = plan_of(range(4), [1.0] * 4, 1, stages=4), model_of([1.0] * 4)
-    found = step_time(plan, profile, Parallelism(stages=4), Machine(message=0.5, update=2.0))
+    found = step_time(plan, profile, Parallelism(stages=4), Overheads(message=0.5, update=2.0))
     assert found == 9 + 6 * 0.5 + 2
 
 
 def test_a_stage_that_need_not_wait_begins_the_next_step_before_the_others():
     plan, profile = plan_of(range(4), [1.0] * 4, 8, stages=4), model_of([1.0] * 4)
     parallel = Parallelism(stages=4, schedule=Schedule.SPLIT)
-    apart = step_time(plan, profile, parallel, Machine(update=3.0), staggered=True)
-    assert apart <= step_time(plan, profile, parallel, Machine(update=3.0))
+    apart = step_time(plan, profile, parallel, Overheads(update=3.0), staggered=True)
+    assert apart <= step_time(plan, profile, parallel, Overheads(update=3.0))
 
 
 def test_the_papers_grid_after_the_loss_of_a_node():

@@ -17,7 +17,7 @@ from elaswave.lab.simulator.workload import (
     fluid_cuts,
     loads_of,
     plan_at_scale,
-    reversed_place,
+    reversed_position,
 )
 
 MANY = settings(max_examples=150, deadline=None)
@@ -73,7 +73,7 @@ def test_fluid_cuts_are_those_of_the_graph_planner(grid):
     stages, virtual, ranks, costs, _, micro_batches = grid
     counts = [sum(rank % stages == stage for rank in ranks) for stage in range(stages)]
     cuts = fluid_cuts(costs, counts * virtual, micro_batches)
-    assert tuple(cuts.of(reversed_place(i, micro_batches)) for i in range(micro_batches)) == fluid(
+    assert tuple(cuts.of(reversed_position(i, micro_batches)) for i in range(micro_batches)) == fluid(
         costs, counts * virtual, micro_batches
     )
     assert len({tuple(row) for row in cuts.bounds.tolist()}) == len(cuts.bounds)
@@ -100,7 +100,7 @@ def test_every_layer_of_every_micro_batch_once_and_loads_as_counted(grid):
 def test_reversed_places_are_those_of_sorting(count):
     digits = max(count - 1, 1).bit_length()
     order = sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))
-    assert [reversed_place(number, count) for number in order] == list(range(count))
+    assert [reversed_position(number, count) for number in order] == list(range(count))
 
 
 def test_clocks_are_one_for_each_stage():

@@ -7,7 +7,7 @@ import pytest
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Kind
+from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind
 from elaswave.lab.simulator.goodput import COSTS, Account, Job, Study, live, report_of, summary
 from elaswave.lab.simulator.pipeline import Grid
 from elaswave.lab.simulator.workload import Workload
@@ -62,7 +62,7 @@ def test_energy_is_static_power_while_there_and_dynamic_power_while_computing() 
 
 def test_what_is_down_takes_no_power_and_what_waits_does() -> None:
     day_s = 24 * HOUR_S
-    failure = Failure(at_s=day_s / 2, kind=Kind.DOWN, ranks=range(5, 6), lasts_s=1e9)
+    failure = Failure(at_s=day_s / 2, kind=FailureKind.DOWN, ranks=range(5, 6), lasts_s=1e9)
     accounts = live(CLUSTER, job(CLUSTER), (failure,), 24, Timeouts())
     for account in accounts.values():
         assert account.powered_s == pytest.approx(day_s / 2 * (32 + 31))
