@@ -18,7 +18,8 @@ from elaswave.core.choice import Choice
 from elaswave.engines.deepspeed.settings import Batch, overrides_for
 from elaswave.errors import BenchError
 from elaswave.faults.scenario import scenario_toml
-from elaswave.lab.bench.campaign import Conductor, random_faults
+from elaswave.lab.bench.conductor import Conductor
+from elaswave.lab.bench.schedules import random_faults
 from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind

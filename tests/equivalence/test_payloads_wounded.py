@@ -14,7 +14,8 @@ from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import Config
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.campaign import Case, Grid, random_faults, run_case
+from elaswave.lab.bench.campaign import Case, Grid, run_case
+from elaswave.lab.bench.schedules import random_faults
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.run.monitor.history import History, config_toml
 

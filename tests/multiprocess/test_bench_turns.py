@@ -10,8 +10,8 @@ import pytest
 
 from elaswave.errors import BenchError
 from elaswave.lab.bench import overhead
-from elaswave.lab.bench.forked import Contender, take_turns
 from elaswave.lab.bench.overhead import BARE, DDP, EXACT, FAST, FSDP_MODEL, ONE_F_ONE_B, ZERO
+from elaswave.lab.bench.turns import Contender, take_turns
 
 REPETITIONS = 3
 

@@ -20,9 +20,12 @@ from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import trainers
-from elaswave.lab.bench.forked import Contender, Trainer, store, take_turns
+from elaswave.lab.bench.forked import store
+from elaswave.lab.bench.part_meter import METER
+from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
 from elaswave.lab.bench.result import Measured, Metrics, Result, Spread, Target, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.train import FOR_DEEPSPEED
+from elaswave.lab.bench.turns import Contender, Trainer, take_turns
 from elaswave.state.numerics.threads import flush
 
 EXACT = "elaswave exact"
@@ -182,14 +185,14 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
 
     def start(worker: int) -> Trainer:
         if in_parts:
-            trainers.METER.begin()
+            METER.begin()
         if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
             flush(True)
             retain_freed_memory()
         if plain in PACKAGES:
             importlib.import_module(PACKAGES[plain])
-        idle_bytes = trainers.now_bytes()
-        trainers.forget_peak()
+        idle_bytes = now_bytes()
+        forget_peak()
         if is_ours and not model:
             return _Watched(trainers.LayersTrainer(config), idle_bytes)
         if is_ours:
@@ -210,18 +213,18 @@ class _Watched:
         self._idle_bytes = idle_bytes
         self._done = 0
         self._first_loss = trainer.figures()["loss"]
-        trainers.METER.take(1)
+        METER.take(1)
 
     def steps(self, count: int) -> None:
-        trainers.METER.skip()
+        METER.skip()
         self._done += count
         self._trainer.steps(count)
 
     def figures(self) -> dict[str, float | None]:
-        parts = trainers.METER.take(self._done)
+        parts = METER.take(self._done)
         self._done = 0
         others = {name: value for name, value in self._trainer.figures().items() if name != "loss"} | parts
-        peak_mib = (trainers.peak_bytes() - self._idle_bytes) / 2**20
+        peak_mib = (peak_bytes() - self._idle_bytes) / 2**20
         return {"peak_mib": peak_mib, **others, "first_loss": self._first_loss}
 
 

@@ -7,9 +7,9 @@ from typing import Any
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.job import layers_of
-from elaswave.lab.bench.forked import Contender, take_turns
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.trainers import LayersTrainer, node_service
+from elaswave.lab.bench.turns import Contender, take_turns
 
 NONE = "no copies"
 GOAL = 1.02

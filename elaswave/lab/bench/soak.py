@@ -23,9 +23,10 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults.checker import digests
 from elaswave.lab.bench import train
-from elaswave.lab.bench.jobs import Processes, Sample, growth, rendezvous, sample_process, torchrun_arguments
+from elaswave.lab.bench.jobs import Processes, rendezvous, torchrun_arguments
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summary
+from elaswave.lab.bench.vitals import Sample, growth, sample_process
 from elaswave.launch import launch_settings
 from elaswave.run import run_folder
 from elaswave.run.event_fields import Fault

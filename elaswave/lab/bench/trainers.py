@@ -1,19 +1,13 @@
-"""Workers of ElasWave's jobs for benches that take turns, training loops as people write them, and what steps take."""
+"""Workers for benches that take turns: those of ElasWave, training loops as people write them, and rivals."""
 
-import ctypes
 import logging
 import math
-import os
-import platform
-import struct
 import tempfile
-import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import count
-from pathlib import Path
 from typing import Any
 
 import torch
@@ -37,131 +31,11 @@ from elaswave.errors import BenchError
 from elaswave.job import layers_of
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
+from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.launch_settings import FOLLOWED
-from elaswave.run.events import Phase, StepPart
 from elaswave.run.run_folder import VARIABLE
 from elaswave.state.numerics.threads import pin_threads
-
-# What the parts of a step take in this process: instructions where the machine counts them, else processor time.
-
-FORWARD = "forward"
-BACKWARD = "backward"
-SUMS = "sums"
-REDUCE = "reduce"
-OPTIMIZER = "optimizer"
-GATHER = "gather"
-COMMIT = "commit"
-REST = "rest"
-PARTS = (FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST)
-"""In order: `sums` adds up gradients, `reduce` brings those of all workers together and has their norm, `gather` the
-weights; `commit` proves and copies the state. A rival without a part has that in the one before, or not at all."""
-OF_STAGES = {
-    StepPart.FORWARD: FORWARD,
-    StepPart.BACKWARD: BACKWARD,
-    StepPart.REDUCE: REDUCE,
-    StepPart.VOTE: REDUCE,
-    StepPart.STEP: OPTIMIZER,
-    StepPart.GATHER: GATHER,
-    StepPart.COMMIT: COMMIT,
-    StepPart.SNAPSHOT: COMMIT,
-}
-"""Parts that begin where a job reaches a stage of its step."""
-_SYSCALLS = {"x86_64": 298, "aarch64": 241}
-"""Numbers of perf_event_open; see https://man7.org/linux/man-pages/man2/perf_event_open.2.html"""
-_ATTRIBUTES = struct.Struct("=IIQQQQQIIQ")  # of an event, as in the first release of that call
-_INHERITED = 1 << 1
-_ONLY_USER = 1 << 5 | 1 << 6
-
-
-def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
-    """Reads a count, by default of instructions, of this thread and those that it begins; None where there is none."""
-    number = _SYSCALLS.get(platform.machine())
-    if number is None or not hasattr(ctypes.CDLL(None), "syscall"):
-        return None
-    attributes = _ATTRIBUTES.pack(kind, _ATTRIBUTES.size, event, 0, 0, 0, _INHERITED | _ONLY_USER, 0, 0, 0)
-    handle = ctypes.CDLL(None, use_errno=True).syscall(number, attributes, 0, -1, -1, 0)
-    return None if handle < 0 else lambda: int.from_bytes(os.read(handle, 8), "little")
-
-
-class PartMeter:
-    """Counts by part, from `begin` on; before that it counts nothing."""
-
-    def __init__(self) -> None:
-        self._count: Callable[[], int] = lambda: 0
-        self._taken = dict.fromkeys(PARTS, 0)
-        self._part = REST
-        self._at = 0
-        self._unit = ""
-
-    def begin(self) -> None:
-        """Count from now on; call it before this process has threads that compute."""
-        instructions = counter()
-        self._count = instructions or time.process_time_ns
-        self._unit = "m_instructions" if instructions else "cpu_ms"
-        self._at = self._count()
-
-    def skip(self) -> None:
-        """Leave out what has been counted since the last part was entered, such as waiting for other contenders."""
-        self._at = self._count()
-
-    def enter(self, part: str) -> None:
-        now = self._count()
-        self._taken[self._part] += now - self._at
-        self._part = part
-        self._at = now
-
-    def follow(self, member: Any) -> None:
-        if not self._unit:
-            return
-        reach = member.reach
-
-        def entering(point: StepPart | Phase) -> None:
-            if isinstance(point, StepPart):
-                self.enter(OF_STAGES[point])
-            reach(point)
-
-        member.reach = entering
-
-    def take(self, steps: int) -> dict[str, float]:
-        """What each part, and all, have taken per step since the last call, in millions; empty before `begin`."""
-        if not self._unit:
-            return {}
-        self.enter(REST)
-        by_part = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._taken.items()}
-        self._taken = dict.fromkeys(PARTS, 0)
-        return by_part | {f"all_{self._unit}": sum(by_part.values())}
-
-
-METER = PartMeter()  # of this process
-
-
-# How much memory this process takes; of shared memory, its share. Pages that a fork has in common with its parent count
-# in full from the start, as a process that does not come from a fork has them for itself.
-
-_PROC = Path("/proc/self")
-
-
-def now_bytes() -> int:
-    """Memory of this process, without pages of files, such as the text of libraries."""
-    return _values("status")["RssAnon"] + _values("smaps_rollup")["Pss_Shmem"]
-
-
-def forget_peak() -> None:
-    """Let the peak begin anew; see clear_refs in https://docs.kernel.org/filesystems/proc.html"""
-    (_PROC / "clear_refs").write_text("5")
-
-
-def peak_bytes() -> int:
-    """The most that it was since `forget_peak`; what came and went in between was this process's alone."""
-    status = _values("status")
-    return now_bytes() + max(0, status["VmHWM"] - status["VmRSS"])
-
-
-def _values(name: str) -> dict[str, int]:
-    lines = [line.split() for line in (_PROC / name).read_text().splitlines()]
-    return {words[0].rstrip(":"): int(words[1]) << 10 for words in lines if len(words) == 3 and words[2] == "kB"}
-
 
 # An ElasWave job as a contender in turns: workers as `elaswave launch` starts them, with a node's service beside.
 

@@ -7,8 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.config import Config
-from elaswave.lab.bench import trainers
-from elaswave.lab.bench.trainers import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter, settings
+from elaswave.lab.bench import part_meter
+from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, PARTS, REDUCE, PartMeter, counter
+from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
+from elaswave.lab.bench.trainers import settings
 from elaswave.run.events import Phase, StepPart
 
 MIB = 1 << 20
@@ -17,7 +19,7 @@ MIB = 1 << 20
 def counting(monkeypatch, *, machine: bool) -> list[int]:
     """Has counts come from a list; of instructions, or of time."""
     counts: list[int] = []
-    monkeypatch.setattr(trainers, "counter", lambda: (lambda: counts.pop(0)) if machine else None)
+    monkeypatch.setattr(part_meter, "counter", lambda: (lambda: counts.pop(0)) if machine else None)
     monkeypatch.setattr(time, "process_time_ns", lambda: counts.pop(0))
     return counts
 
@@ -76,24 +78,24 @@ def test_deepspeed_trains_the_same_global_batch():
 
 
 def test_memory_that_has_gone_counts_in_the_peak():
-    trainers.forget_peak()
-    before = trainers.now_bytes()
+    forget_peak()
+    before = now_bytes()
     memory = bytearray(b"\1") * (64 * MIB)
-    assert trainers.now_bytes() >= before + 60 * MIB
+    assert now_bytes() >= before + 60 * MIB
     del memory
-    assert trainers.peak_bytes() >= before + 60 * MIB
-    assert trainers.now_bytes() < before + 30 * MIB
-    trainers.forget_peak()
-    assert trainers.peak_bytes() < before + 30 * MIB
+    assert peak_bytes() >= before + 60 * MIB
+    assert now_bytes() < before + 30 * MIB
+    forget_peak()
+    assert peak_bytes() < before + 30 * MIB
 
 
 def test_what_a_fork_has_from_its_parent_is_not_new_when_it_is_written():
     memory = bytearray(b"\1") * (64 * MIB)
     reader, writer = os.pipe()
     if not (child := os.fork()):
-        before = trainers.now_bytes()
+        before = now_bytes()
         memory[::4096] = bytes(len(memory) // 4096)
-        os.write(writer, str(trainers.now_bytes() - before).encode())
+        os.write(writer, str(now_bytes() - before).encode())
         os._exit(0)
     os.waitpid(child, 0)
     assert int(os.read(reader, 64)) < 30 * MIB

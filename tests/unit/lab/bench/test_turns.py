@@ -2,8 +2,8 @@
 
 import pytest
 
-from elaswave.lab.bench.forked import merged
 from elaswave.lab.bench.result import complete
+from elaswave.lab.bench.turns import merged
 
 
 def test_the_slowest_worker_counts_and_other_figures_are_means():

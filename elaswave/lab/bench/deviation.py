@@ -1,0 +1,117 @@
+"""How far the losses of a wounded job come to lie from an unharmed one's when it goes on as other systems do.
+
+Losses are of the whole global batch, so that only what the parameters have become counts; that flatters the dropped
+batch.
+"""
+
+import math
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from functools import reduce
+from statistics import fmean
+
+import torch
+from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+
+from elaswave.config import Config
+from elaswave.engines.layers.models.transformer import MaskSource, connect
+from elaswave.lab.bench.workload import Workload
+
+
+class Behaviour(StrEnum):
+    """What a job does about a change of its replicas.
+
+    Rank-keyed: dropout draws from one generator per rank by call count, as torch's own does. Dropped batch: a lost
+    replica's micro-batches are not computed, and gradients are averaged over the rest, as TorchFT does
+    (https://github.com/meta-pytorch/torchft). Ring: float32 sums in the order of the replicas that are alive.
+    """
+
+    RANK_RNG = "rank-keyed RNG"
+    DROPPED_BATCH = "dropped batch"
+    FLOAT_RING = "float32 ring"
+
+
+def deviation(behaviour: Behaviour, config: Config, replicas: Mapping[int, int], full: int) -> float:
+    """Mean |loss - loss of the unharmed job| over the steps after the first change of replicas; float32 only.
+
+    `replicas`: of the wounded job at each step, from 1 on without a gap. `full`: those of the unharmed job.
+    """
+    counts = [min(full, replicas[step]) for step in sorted(replicas)]
+    changed = next(at for at, count in enumerate(counts) if count != full)
+    wounded = Emulation(config, behaviour, full).run(counts)
+    unharmed = Emulation(config, behaviour, full).run([full] * len(counts))
+    gaps = [abs(ours - theirs) for ours, theirs in zip(wounded, unharmed, strict=True)]
+    return fmean(gaps[changed + 1 :] or [0.0])
+
+
+class RankStreams:
+    """Dropout masks of one generator per rank, each going on from where its rank's last draw left it."""
+
+    def __init__(self, seed: int) -> None:
+        self._seed = seed
+        self._generators: dict[int, torch.Generator] = {}
+        self.rank = 0
+
+    def resize(self, ranks: int) -> None:
+        """Ranks that are lost take their generators with them; those who come begin with fresh ones."""
+        fresh = {rank: torch.Generator().manual_seed(self._seed + rank) for rank in range(ranks)}
+        self._generators = {rank: self._generators.get(rank, generator) for rank, generator in fresh.items()}
+
+    def mask(self, layer: int, site: int, shape: tuple[int, ...], keep: float) -> torch.Tensor:
+        """True with probability `keep`; where it is used does not matter."""
+        return torch.rand(shape, generator=self._generators[self.rank]) < keep
+
+
+class Emulation(Workload):
+    """A job of `full` replicas that compute in turns; `config` must be float32."""
+
+    def __init__(self, config: Config, behaviour: Behaviour, full: int) -> None:
+        super().__init__(config)
+        self._behaviour = behaviour
+        self._full = full
+        self._parameters = list(self.model.parameters())
+        self._optimizer = self.optimizer(self.model)
+        self._ranked = RankStreams(config.training.seed)
+
+    def run(self, replicas: Sequence[int]) -> list[float]:
+        """The loss of each step, when so many replicas have a part in it."""
+        losses = []
+        micro_batches = range(self.config.micro_batches)
+        for step, count in enumerate(replicas, start=1):
+            self._ranked.resize(count)
+            with torch.no_grad():
+                losses.append(sum(self._part_of_loss(step, number, self._streams).item() for number in micro_batches))
+            parts = self._gradient(step, count).split([parameter.numel() for parameter in self._parameters])
+            for parameter, part in zip(self._parameters, parts, strict=True):
+                parameter.grad = part.view_as(parameter)
+            clip_grad_norm_(self._parameters, self.config.training.clip_norm or math.inf)
+            self._optimizer.step()
+        return losses
+
+    def _part_of_loss(self, step: int, micro_batch: int, streams: MaskSource) -> torch.Tensor:
+        connect(self.model, streams)
+        return self.loss(self.model, step, micro_batch) / self.config.micro_batches
+
+    def _gradient(self, step: int, count: int) -> torch.Tensor:
+        total = self.config.micro_batches
+        if self._behaviour is Behaviour.DROPPED_BATCH:
+            kept = [micro_batch for rank in range(count) for micro_batch in range(rank, total, self._full)]
+            return self._share(step, 0, kept) * (total / len(kept))
+        parts = [self._share(step, rank, self.share(rank, count)) for rank in range(count)]
+        if self._behaviour is Behaviour.FLOAT_RING:
+            return ring_sum(parts)
+        return torch.stack(parts).double().sum(0).float()
+
+    def _share(self, step: int, rank: int, micro_batches: Sequence[int]) -> torch.Tensor:
+        self._ranked.rank = rank
+        streams = self._ranked if self._behaviour is Behaviour.RANK_RNG else self._streams
+        losses = torch.stack([self._part_of_loss(step, micro_batch, streams) for micro_batch in micro_batches])
+        return parameters_to_vector(torch.autograd.grad(losses.sum(), self._parameters))
+
+
+def ring_sum(parts: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Sum as a ring reduce-scatter adds: chunk c begins at the replica behind the c-th, and goes round once."""
+    size = len(parts)
+    chunks = [part.tensor_split(size) for part in parts]
+    ways = [[chunks[(chunk + step) % size][chunk] for step in range(1, size + 1)] for chunk in range(size)]
+    return torch.cat([reduce(torch.add, way) for way in ways])

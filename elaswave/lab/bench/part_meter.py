@@ -1,0 +1,101 @@
+"""What the parts of a step take in this process: instructions where the machine counts them, else processor time."""
+
+import ctypes
+import os
+import platform
+import struct
+import time
+from collections.abc import Callable
+from typing import Any
+
+from elaswave.run.events import Phase, StepPart
+
+FORWARD = "forward"
+BACKWARD = "backward"
+SUMS = "sums"
+REDUCE = "reduce"
+OPTIMIZER = "optimizer"
+GATHER = "gather"
+COMMIT = "commit"
+REST = "rest"
+PARTS = (FORWARD, BACKWARD, SUMS, REDUCE, OPTIMIZER, GATHER, COMMIT, REST)
+"""In order: `sums` adds up gradients, `reduce` brings those of all workers together and has their norm, `gather` the
+weights; `commit` proves and copies the state. A rival without a part has that in the one before, or not at all."""
+OF_STAGES = {
+    StepPart.FORWARD: FORWARD,
+    StepPart.BACKWARD: BACKWARD,
+    StepPart.REDUCE: REDUCE,
+    StepPart.VOTE: REDUCE,
+    StepPart.STEP: OPTIMIZER,
+    StepPart.GATHER: GATHER,
+    StepPart.COMMIT: COMMIT,
+    StepPart.SNAPSHOT: COMMIT,
+}
+"""Parts that begin where a job reaches a stage of its step."""
+_SYSCALLS = {"x86_64": 298, "aarch64": 241}
+"""Numbers of perf_event_open; see https://man7.org/linux/man-pages/man2/perf_event_open.2.html"""
+_ATTRIBUTES = struct.Struct("=IIQQQQQIIQ")  # of an event, as in the first release of that call
+_INHERITED = 1 << 1
+_ONLY_USER = 1 << 5 | 1 << 6
+
+
+def counter(kind: int = 0, event: int = 1) -> Callable[[], int] | None:
+    """Reads a count, by default of instructions, of this thread and those that it begins; None where there is none."""
+    number = _SYSCALLS.get(platform.machine())
+    if number is None or not hasattr(ctypes.CDLL(None), "syscall"):
+        return None
+    attributes = _ATTRIBUTES.pack(kind, _ATTRIBUTES.size, event, 0, 0, 0, _INHERITED | _ONLY_USER, 0, 0, 0)
+    handle = ctypes.CDLL(None, use_errno=True).syscall(number, attributes, 0, -1, -1, 0)
+    return None if handle < 0 else lambda: int.from_bytes(os.read(handle, 8), "little")
+
+
+class PartMeter:
+    """Counts by part, from `begin` on; before that it counts nothing."""
+
+    def __init__(self) -> None:
+        self._count: Callable[[], int] = lambda: 0
+        self._taken = dict.fromkeys(PARTS, 0)
+        self._part = REST
+        self._at = 0
+        self._unit = ""
+
+    def begin(self) -> None:
+        """Count from now on; call it before this process has threads that compute."""
+        instructions = counter()
+        self._count = instructions or time.process_time_ns
+        self._unit = "m_instructions" if instructions else "cpu_ms"
+        self._at = self._count()
+
+    def skip(self) -> None:
+        """Leave out what has been counted since the last part was entered, such as waiting for other contenders."""
+        self._at = self._count()
+
+    def enter(self, part: str) -> None:
+        now = self._count()
+        self._taken[self._part] += now - self._at
+        self._part = part
+        self._at = now
+
+    def follow(self, member: Any) -> None:
+        if not self._unit:
+            return
+        reach = member.reach
+
+        def entering(point: StepPart | Phase) -> None:
+            if isinstance(point, StepPart):
+                self.enter(OF_STAGES[point])
+            reach(point)
+
+        member.reach = entering
+
+    def take(self, steps: int) -> dict[str, float]:
+        """What each part, and all, have taken per step since the last call, in millions; empty before `begin`."""
+        if not self._unit:
+            return {}
+        self.enter(REST)
+        by_part = {f"{part}_{self._unit}": 1e-6 * count / steps for part, count in self._taken.items()}
+        self._taken = dict.fromkeys(PARTS, 0)
+        return by_part | {f"all_{self._unit}": sum(by_part.values())}
+
+
+METER = PartMeter()  # of this process

@@ -1,0 +1,30 @@
+"""How much memory this process takes; of shared memory, its share.
+
+Pages that a fork has in common with its parent count in full from the start, as a process that does not come from a
+fork has them for itself.
+"""
+
+from pathlib import Path
+
+_PROC = Path("/proc/self")
+
+
+def now_bytes() -> int:
+    """Memory of this process, without pages of files, such as the text of libraries."""
+    return _values("status")["RssAnon"] + _values("smaps_rollup")["Pss_Shmem"]
+
+
+def forget_peak() -> None:
+    """Let the peak begin anew; see clear_refs in https://docs.kernel.org/filesystems/proc.html"""
+    (_PROC / "clear_refs").write_text("5")
+
+
+def peak_bytes() -> int:
+    """The most that it was since `forget_peak`; what came and went in between was this process's alone."""
+    status = _values("status")
+    return now_bytes() + max(0, status["VmHWM"] - status["VmRSS"])
+
+
+def _values(name: str) -> dict[str, int]:
+    lines = [line.split() for line in (_PROC / name).read_text().splitlines()]
+    return {words[0].rstrip(":"): int(words[1]) << 10 for words in lines if len(words) == 3 and words[2] == "kB"}

@@ -1,0 +1,208 @@
+"""Random schedules of kills, hangs, leaves and joins that a job must survive: a pure function of a seed.
+
+Now and then workers are held at a point until the job has seen all that happens outside them, so that the members are
+known when the next fault strikes.
+"""
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from elaswave.faults import kinds
+from elaswave.faults.fault import Fault
+from elaswave.run.events import Phase, StepPart
+
+HOLD_AT = StepPart.BACKWARD
+"""Every member passes it in every step, looks at its messages behind it, and only then tells whether it has seen a new
+view, and whether it leaves."""
+PARTS = tuple(StepPart)
+PHASES = tuple(Phase)
+GUESTS_MAX = 2
+EXTRA_MAX = 2  # workers that may come in addition to those that the job began with
+STOP_SHARE = 0.22
+NTH_MAX = 4  # of its micro-batches, the last in which a victim is hurt
+PAIR_SHARE = 0.55
+ARRIVAL_SHARE = 0.35
+LEAVE_SHARE = 0.12
+JOIN_SHARE = 0.12
+START_SHARE = 0.25
+GATHER_SHARE = {False: 0.75, True: 0.25}
+"""How often it is waited for those who come, by whether there is a recovery at hand that can be disturbed."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Start:
+    """Workers are started once the step before is committed, or as soon as a fault of this step has ended a worker."""
+
+    step: int
+    after_loss: bool = False
+    ranks: tuple[int, ...] = ()
+    newcomers: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Leave:
+    """The node of a worker, which has no other, leaves as on SIGTERM, once the step before has been committed."""
+
+    step: int
+    rank: int
+
+
+@dataclass(slots=True, kw_only=True)
+class FaultSchedule:
+    """What happens in a run; the last `guests` workers have a node of their own each."""
+
+    workers: int
+    guests: int
+    steps: int
+    faults: list[Fault] = field(default_factory=list)
+    starts: list[Start] = field(default_factory=list)
+    leaves: list[Leave] = field(default_factory=list)
+
+
+def random_faults(seed: int, workers: int, steps: int, *, faults: int, copies: int = 2) -> FaultSchedule:
+    """Draw a schedule; seeds in a row go through all points of steps and recoveries.
+
+    At no time are more members lost than copies make up for: what is lost from one commit to the next counts
+    together. One member is never lost. Needs at least 2 workers and 4 steps.
+    """
+    writer = _ScheduleWriter(random.Random(f"{seed} {workers} {steps}"), seed, workers, steps, faults, copies)
+    for step in range(1, steps + 1):
+        writer.step = step
+        writer.write()
+    return writer.plan
+
+
+class _ScheduleWriter:
+    def __init__(self, rng: random.Random, seed: int, workers: int, steps: int, wanted: int, copies: int) -> None:
+        self.rng = rng
+        self.seed = seed
+        self.wanted = wanted
+        self.copies = copies
+        self.plan = FaultSchedule(workers=workers, guests=min(GUESTS_MAX, workers - 2), steps=steps)
+        self.step = 0
+        self.num_faults = 0
+        self.leaving_until = 0
+        self.members = set(range(workers))
+        self.num_with_state = workers  # members that have the state which the step begins from
+        self.guest_ranks = set(range(workers - self.plan.guests, workers))
+        self.missing = set[int]()  # ranks that are lost, and nobody has been started for
+        self.coming = set[int]()  # ranks for which a worker has been started that may be a member or not
+        self.recovering = False  # this step begins with a recovery that no loss has caused
+        self.in_doubt = False  # somebody who comes may be lost on arrival, and then comes a step later
+        self.replaces_promptly = self.rng.random() < 0.6
+
+    @property
+    def losses_allowed(self) -> int:
+        """Members that may be lost in this step."""
+        return max(0, min(self.copies, self.num_with_state - 1) - (self.step <= self.leaving_until))
+
+    @property
+    def is_near_end(self) -> bool:
+        """Whether a worker that joins now may get no step to compute."""
+        return self.step > self.plan.steps - 2
+
+    def write(self) -> None:
+        recovering = self.recovering
+        self.recovering = False
+        before = len(self.members)
+        draw = self.rng.random()
+        may_leave = self.guest_ranks & self.members and before > 2 and self.step > self.leaving_until
+        # only when no rank waits for its worker, which the newcomer could get in its stead
+        may_join = not (self.missing or self.coming) and before < self.plan.workers + EXTRA_MAX
+        if self.step == 1:
+            if draw < START_SHARE and self.wanted:
+                self._strike(recovering=True)
+        elif (
+            self.coming
+            and not self.is_near_end
+            and (not self.losses_allowed or self.rng.random() < GATHER_SHARE[recovering])
+        ):
+            self._wait_for_arrivals()
+        elif not self.is_near_end and self._should_refill():
+            ranks = self.rng.sample(sorted(self.missing), self.rng.randint(1, len(self.missing)))
+            self._start(ranks, after_loss=False)
+            self._wait_for_arrivals()
+            self.recovering = True
+        elif not self.is_near_end and draw < LEAVE_SHARE and may_leave:
+            self._leave()
+        elif not self.is_near_end and draw < LEAVE_SHARE + JOIN_SHARE and may_join:
+            self._join()
+        elif self.losses_allowed and self.num_faults < self.wanted:
+            self._strike(recovering)
+        self.num_with_state = min(before, len(self.members))
+
+    def _should_refill(self) -> bool:
+        return bool(self.missing) and (
+            len(self.members) == 1 or self.rng.random() < (0.5 if self.replaces_promptly else 0.15)
+        )
+
+    def _wait_for_arrivals(self) -> None:
+        """Hold members until all who were started are members, too."""
+        self._hold()
+        if not self.in_doubt:
+            self.members |= self.coming
+            self.coming = set()
+        self.in_doubt = False
+
+    def _hold(self) -> None:
+        ranks = tuple(sorted(self.members))
+        self.plan.faults.append(kinds.Hold(ranks=ranks, step=self.step, until=self.step, phase=str(HOLD_AT)))
+
+    def _start(self, ranks: Sequence[int], *, after_loss: bool) -> None:
+        self.plan.starts.append(Start(step=self.step, ranks=tuple(sorted(ranks)), after_loss=after_loss))
+        self.missing -= set(ranks)
+        self.coming |= set(ranks)
+
+    def _join(self) -> None:
+        self.plan.starts.append(Start(step=self.step, newcomers=1))
+        rank = min(set(range(len(self.members) + 1)) - self.members)
+        self.coming.add(rank)
+        self.guest_ranks.add(rank)
+        self._wait_for_arrivals()
+        self.recovering = True
+
+    def _leave(self) -> None:
+        rank = self.rng.choice(sorted(self.guest_ranks & self.members))
+        self.plan.leaves.append(Leave(step=self.step, rank=rank))
+        self.members.remove(rank)
+        self.guest_ranks.remove(rank)
+        self._hold()
+        self.leaving_until = self.step + 2
+        self.recovering = True
+
+    def _strike(self, recovering: bool) -> None:
+        point = self._phase() if recovering and self.rng.random() < 0.6 else self._part()
+        pair = self.losses_allowed > 1 and self.num_faults + 1 < self.wanted and self.rng.random() < PAIR_SHARE
+        # a member that is lost between two steps may meet those that the step before was to lose
+        pair = pair and point is not StepPart.SNAPSHOT
+        victims = self.rng.sample(sorted(self.members), 2 if pair else 1)
+        self._add(victims[0], point)
+        if pair:
+            again = self.rng.random()
+            # in the recovery that the first causes, at the same point, or anywhere
+            other = self._phase() if again < 0.55 else point if again < 0.75 else self._part()
+            self._add(victims[1], other)
+        self.members -= set(victims)
+        self.missing |= set(victims)
+        if self.is_near_end or not (self.replaces_promptly or self.rng.random() < 0.4):
+            return
+        ranks = victims if self.rng.random() < 0.8 else victims[:1]
+        self._start(ranks, after_loss=True)
+        if self.num_faults < self.wanted and self.rng.random() < ARRIVAL_SHARE:
+            self._add(self.rng.choice(ranks), self._phase(), newcomer=True)
+            self.in_doubt = True
+
+    def _add(self, rank: int, point: StepPart | Phase, *, newcomer: bool = False) -> None:
+        kind = kinds.Stop if self.rng.random() < STOP_SHARE else kinds.Kill
+        nth = self.rng.randint(1, NTH_MAX) if point in (StepPart.FORWARD, StepPart.BACKWARD) else 1
+        until = None if newcomer else self.step
+        fault = kind(ranks=(rank,), step=self.step, until=until, phase=str(point), nth=nth, newcomer=newcomer)
+        self.plan.faults.append(fault)
+        self.num_faults += 1
+
+    def _part(self) -> StepPart:
+        return PARTS[(3 * self.seed + self.num_faults) % len(PARTS)]
+
+    def _phase(self) -> Phase:
+        return PHASES[(2 * self.seed + self.num_faults) % len(PHASES)]

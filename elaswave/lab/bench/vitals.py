@@ -1,0 +1,50 @@
+"""The memory, files and threads of processes, and whether they grow."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+EDGE_SHARE = 0.2  # part of a process's life, at its beginning and at its end, that are compared
+OFTEN = 0.9
+"""Share of looks at which no more files and threads are there than are counted: fewer are, for a moment, whenever a
+worker is lost."""
+
+
+Sample = dict[str, Any]
+"""When it was taken, of which process, with which role, after how many recoveries; and what the process had:
+`memory_bytes` of its own, without pages of files, such as the text of libraries, `shared_bytes`, `files`, `threads`."""
+
+
+def sample_process(t: float, pid: int, role: str, recoveries: int) -> Sample | None:
+    folder = Path("/proc") / str(pid)
+    try:
+        status = dict(line.split(":", 1) for line in (folder / "status").read_text().splitlines())
+        anonymous, shared = (int(status[name].split()[0]) << 10 for name in ("RssAnon", "RssShmem"))
+        counts = {"files": len(os.listdir(folder / "fd")), "threads": int(status["Threads"])}
+    except (OSError, KeyError):  # a process that is ending has no memory any more
+        return None
+    identity = {"t": t, "pid": pid, "role": role, "recoveries": recoveries}
+    return {**identity, "memory_bytes": anonymous, "shared_bytes": shared, **counts}
+
+
+def growth(samples: Sequence[Sample], settled: int = 0) -> dict[str, float] | None:
+    """Figures of one process at the beginning and at the end of its life; None when too little is known of it.
+
+    The first `settled` recoveries are left out: buffers are made when they are needed for the first time.
+    """
+    counted = [sample for sample in samples if sample["recoveries"] >= samples[0]["recoveries"] + settled]
+    edge = int(len(counted) * EDGE_SHARE)
+    if not edge:
+        return None
+    figures: dict[str, float] = {}
+    for end, part in (("first", counted[:edge]), ("last", counted[-edge:])):
+        values = {name: sorted(sample[name] for sample in part) for name in part[0] if name != "role"}
+        figures[f"memory_{end}_mib"] = median(values["memory_bytes"]) / 2**20
+        figures[f"shared_memory_{end}_mib"] = median(values["shared_bytes"]) / 2**20
+        figures |= {f"{name}_{end}": values[name][int(OFTEN * edge)] for name in ("files", "threads")}
+        figures[end] = median(values["recoveries"])
+    lived = round(figures.pop("last") - figures.pop("first"))
+    grown_kib = 2**10 * (figures["memory_last_mib"] - figures["memory_first_mib"])
+    return {"recoveries_lived_through": lived, **figures, "memory_per_recovery_kib": grown_kib / max(1, lived)}
