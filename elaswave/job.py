@@ -29,13 +29,14 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.engines.layers.engine import LayersEngine
     from elaswave.engines.layers.handles import Attempt, ModelHandle, OptimizerHandle
     from elaswave.engines.layers.pipeline.counting import LossSum
-    from elaswave.engines.loop.loop import Loop
-    from elaswave.engines.loop.step import Step
-    from elaswave.engines.sharded.loop import ShardedLoop
-    from elaswave.script.data.batches import Evaluation
+    from elaswave.engines.loop.engine import ReplicatedEngine
+    from elaswave.engines.sharded.engine import ShardedEngine
+    from elaswave.script.loop.evaluation import Evaluation
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
     from elaswave.state.zero.schema import Choose, Make
 
-Kind = TypeVar("Kind", "Loop", "LayersEngine", "ShardedLoop")
+Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
 
 
 def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
@@ -54,13 +55,13 @@ def _provide_group(member: Member) -> None:
     """
 
     def begin(*arguments: Any, **options: Any) -> None:
-        from elaswave.engines.sharded.loop import ShardedLoop
+        from elaswave.engines.sharded.engine import ShardedEngine
 
         if type(member.engine) is Engine:
-            _engine(member, ShardedLoop)
-        elif member.done or (type(member.engine) is not ShardedLoop and arguments):
+            _engine(member, ShardedEngine)
+        elif member.done or (type(member.engine) is not ShardedEngine and arguments):
             _init_process_group(*arguments, **options)
-        elif type(member.engine) is not ShardedLoop:
+        elif type(member.engine) is not ShardedEngine:
             raise ConfigError("fully_shard", "the model", "call it before job.keep")
 
     device_mesh.init_process_group = distributed_c10d.init_process_group = begin
@@ -84,10 +85,25 @@ def _knows_fully_shard() -> bool:
 
 
 def loop_of(job: "_Inner") -> "Loop":
-    """The engine for loops of the script's own; for integrations, which need more of it than scripts."""
-    from elaswave.engines.loop.loop import Loop
+    """The loop of the script's own; for integrations, which need more of it than scripts."""
+    from elaswave.engines.loop.engine import ReplicatedEngine
+    from elaswave.script.loop.engine import LoopEngine
 
-    return _engine(job.member, Loop)
+    engine = job.member.engine
+    return (engine if isinstance(engine, LoopEngine) else _engine(job.member, ReplicatedEngine)).loop
+
+
+def _loop_for_kept_models(job: "_Inner") -> "Loop":
+    """A script that knows `fully_shard` need not have used it."""
+    loop = loop_of(job)
+    if loop.engine.computes_alone:
+        return loop
+    from elaswave.engines.loop.engine import ReplicatedEngine
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+    if isinstance(loop.engine, ShardedEngine) and not loop.engine.suits_kept_models():
+        loop.engine.give_way_to(ReplicatedEngine(job.member))
+    return loop_of(job)
 
 
 def layers_of(job: "_Inner") -> "LayersEngine":
@@ -219,7 +235,7 @@ class Job(Handle, _Inner):
         if copies is not None and copies < 1:
             raise ConfigError("copies", copies, "give at least 1, so that a lost worker takes no state with it")
         for thing in things:
-            loop_of(self).keep(thing, copies)
+            loop_of(self).engine.keep(thing, copies)
         if buffers:
             loop_of(self).kept.buffer_rules |= buffers
 
@@ -254,7 +270,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: `keep` was not called, or the loader can't be shared out.
         """
-        loop = loop_of(self).for_models()
+        loop = _loop_for_kept_models(self)
         if not loop.kept.modules:
             raise ConfigError("job.steps", "no model", "call job.keep(model, optimizer, ...) first")
         if batches_per_step < 1:
@@ -284,9 +300,9 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: the workers can't be divided so.
         """
-        from elaswave.engines.sharded.loop import ShardedLoop
+        from elaswave.engines.sharded.engine import ShardedEngine
 
-        return _engine(self.member, ShardedLoop).mesh(tp)
+        return _engine(self.member, ShardedEngine).mesh(tp)
 
     def share(self, loader: Any) -> "Evaluation":
         """Share the batches of another loader among the workers, to evaluate between two steps or after the loop.
@@ -294,7 +310,7 @@ class Job(Handle, _Inner):
         Raises:
             ConfigError: the loader can't be shared out, or the job has not begun.
         """
-        from elaswave.script.data.batches import share
+        from elaswave.script.loop.evaluation import share
 
         return share(loop_of(self), loader)
 

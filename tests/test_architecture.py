@@ -192,7 +192,7 @@ def test_a_loop_of_ones_own_loads_no_other_engine():
     )
     assert done.returncode == 0, done.stderr
     loaded = done.stdout.splitlines()[-1].split()
-    assert "elaswave.engines.loop.loop" in loaded
+    assert "elaswave.engines.loop.engine" in loaded
     others = ("elaswave.engines.layers", "elaswave.engines.deepspeed", "elaswave.state.zero", "elaswave.integrations")
     assert [name for name in loaded if name.startswith(others)] == []
 

@@ -107,7 +107,6 @@ class Stay:
     course: Course
     offer: Offer  # with which this process has joined, or will
     last_recovery: "Recovery | None"
-    known: Any
     lasting: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     is_main: bool  # it is the main worker when the next training begins

@@ -11,16 +11,16 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.job import Job, loop_of
-from elaswave.script.data import epochs
-from elaswave.script.data.batches import batches_of
+from elaswave.script.data import bookmark
 from elaswave.script.data.streams import NONE
+from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.step import Step
 
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
 FORMAT = 1  # of that file
@@ -88,7 +88,7 @@ class BatchwiseTraining:
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
-        return step.batches[loop.shares.current if loop.computing else 0] // launched.workers()
+        return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.workers()
 
     def _epoch(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
         job = self.job
@@ -105,7 +105,7 @@ class BatchwiseTraining:
                     self._check_skipped(saved["place"][1], skipped)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
-            epochs.resume(loader, start)
+            bookmark.resume(loader, start)
         self._epochs = epoch + 1
         loop_of(job).script.one_of = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
@@ -144,11 +144,11 @@ class BatchwiseTraining:
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
-        loop.stepped = False
+        loop.has_stepped = False
         self._next_batch = next(self._batches, NONE)
         while self._next_batch is not NONE:
             yield from self._offer(self._next_batch)
-        if not loop.stepped and not self.was_step_skipped():
+        if not loop.has_stepped and not self.was_step_skipped():
             why = f"no optimizer has used the gradients of the whole step: call step() after every {self._call}"
             raise ConfigError("optimizer.step", f"step {step.number}", why)
 

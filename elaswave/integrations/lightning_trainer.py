@@ -28,16 +28,16 @@ from torch.utils._pytree import keystr, tree_flatten_with_path, tree_map
 from torch.utils.data import DataLoader, IterableDataset
 
 from elaswave.config import ENDLESS
-from elaswave.engines.loop import reports
-from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError, WorkersDiffer
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import VARIABLE
-from elaswave.script.data.batches import batches_of
 from elaswave.script.data.streams import NONE
+from elaswave.script.loop import trackers
+from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
 
@@ -85,14 +85,14 @@ def refuse(trainer: Any, module: Any) -> None:
 def runs_of(loggers: Sequence[Any]) -> dict[str, str]:
     """Ids of the runs that loggers have open, by tracker."""
     ids = [logger._run_id for logger in loggers if isinstance(logger, MLFlowLogger) and logger._run_id]
-    return {reports.MLFLOW: ids[0]} if ids else reports.active()
+    return {trackers.MLFLOW: ids[0]} if ids else trackers.active()
 
 
 def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
     """Continue another worker's logs: a new CSVLogger would remove existing rows, one of MLflow start a new run."""
     for logger in loggers:
         if isinstance(logger, MLFlowLogger) and logger._run_id is None:
-            logger._run_id = runs.get(reports.MLFLOW)
+            logger._run_id = runs.get(trackers.MLFLOW)
         if isinstance(logger, CSVLogger):
             path = Path(logger.log_dir) / "metrics.csv"
             rows = list(csv.DictReader(path.open(newline=""))) if path.is_file() else []
@@ -182,7 +182,7 @@ class Progress:
         weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:
             return
-        if loop_of(job).behind:
+        if loop_of(job).is_catching_up:
             job.on_main(dict)  # its weights are untrained
             return
         digests = {name: f"{digest_of_all({name: flat(weight.float())}):016x}" for name, weight in weights.items()}
@@ -466,7 +466,7 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
-        is_between = self.job is not None and loop_of(self.job).is_between
+        is_between = self.job is not None and loop_of(self.job).is_between_batches
         return self.job.on_main(lambda: obj) if is_between and isinstance(obj, PLAIN) else obj
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
@@ -480,7 +480,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__write(lambda: self.checkpoint_io.remove_checkpoint(filepath))
 
     def __write(self, work: Any) -> None:
-        if self.job is not None and loop_of(self.job).is_between:
+        if self.job is not None and loop_of(self.job).is_between_batches:
             self.job.on_main(work)
         elif role.ask():
             work()
@@ -544,7 +544,7 @@ class StepLoader:
                 return
 
     def _compare(self) -> None:
-        if self._progress is not None and loop_of(self._strategy.job).is_between:
+        if self._progress is not None and loop_of(self._strategy.job).is_between_batches:
             self._progress.compare(self._strategy.job)
 
     def end(self) -> None:

@@ -20,11 +20,11 @@ from functools import partial
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View
 from elaswave.core.joining import Stay, current_stay
-from elaswave.engines.loop.loop import Loop
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import LOOK_S, Mesh
+from elaswave.script.loop.loop import Loop
 from elaswave.script.variables import openings
 
 WAITS_TAG = 0x5A07  # of a note to the main worker: the stretch in which the sender waits for it
@@ -74,7 +74,7 @@ class Role:
         """Whether this worker is the main one, as far as it knows."""
         if self.is_hidden:
             return False  # so that these lines print and write nothing
-        if (loop := self._loop()) is not None and loop.main:
+        if (loop := self._loop()) is not None and loop.main_id:
             self._become(loop.is_main)
         elif self._is_main is None:
             self._is_main = self._at_start()
@@ -151,8 +151,8 @@ class Role:
         loop = self._loop()
         if stay is not None and stay.has_state:
             stretch = STRETCH.pack(stay.training, 0)
-        elif loop is not None and loop.is_between and not (loop.behind or loop.member.departed):
-            stretch = STRETCH.pack(loop.member.training, loop.crew.agreed)
+        elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.departed):
+            stretch = STRETCH.pack(loop.member.training, loop.workers.agreements)
         else:
             return None
         if stretch != self._stretch:
@@ -165,17 +165,17 @@ class Role:
     def _wait_in_training(self, loop: Loop, position: bytes) -> None:
         mesh = loop.member.mesh
         while not loop.is_main:
-            mesh.send_note(loop.main, WAITS_TAG, self._stretch)
+            mesh.send_note(loop.main_id, WAITS_TAG, self._stretch)
             try:
                 mesh.wait(
-                    lambda: _has_passed(mesh, loop.main, position),
+                    lambda: _has_passed(mesh, loop.main_id, position),
                     timeout_s=PATIENCE_SHARE * mesh.timeout_s,
                     what=lambda: "what the main process does alone",
-                    needs=lambda: [loop.main],
+                    needs=lambda: [loop.main_id],
                 )
                 return
             except PeerLost:
-                loop.crew.enter()
+                loop.workers.recover()
 
     def _wait_after_training(self, stay: Stay, position: bytes) -> None:
         """No view is entered until the next training, so each worker finds the successor by itself."""
@@ -203,7 +203,7 @@ class Role:
         """This worker waits for others: release those that wait for it, unless they are a stretch ahead."""
         for worker_id, stretch in mesh.notes_with(WAITS_TAG).items():
             loop = self._loop()
-            if loop is None or stretch <= STRETCH.pack(loop.member.training, loop.crew.agreed):
+            if loop is None or stretch <= STRETCH.pack(loop.member.training, loop.workers.agreements):
                 mesh.forget_note(worker_id, WAITS_TAG)
                 mesh.send_note(worker_id, REACHED_TAG, stretch + ALL_MEETINGS)
 

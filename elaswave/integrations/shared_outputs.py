@@ -14,8 +14,8 @@ from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from elaswave.engines.layers.data.torch_dataset import GENERATORS
 from elaswave.job import Job, loop_of
-from elaswave.script.data.batches import share_list
 from elaswave.script.data.streams import NONE
+from elaswave.script.loop.evaluation import share_list
 
 BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
 FIXED_S = 2e-3  # and its fixed cost
@@ -124,7 +124,7 @@ class SharedOutputs:
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
         is_inference = not (self._is_in_forward or torch.is_grad_enabled() or self._modules[index].training)
         loop = loop_of(self._job)
-        if not is_inference or loop.behind or not loop.is_between:
+        if not is_inference or loop.is_catching_up or not loop.is_between_batches:
             return compute(*args, **more)
         try:
             call = _call_of([args, more], self._batch)
@@ -184,7 +184,7 @@ class SharedOutputs:
     def _exchange(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
         loop = loop_of(self._job)
         first = self._number
-        shared = share_list(loop, [*enumerate([self._batch, *self._upcoming(len(loop.crew.worker_ids) - 1)], first)])
+        shared = share_list(loop, [*enumerate([self._batch, *self._upcoming(len(loop.workers.ids) - 1)], first)])
         for number, batch in shared:
             try:
                 args, more = _arguments_for(batch if number == first else self._move(batch), call)

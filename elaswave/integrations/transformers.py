@@ -19,7 +19,6 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from transformers.integrations import TensorBoardCallback
 from transformers.utils.logging import set_verbosity
 
-from elaswave.engines.loop.step import Step
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.integrations.launched import role
@@ -33,6 +32,7 @@ from elaswave.integrations.trl.metrics import StepMetrics
 from elaswave.integrations.trl.rollouts import batches_per_generation, generated_tokens
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.loop.step import Step
 from elaswave.script.variables import openings
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
@@ -300,7 +300,7 @@ class Elastic(_Other):
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
         role.meet()
         plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
-        if self.__job is None or not loop_of(self.__job).is_between:
+        if self.__job is None or not loop_of(self.__job).is_between_batches:
             return plain_loop()
         return evaluate(self, self.__job, dataloader, plain_loop)
 

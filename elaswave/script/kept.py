@@ -1,7 +1,4 @@
-"""The objects that a script keeps: models, optimizers, and others with a state. Every worker has all of them.
-
-`Gradients` has the sums of their gradients.
-"""
+"""The objects that a script keeps: models, optimizers, and others with a state. Every worker has all of them."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -13,15 +10,12 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from elaswave.base.device import PendingRead, Read, fetch_all
-from elaswave.config import Numerics
+from elaswave.base.device import Read, fetch_all
 from elaswave.core.identity import option_texts, shapes_identity, text_of
 from elaswave.errors import ConfigError
-from elaswave.script.variables.changes import listed
 from elaswave.script.variables.objects import attributes_of, set_attribute
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, digest_of_all, flat, start_digest_of_all
-from elaswave.state.numerics.sums import Sums, make_sums
 
 LOOSE = "loose"
 TRAINED = "trained"
@@ -76,7 +70,7 @@ def _same_groups(thing: Any) -> Iterator[None]:
         thing.param_groups = groups
 
 
-def is_cut(tensor: torch.Tensor) -> bool:
+def is_sharded(tensor: torch.Tensor) -> bool:
     """Whether each worker has only some rows of a tensor."""
     return type(tensor).__name__ == "DTensor"
 
@@ -208,9 +202,9 @@ class Kept:
 
     def digest(self, read: Read = fetch_all) -> int:
         """Digest of all weights of modules, rounded to float32; `read` waits for a device."""
-        return self.weigh(read).total
+        return self.start_digest(read).total
 
-    def weigh(self, read: Read = fetch_all) -> Digests:
+    def start_digest(self, read: Read = fetch_all) -> Digests:
         """As `digest`, without waiting: it is the `total` of the result."""
         weights = {name: flat(parameter) for name, parameter in self._of_modules().items()}
         others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
@@ -242,7 +236,7 @@ class Kept:
         named = self.named().items()
         self._in_loop = [one for _, one in named]
         self._apart = {
-            name: one for name, one in named if (name.startswith(LOOSE) or one.dtype in wide) and not is_cut(one)
+            name: one for name, one in named if (name.startswith(LOOSE) or one.dtype in wide) and not is_sharded(one)
         }
 
     def discard_gradients(self) -> None:
@@ -266,7 +260,7 @@ class Kept:
             found[BUFFERS, name] = _print(owner._buffers[short], saved=short not in owner._non_persistent_buffers_set)
         return found
 
-    def beside(self) -> dict[str, Any] | None:
+    def extra_state(self) -> dict[str, Any] | None:
         """What has changed of all this; None if there is nothing."""
         facts = self._facts()
         keys = sorted(key for key in self._changed | self._differing(facts) if key in facts)
@@ -277,8 +271,8 @@ class Kept:
         return found if any(found.values()) else None
 
     @torch.no_grad()
-    def load_beside(self, state: Mapping[str, Any] | None) -> None:
-        """Continue with what `beside` returned; called before `load`, as states may refer to it."""
+    def load_extra_state(self, state: Mapping[str, Any] | None) -> None:
+        """Continue with what `extra_state` returned; called before `load`, as states may refer to it."""
         if state is None:
             return
         named = self.named()
@@ -297,11 +291,11 @@ class Kept:
             one.copy_(value)
         for name, owner, short in self._buffers():
             if name in state[BUFFERS]:
-                put_beside(owner, short, state[BUFFERS][name])
+                set_buffer(owner, short, state[BUFFERS][name])
         self._changed |= {(kind, name) for kind in ORDER for name in state[kind]}
 
 
-def put_beside(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
+def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
     """Set a buffer; it stays the same tensor if it can."""
     old = owner._buffers[name]
     if old is None or value is None or old.shape != value.shape or old.dtype != value.dtype:
@@ -346,107 +340,8 @@ def _check(module: nn.Module, *, takes_cut: bool) -> None:
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
             raise ConfigError("model", name, "has no shape yet; run the model once on a batch before job.keep")
-        if is_cut(parameter) and not takes_cut:
+        if is_sharded(parameter) and not takes_cut:
             why = (
                 "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"
             )
             raise ConfigError("model", name, why)
-
-
-class Gradients:
-    """Gradient sums over the steps of a job, for the parameters of kept objects.
-
-    Attributes:
-        proven: a batch that was computed twice has given the same gradients.
-        carried: paths of the script's values that this batch has changed again the second time.
-    """
-
-    def __init__(self, kept: Kept, numerics: Numerics) -> None:
-        self._kept = kept
-        self._numerics = numerics
-        self.proven = False
-        self.carried: Sequence[str] = ()
-        self._sums: Sums | None = None
-        self._scales: dict[int, int] = {}
-        self._first: Digests | None = None
-        self._second: Digests | None = None
-
-    @property
-    def exponents(self) -> list[int]:
-        """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
-        self._note()
-        return [self._scales.get(id(one), 0) for one in self._kept.parameters()]
-
-    def resume(self, exponents: Sequence[int]) -> None:
-        self._sums = None
-        self._scales = dict(zip(map(id, self._kept.parameters()), exponents, strict=True))
-
-    def _note(self) -> None:
-        if self._sums is not None:
-            self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
-
-    def open(self) -> Sums:
-        """Sums for the parameters that are trained now, with their known scales."""
-        wanted = [one for one in self._kept.parameters() if one.requires_grad]
-        if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
-            self._note()
-            exponents = [self._scales.get(id(one), 0) for one in wanted]
-            self._sums = self._make(wanted, exponents)
-        return self._sums
-
-    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-        return make_sums(self._numerics, parameters, exponents)
-
-    def remember(self) -> None:
-        """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
-        assert self._sums is not None
-        self._first = _digests(self._sums.parameters)
-        self._second = None
-        for parameter in self._sums.parameters:
-            parameter.grad = None
-
-    def prove(self) -> None:
-        """Compare with the gradients of the first computation, if there was one; later if they are on a device."""
-        if self._first is None or self._second is not None:
-            return
-        assert self._sums is not None
-        self._second = _digests(self._sums.parameters)
-        self.proven = True
-        if not self.pending_reads():
-            self.check()
-
-    def pending_reads(self) -> list[PendingRead]:
-        return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []
-
-    def check(self) -> None:
-        """Raise ConfigError if both computations have given different gradients; it names the parameter."""
-        if self._first is None or self._second is None:
-            return
-        assert self._sums is not None
-        first = self._first.results()
-        second = self._second.results()
-        self._first = self._second = None
-        for index, parameter in enumerate(self._sums.parameters):
-            if first.get(index) != second.get(index):
-                raise self._refuse(parameter)
-
-    def _refuse(self, parameter: nn.Parameter) -> ConfigError:
-        changes = f"The batch changes {listed(self.carried)}, which the next one may read. " if self.carried else ""
-        text = (
-            "has different gradients when the same batch is computed twice, so results would depend on which worker "
-            f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
-            "after the loop from step.collected, make generators before job.steps, use step.batch_number, join two "
-            "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
-            "FLASH_ATTENTION_DETERMINISTIC=1"
-        )
-        return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
-
-
-def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
-    """Digest of each parameter's gradient, by index; none if it has no gradient."""
-    found = Digests()
-    for index, parameter in enumerate(parameters):
-        if parameter.grad is not None and not is_cut(parameter):  # see the sums
-            own = flat(parameter.grad)
-            found.add(index, ((0, own.numel()),), {"": own})
-    return found

@@ -12,8 +12,8 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.engines.loop import checkpoints
 from elaswave.script.kept import Kept
+from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import kept_file
 

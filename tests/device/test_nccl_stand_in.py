@@ -27,11 +27,11 @@ import elaswave as ew
 from elaswave.base.device import bring, finish_reads
 from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
-from elaswave.engines.loop.step import Step
 from elaswave.job import Job
 from elaswave.links import guard
 from elaswave.links.torch_group import BLOCK, TorchGroup, resolve, why_slow
 from elaswave.script.kept import Kept
+from elaswave.script.loop.step import Step
 from elaswave.state.numerics.sums import Sums
 
 DEVICE = torch.device("pretend", 0)
@@ -294,7 +294,7 @@ def test_weights_of_16_bits_are_weighed_without_a_copy_of_all():
 
 def test_a_step_keeps_within_its_budget(job: Job, group: TorchGroup, monkeypatch: pytest.MonkeyPatch):
     """Of two workers with a GPU each: hardly anything crosses the bus, and the host lets the device work ahead."""
-    monkeypatch.setattr(Step, "_via", lambda *_: group)
+    monkeypatch.setattr(Step, "_collectives", lambda *_: group)
     monkeypatch.setattr(job.member.carrier, "carry", lambda *given: (given[-1](lambda _: group), group.finish()))
     launches = [0]
 

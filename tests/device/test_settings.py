@@ -32,7 +32,7 @@ def train(*, late: bool, numerics: str = "exact") -> bool:
                 model(x.to(job.device)).sum().backward()
             optimizer.step()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(loop_of(job).crew, "worker_ids", ["one", "another"])
+            patch.setattr(loop_of(job).workers, "ids", ["one", "another"])
             return loop_of(job).must_prove
 
 

@@ -13,8 +13,8 @@ from torch.utils.data import DataLoader
 
 import elaswave as ew
 from elaswave.base.device import bring
-from elaswave.engines.loop.crew import Crew
 from elaswave.errors import PeerLost
+from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import DeviceOptimizer, make_shard
 from elaswave.state.zero.schema import MASTER
@@ -42,9 +42,9 @@ def test_a_wait_for_a_device_that_hangs_is_interrupted():
 @pytest.mark.parametrize("late", [False, True])
 def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypatch: pytest.MonkeyPatch):
     """The device hangs in a batch, or after the step of the script's own optimizer."""
-    heard, entered, enter = os.eventfd(0), list[int](), Crew.enter
+    heard, entered, enter = os.eventfd(0), list[int](), ActiveWorkers.recover
 
-    def recover(life: Crew, cause: str = "lost", *_: object) -> None:
+    def recover(life: ActiveWorkers, cause: str = "lost", *_: object) -> None:
         if cause == "start":
             enter(life, cause)
             return
@@ -52,7 +52,7 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
         pretend.hang(hangs=False)
         job.member.mesh._epoch_watch.interrupted = 0
 
-    monkeypatch.setattr(Crew, "enter", recover)
+    monkeypatch.setattr(ActiveWorkers, "recover", recover)
     model = nn.Linear(4, 2)
     with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
         model.to(job.device)

@@ -10,7 +10,7 @@ from support.training import MiniJob, Starter, digests
 
 @pytest.fixture(scope="session")
 def starter() -> Iterator[Starter]:
-    process = Starter("elaswave.engines.sharded.loop")
+    process = Starter("elaswave.engines.sharded.engine")
     yield process
     process.close()
 

@@ -13,7 +13,7 @@ SCRIPT = str(ROOT / "tests/support/datasets_script.py")
 @pytest.fixture
 def warm() -> Iterator[Starter]:
     """A process that has imported what each of the ten workers would import."""
-    process = Starter("elaswave.engines.sharded.loop", "datasets", "torchdata.stateful_dataloader")
+    process = Starter("elaswave.engines.sharded.engine", "datasets", "torchdata.stateful_dataloader")
     yield process
     process.close()
 

@@ -7,9 +7,9 @@ import torch
 from support.ranks import Rank, start
 from torch import nn
 
-from elaswave.engines.loop.checkpoints import Checkpoints
 from elaswave.engines.loop.holders import Holders
 from elaswave.script.kept import Kept
+from elaswave.script.loop.checkpoints import Checkpoints
 
 SHAPES = ((3, 5), (7,), (4, 4), (1,), (20, 30), (30, 40), (2, 9))
 

@@ -10,7 +10,7 @@ import os
 import sys
 
 import torch
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset, TensorDataset, WeightedRandomSampler
@@ -44,7 +44,7 @@ class Average:
 def complete(job, step):
     """Wait until lost workers have been replaced, so that the new ones take part before the end."""
     if str(step) in os.environ.get("COMPLETE_AT", "").split():
-        await_crew(job, 3)
+        await_members(job, 3)
 
 
 def train(job, model, optimizer, average, loader):

@@ -8,7 +8,7 @@ import sys
 
 import torch
 from datasets import Dataset
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, IterableDataset, get_worker_info
@@ -57,7 +57,7 @@ def main():
                 step.log(loss=loss)
             optimizer.step()
             if step.number % 5 == 0:
-                await_crew(job, int(sys.argv[1]))
+                await_members(job, int(sys.argv[1]))
 
     with ew.join() as job:
         job.keep(net, optimizer)

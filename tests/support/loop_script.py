@@ -15,7 +15,7 @@ import numpy as np
 import support.small_device  # noqa: F401
 import torch
 from support.paced import pause
-from support.replaced import await_crew, stop_job
+from support.replaced import await_members, stop_job
 from torch import nn
 from torch.nn.functional import binary_cross_entropy_with_logits as bce
 from torch.nn.functional import cross_entropy, mse_loss
@@ -341,7 +341,7 @@ def faint(job):
 
 def say(job, step):
     if step.number == int(os.environ.get("COMPLETE_AT", "0")):  # by then a lost worker has been replaced
-        await_crew(job, int(os.environ["WORLD_SIZE"]))
+        await_members(job, int(os.environ["WORLD_SIZE"]))
     if str(job.rank) in os.environ.get("LEAVERS", ""):
         stop_job(job, step.number)
     if job.is_main:

@@ -21,11 +21,11 @@ import elaswave
 from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config
-from elaswave.engines.loop.step import Step
 from elaswave.faults.fault import KINDS, Fault
 from elaswave.run.event_fields import FIELDS
 from elaswave.run.events import Kind
-from elaswave.script.data.batches import Evaluation
+from elaswave.script.loop.evaluation import Evaluation
+from elaswave.script.loop.step import Step
 
 DOCS = Path(__file__).parents[2] / "docs"
 NAMES = {int: "number", float: "number", str: "text", bool: "`true`, `false`"}

@@ -18,25 +18,25 @@ def share_outputs():
 def await_newcomer(job, step):
     """From step `COMPLETE_AT` on wait until there are two members, and for one that runs through its script."""
     if 0 < int(os.environ.get("COMPLETE_AT", "0")) <= step:
-        await_crew(job, 2)
+        await_members(job, 2)
 
 
-def await_crew(job, size):
+def await_members(job, size):
     """Wait until there are so many members, and all that lack the state are ready for it."""
-    deadline, crew = Deadline(120), job.member.engine.crew
-    if job.member.engine.behind:
+    deadline, loop = Deadline(120), job.member.engine.loop
+    if loop.is_catching_up:
         return
-    crew._patience_s = 120  # however busy the machine is, they take part in the next step
+    loop.admission._patience_s = 120  # however busy the machine is, they take part in the next step
     while len(job.member.client.newest.members) < size:
         job.member.client.wait_view(job.member.client.newest.epoch, deadline)
-    while len(crew.worker_ids) < job.member.world().size and not crew._all_wait():
+    while len(loop.workers.ids) < job.member.world().size and not loop.admission.are_all_ready():
         job.member.mesh.poll()
         assert not deadline.passed()
 
 
 def stop_job(job, step):
     """In step `STOP_AT` tell this worker to stop, as a cluster does it, and wait until that is known here."""
-    if step != int(os.environ.get("STOP_AT", "0")) or job.member.engine.behind:
+    if step != int(os.environ.get("STOP_AT", "0")) or job.member.engine.loop.is_catching_up:
         return
     os.kill(os.getpid(), signal.SIGTERM)
     deadline = Deadline(60)

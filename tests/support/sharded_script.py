@@ -10,7 +10,7 @@ import sys
 import torch
 import torch.distributed as dist
 from support.paced import pause
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
 from torch.distributed.device_mesh import init_device_mesh
@@ -119,7 +119,7 @@ def partners(job, loader):
         optimizer.step()
         say(job, step)
         if str(step.number) == os.environ.get("COMPLETE_AT"):
-            await_crew(job, 4)
+            await_members(job, 4)
     return model, optimizer
 
 

@@ -11,7 +11,7 @@ import sys
 
 import numpy as np
 import torch
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -31,7 +31,7 @@ def train(number: int, loops: int, steps: int, *, plays: bool = False) -> None:
             data = TensorDataset(place * torch.arange(16).view(16, 1))
             for step in job.steps(DataLoader(data, 2, shuffle=True), batches_per_step=2, steps=steps):
                 if step.number == 1 and "CREW" in os.environ:
-                    await_crew(job, int(os.environ["CREW"]))
+                    await_members(job, int(os.environ["CREW"]))
                 for (x,) in step:
                     (net(x) - x).square().mean().backward()
                 optimizer.step()

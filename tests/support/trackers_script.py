@@ -9,7 +9,7 @@ import sys
 import warnings
 
 import torch
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
@@ -24,7 +24,7 @@ data = TensorDataset(x, (x[:, 0] > 0).long())
 def go_on(job, step):
     """Nobody does the last steps before all workers are there."""
     if step == 5:
-        await_crew(job, 2)
+        await_members(job, 2)
 
 
 def own():

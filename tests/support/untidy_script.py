@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 
 import torch
-from support.replaced import await_crew
+from support.replaced import await_members
 from torch import nn
 from torch.nn.functional import mse_loss
 from torch.utils.data import DataLoader, TensorDataset
@@ -56,7 +56,7 @@ with ew.join(ew.load_config(None, ["--run.progress=false", *sys.argv[1:]])) as j
             log.write(f"{count},{step['loss']}\n")
             lowest = min(lowest, step["loss"])
         if str(count) in os.environ.get("COMPLETE_AT", "").split():
-            await_crew(job, 3)
+            await_members(job, 3)
         if step.ends_epoch:
             with torch.no_grad():
                 error = mse_loss(model(inputs), targets)

@@ -5,12 +5,9 @@ weights go to the other workers. So no state is sent unless members change, and 
 holder is lost. The script uses its own optimizer: parameters that others step have no gradient while it steps.
 """
 
-import copy
-from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -21,81 +18,9 @@ from elaswave.errors import Unrecoverable
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.crew import Crew
+    from elaswave.script.loop.workers import ActiveWorkers
 
-ROWS, WIDTH = 64, 7  # of the parameters with which optimizers are tried out; a row is shorter than a processor's vector
-TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 Table = list[tuple[str, ...]]  # per parameter, the worker ids of its holders
-
-
-def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
-    """Whether a parameter's update depends only on its own gradient and state; tested on small parameters."""
-
-    def moved(*, loud: bool) -> torch.Tensor:
-        random = torch.Generator().manual_seed(0)
-        sizes = [[6] * max((one.dim() for one in group["params"]), default=1) for group in optimizer.param_groups]
-        groups = [[nn.Parameter(torch.randn(size, generator=random)) for _ in range(2)] for size in sizes]
-        first, *others = [one.shape for own in groups for one in own]
-
-        def gradients() -> list[torch.Tensor]:
-            own = torch.randn(first, generator=random)
-            return [own, *(torch.randn(shape, generator=random) * (1e4 if loud else 1) for shape in others)]
-
-        _try(optimizer, groups, gradients)
-        return groups[0][0].detach()
-
-    try:
-        return torch.equal(moved(loud=False), moved(loud=True))
-    except Exception:  # can't be tested, for instance as it needs a closure: every worker keeps the whole state
-        return False
-
-
-def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
-    """Whether the update of a row depends only on that row, perhaps bit for bit; tested as above.
-
-    Kernels may round the elements behind their last whole vector differently, in few of them. So many elements are
-    stepped both within one tensor, and in rows that are shorter than a vector.
-    """
-    likes = [max(group["params"], key=torch.Tensor.dim, default=torch.empty(1)) for group in optimizer.param_groups]
-    shapes = [(ROWS, WIDTH, *[1] * (like.dim() - 2)) if like.dim() > 1 else (ROWS * WIDTH,) for like in likes]
-
-    def stepped(parts: int, dtype: torch.dtype) -> list[torch.Tensor]:
-        random = torch.Generator().manual_seed(0)
-
-        def drawn() -> list[list[torch.Tensor]]:
-            values = [torch.randn(shape, generator=random, device=CPU) for shape in shapes]
-            placed = [whole.to(like.device, dtype) for whole, like in zip(values, likes, strict=True)]
-            return [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
-
-        groups = [[*map(nn.Parameter, group)] for group in drawn()]
-        _try(optimizer, groups, lambda: [*chain(*drawn())])
-        return [torch.cat([*group]).detach().cpu() for group in groups]
-
-    dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
-    same = torch.equal if exactly else partial(torch.allclose, atol=1e-6)
-    try:
-        return all(all(map(same, stepped(1, dtype), stepped(ROWS, dtype))) for dtype in dtypes)
-    except Exception:
-        return False
-
-
-def _try(
-    optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]], gradients: Callable[[], list[torch.Tensor]]
-) -> None:
-    """Do a few steps with other parameters, which leave no trace in the optimizer."""
-    trial = copy.copy(optimizer)
-    trial.state = defaultdict(dict)
-    trial.param_groups = []
-    trial._optimizer_step_pre_hooks = OrderedDict()
-    trial._optimizer_step_post_hooks = OrderedDict()
-    trial.param_groups = [{**group, "params": own} for group, own in zip(optimizer.param_groups, groups, strict=True)]
-    for group in trial.param_groups:
-        if isinstance(group.get("lr"), float):
-            group["lr"] = TRIAL_RATE
-    for _ in range(3):
-        for one, gradient in zip((one for own in groups for one in own), gradients(), strict=True):
-            one.grad = gradient
-        type(trial).step(trial)
 
 
 def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequence[str] = ()) -> Table:
@@ -130,8 +55,8 @@ def _beside(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str, Any]
 class Holders:
     """Which workers hold the state of which parameter of an optimizer; `copies`: besides that of its first holder."""
 
-    def __init__(self, crew: "Crew", optimizer: torch.optim.Optimizer, copies: int) -> None:
-        self._crew = crew
+    def __init__(self, workers: "ActiveWorkers", optimizer: torch.optim.Optimizer, copies: int) -> None:
+        self._workers = workers
         self._optimizer = optimizer
         self._holders = copies + 1
         self._table: Table = []
@@ -148,7 +73,7 @@ class Holders:
     def _assign(self, parameters: Sequence[nn.Parameter], ids: Sequence[str]) -> Table:
         # some optimizers multiply matrices with themselves
         costs = [one.numel() * (min(one.shape) if one.dim() == 2 else 1) for one in parameters]
-        return assign(costs, ids, self._holders, self._crew.domains_of(ids))
+        return assign(costs, ids, self._holders, self._workers.domains_of(ids))
 
     def _rows(self) -> list[tuple[str, ...] | None]:
         """Holders of each parameter; None if it was never stepped, so that its state is the same on every worker."""
@@ -184,40 +109,40 @@ class Holders:
         self._assigned = ids
         self._listed = self._parameters
         for parameter, holders in zip(self._listed, table, strict=True):
-            if self._crew.me not in holders:
+            if self._workers.own_id not in holders:
                 self._optimizer.state.pop(parameter, None)
 
     def _before(self, *_: object) -> None:
-        crew = self._crew
-        if crew.has_state and None in self._rows():
-            self._table, self._assigned = crew.together(self._extend)
+        workers = self._workers
+        if workers.has_state and None in self._rows():
+            self._table, self._assigned = workers.together(self._extend)
             self._listed = self._parameters
         self._aside = []
         for parameter, holders in zip(self._listed, self._table, strict=True):
-            if crew.me not in holders and parameter.grad is not None:
+            if workers.own_id not in holders and parameter.grad is not None:
                 self._aside.append((parameter, parameter.grad))
                 parameter.grad = None
 
     def _extend(self) -> tuple[Table, tuple[str, ...]]:
         """The assignment with parameters that are new in the optimizer, and the members it is for."""
         rows = self._rows()
-        ids = self._crew.worker_ids
+        ids = self._workers.ids
         new = [parameter for parameter, row in zip(self._parameters, rows, strict=True) if row is None]
         added = iter(self._assign(new, ids))
         return [row or next(added) for row in rows], self._assigned or ids
 
     @torch.no_grad()
     def _after(self, *_: object) -> None:
-        crew = self._crew
+        workers = self._workers
         for parameter, gradient in self._aside:
             parameter.grad = gradient
         self._aside = []
-        if crew.has_state:
-            self._adopt(*crew.together(self._exchange))
+        if workers.has_state:
+            self._adopt(*workers.together(self._exchange))
 
     def _exchange(self) -> tuple[Table, tuple[str, ...]]:
         """Distribute the new weights; returns the new assignment, and the members it is for."""
-        ids = self._crew.worker_ids
+        ids = self._workers.ids
         table = self._table
         have = self._who_has(ids)
         self._spread(ids, have)
@@ -245,8 +170,8 @@ class Holders:
         if all(len(ranks) == len(ids) for ranks in have):
             return  # every member has stepped every parameter
         parameters = self._parameters
-        group = self._crew.group
-        me = self._crew.group.rank
+        group = self._workers.group
+        me = self._workers.group.rank
         places = {one.device for one in parameters}
         device = places.pop() if len(places) == 1 else CPU
         for kind in dict.fromkeys(parameter.dtype for parameter in parameters):
@@ -261,26 +186,26 @@ class Holders:
             own = [parameters[number].detach().to(device).reshape(-1) for number in some if have[number][0] == me]
             mine = torch.cat(own) if own else everything[:0]
             args = mine, everything, spans
-            self._crew.carrier.carry_on(group, device, lambda via, args=args: via(group).all_gather(*args))
+            self._workers.carrier.carry_on(group, device, lambda via, args=args: via(group).all_gather(*args))
             for number, (start, stop) in bounds.items():
                 if have[number][0] != me:
                     parameters[number].copy_(everything[start:stop].view_as(parameters[number]))
 
     def _move(self, ids: Sequence[str], have: list[list[int]], table: Table) -> None:
-        me = self._crew.group.rank
+        me = self._workers.group.rank
         for parameter, ranks, holders in zip(self._parameters, have, table, strict=True):
             if all(ids.index(worker) in ranks for worker in holders):
                 continue
             own = dict(self._optimizer.state.get(parameter, {})) if ranks[0] == me else None
-            state = states.broadcast(self._crew.group, own, ranks[0])
+            state = states.broadcast(self._workers.group, own, ranks[0])
             if ids[me] in holders and me not in ranks:
                 self._optimizer.state[parameter] = _beside(parameter, state)
 
     @contextmanager
     def whole(self) -> Iterator[None]:
         """In this context the first member has the state of all parameters; every member with the state enters it."""
-        ids = self._crew.worker_ids
-        borrows = self._crew.is_first
+        ids = self._workers.ids
+        borrows = self._workers.is_first
         have = self._who_has(ids)
         try:
             self._move(ids, have, [ids[:1] for _ in have])

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.core.checkpoints import Content
-from elaswave.engines.loop import checkpoints
 from elaswave.engines.sharded.kept import CutKept
 from elaswave.engines.sharded.shards import Held
+from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome

@@ -11,7 +11,7 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.errors import ConfigError
-from elaswave.script.kept import is_cut
+from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.kept import CutKept
@@ -88,7 +88,7 @@ class Unkept:
         """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
         inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.things])
-        known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_cut(tensor)]
+        known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_sharded(tensor)]
         memories = {*map(torch_fsdp.memory_of, known)}
         return [tensor for tensor in self._all() if torch_fsdp.memory_of(tensor) not in memories]
 

@@ -12,42 +12,43 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import ByRow
 from elaswave.engines.sharded.sums import BothSums, CutSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
-from elaswave.script.data.epochs import Shares
-from elaswave.script.kept import Gradients, Kept, is_cut
+from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.gradients import Gradients
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, flat
 from elaswave.state.numerics.sums import Sums
 
 if TYPE_CHECKING:
-    from elaswave.engines.sharded.loop import ShardedLoop
+    from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class Rounds(Shares):
+class Rounds(BatchAssignment):
     """All workers compute equally many batches. Who has none in the last round repeats one, which counts as nothing.
 
     Tensor-parallel partners compute the same batch, and the first of them reports it.
 
     Attributes:
-        sums: the gradients of the present batch count.
+        adds_gradients: the gradients of the present batch count.
     """
 
-    sums = True
+    adds_gradients = True
     partners = 1
 
-    def turns(self) -> Iterator[bool]:
-        own = self.even(len(self.open))
-        rounds = -(-len(self.open) // (len(self._crew.worker_ids) // self.partners))
+    def own_batches(self) -> Iterator[bool]:
+        own = self.even_share(len(self.open))
+        rounds = -(-len(self.open) // (len(self._workers.ids) // self.partners))
         for number in range(rounds):
-            self.sums = number < len(own)
-            self.counts = self.sums and self._number() % self.partners == 0
-            self.current = own[number] if self.sums else own[-1] if own else 0
-            yield number + 1 < rounds
+            self.adds_gradients = number < len(own)
+            self.counts = self.adds_gradients and self._number() % self.partners == 0
+            self.current = own[number] if self.adds_gradients else own[-1] if own else 0
+            yield number + 1 == rounds
 
     def _number(self) -> int:
-        return self._crew.worker_ids.index(self._crew.me)
+        return self._workers.ids.index(self._workers.own_id)
 
-    def even(self, batches: int) -> range:
-        return range(self._number() // self.partners, batches, len(self._crew.worker_ids) // self.partners)
+    def even_share(self, batches: int) -> range:
+        return range(self._number() // self.partners, batches, len(self._workers.ids) // self.partners)
 
     def redistribute(self, reports: Mapping[str, Any]) -> None:
         self.done = {}  # their gradients are gone with the rows of the lost worker
@@ -77,18 +78,20 @@ class CutKept(Kept):
         if not isinstance(thing, torch.optim.Optimizer):
             return super()._load_one(thing, state)
         with self.by_row.of(thing):
-            return super()._load_one(thing, states.copy_state(state, lambda one: own_rows(one) if is_cut(one) else one))
+            return super()._load_one(
+                thing, states.copy_state(state, lambda one: own_rows(one) if is_sharded(one) else one)
+            )
 
     def names(self) -> dict[int, str]:
         self.reshard()
         return super().names()
 
     def parameters(self) -> list[nn.Parameter]:
-        return sorted(super().parameters(), key=is_cut)
+        return sorted(super().parameters(), key=is_sharded)
 
     def is_sharded(self, tensor: Any) -> bool:
         """Whether a tensor is cut like some parameter, unlike activations that tensor-parallel partners share."""
-        if not is_cut(tensor):
+        if not is_sharded(tensor):
             return False
         parameters = (part.sharded_param for _, unit in self.units for part in unit.fsdp_params)
         place = tensor.placements, tensor.device_mesh
@@ -101,7 +104,7 @@ class CutKept(Kept):
 
     def counts(self, tensor: torch.Tensor) -> bool:
         """Whether this worker speaks for its part of a tensor: no one before it has the same."""
-        if not is_cut(tensor):
+        if not is_sharded(tensor):
             return self.rank == 0
         partner = self.grid.place(self.rank)[2]
         return self.is_first_replica and (not partner or leaf_of(tensor, self.grid.partners).is_divided)
@@ -113,7 +116,7 @@ class CutKept(Kept):
         for name, one in self._of_modules().items():
             if not self.counts(one):
                 continue
-            if not is_cut(one):
+            if not is_sharded(one):
                 digests.add(name, None, {name: flat(one).float()})
                 continue
             local = own_rows(one).reshape(-1)
@@ -127,21 +130,21 @@ class CutKept(Kept):
 class CutGradients(Gradients):
     """Sums of plain parameters and of sharded ones."""
 
-    def __init__(self, loop: "ShardedLoop", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
-        super().__init__(loop.kept, loop.member.config.training.numerics)
-        self._loop = loop
+    def __init__(self, engine: "ShardedEngine", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
+        super().__init__(engine.kept, engine.member.config.training.numerics)
+        self._engine = engine
         self._units = units
         self._before = list[int]()
         self.cut: CutSums | None = None
 
     def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(one.sharded_param): one for _, unit in self._units() for one in unit.fsdp_params}
-        size = sum(not is_cut(one) for one in parameters)
+        size = sum(not is_sharded(one) for one in parameters)
         if self.cut is not None:
             self.cut.close()
         cut = [parts[id(one)] for one in parameters[size:]]
-        loop = self._loop
-        self.cut = CutSums(self._numerics, cut, exponents[size:], loop.carry, loop.weight)
+        engine = self._engine
+        self.cut = CutSums(self._numerics, cut, exponents[size:], engine.carry, engine.batch_weight)
         return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.cut))
 
     def restart(self, *, proven: bool) -> None:
@@ -154,12 +157,12 @@ class CutGradients(Gradients):
     def remember(self) -> None:
         super().remember()
         assert self.cut is not None
-        self._before = self.cut.digests(self._loop.member.mesh.read)
-        self.cut.begin(len(self._loop.shares.open))
+        self._before = self.cut.digests(self._engine.member.mesh.read)
+        self.cut.begin(len(self._engine.loop.assignment.open))
 
     def prove(self) -> None:
         assert self.cut is not None
-        if self._before and self._before != (now := self.cut.digests(self._loop.member.mesh.read)):
+        if self._before and self._before != (now := self.cut.digests(self._engine.member.mesh.read)):
             index = next(index for index, (one, two) in enumerate(zip(self._before, now, strict=True)) if one != two)
             raise self._refuse(self.cut.parameters[index])
         self._before = []

@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from elaswave.engines.sharded.torch_fsdp import own_rows, with_rows
-from elaswave.script.kept import is_cut
+from elaswave.script.kept import is_sharded
 
 
 class ByRow:
@@ -30,7 +30,7 @@ class ByRow:
         pairs = list[tuple[nn.Parameter, nn.Parameter]]()
         for group in optimizer.param_groups:
             for index, one in enumerate(group["params"]):
-                if not is_cut(one):
+                if not is_sharded(one):
                     continue
                 plain = nn.Parameter(own_rows(one), requires_grad=one.requires_grad)
                 plain.grad = None if one.grad is None else own_rows(one.grad)
@@ -63,7 +63,7 @@ class ByRow:
 
 
 def _plain(value: Any) -> Any:
-    return own_rows(value) if isinstance(value, torch.Tensor) and is_cut(value) else value
+    return own_rows(value) if isinstance(value, torch.Tensor) and is_sharded(value) else value
 
 
 def _cut(value: Any, plain: nn.Parameter, like: nn.Parameter) -> Any:

@@ -17,7 +17,7 @@ from elaswave.links.group import Group
 from elaswave.links.process_group import ElasticProcessGroup, done
 
 if TYPE_CHECKING:
-    from elaswave.engines.sharded.loop import ShardedLoop
+    from elaswave.engines.sharded.engine import ShardedEngine
 
 NOTHING = pickle.dumps(None)
 
@@ -66,25 +66,25 @@ class JobGroup(ElasticProcessGroup):
     Within a step, operations never fail: if a member is lost, they return at once with worthless values, see `Alone`.
     """
 
-    def __init__(self, loop: "ShardedLoop", rank: int, size: int, axes: str | None = ALL) -> None:
+    def __init__(self, engine: "ShardedEngine", rank: int, size: int, axes: str | None = ALL) -> None:
         dist.ProcessGroup.__init__(self, rank, size)  # type: ignore[call-arg]  # the stubs lack this constructor
-        self._loop = loop
+        self._engine = engine
         self._alone = Alone(rank, size)
         self._thread = threading.get_ident()
         self._axes = axes
 
     @property
     def group(self) -> "Group | Alone":  # pyrefly: ignore [bad-override]
-        return self._loop.group_along(self._axes) if self._loop.is_live and self._axes is not None else self._alone
+        return self._engine.group_along(self._axes) if self._engine.is_live and self._axes is not None else self._alone
 
     def new_group(self, ranks: list[int], group_desc: str | None = None, **_: Any) -> "JobGroup | None":
         """torch calls this for a group of some members, such as those of a mesh's dimension."""
         if self.getRank() not in ranks:
             return None
-        grid = self._loop.grid
+        grid = self._engine.grid
         rank = self.getRank()
         axes = next((one for one in ("", *ALONG) if grid.size > rank and grid.along(one, rank) == tuple(ranks)), None)
-        return JobGroup(self._loop, ranks.index(rank), len(ranks), axes)
+        return JobGroup(self._engine, ranks.index(rank), len(ranks), axes)
 
     def getGroupName(self) -> str:
         return name_of(self)
@@ -112,23 +112,23 @@ class JobGroup(ElasticProcessGroup):
         return done(list(outputs))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        return self._loop.member.mesh.read(tensors) if self._loop.is_live else fetch_all(tensors)
+        return self._engine.member.mesh.read(tensors) if self._engine.is_live else fetch_all(tensors)
 
     def check(self, operation: str) -> None:
         if self._thread != threading.get_ident() and not in_backward():
             why = "is used by another thread than the one that has joined the job; call it from that one"
             raise ConfigError("torch.distributed", operation, why)
-        if not self._loop.has_begun and operation != "barrier":
+        if not self._engine.has_begun and operation != "barrier":
             why = (
                 "communicates before job.steps, where a worker that joins later has no others; do the same on every "
                 "worker instead, such as loading the checkpoint"
             )
             raise ConfigError("torch.distributed", operation, why)
         if operation != "barrier":
-            self._loop.check_not_ended(f"torch.distributed.{operation}")
-        if self._loop.replay.is_on:  # nobody hears it, and the others have passed these checks with their own meshes
-            return
-        if self._loop.computing and self._axes not in ("", "partners"):
+            self._engine.check_not_ended(f"torch.distributed.{operation}")
+        if self._engine.loop.replay.is_on:
+            return  # nobody hears it, and the others have passed these checks with their own meshes
+        if self._engine.loop.is_computing and self._axes not in ("", "partners"):
             why = (
                 "communicates in the loop over the step's batches, where the result would depend on the number of "
                 "workers. Move it after that loop; use step.weigh(tokens) to divide by the tokens of all batches, and "
@@ -161,8 +161,8 @@ def _steady(name: str) -> Callable[..., dist.Work]:
         try:
             return through_host(self, *args, **options)
         except PeerLost:
-            self._loop.lose()
-            if self._loop.whole_tensors.writes:
+            self._engine.note_loss()
+            if self._engine.whole_tensors.writes:
                 raise
             return through_host(self, *args, **options)
 

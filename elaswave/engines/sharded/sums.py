@@ -127,7 +127,9 @@ class CutSums(Scaled):
         if weight is not None:
             self._used.append(weight)
             own = own if weight == 1.0 else own * weight
-        self._carry(rows.device, lambda crew: sums.append(self._summed(crew, own, places, counts=weight is not None)))
+        self._carry(
+            rows.device, lambda workers: sums.append(self._summed(workers, own, places, counts=weight is not None))
+        )
         for index, start, stop in places if sums else ():
             if (total := self._totals[index]) is None:
                 self._totals[index] = sums[-1][start:stop]
@@ -135,7 +137,7 @@ class CutSums(Scaled):
                 total.add_(sums[-1][start:stop])
 
     def _summed(
-        self, crew: Collectives, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
+        self, workers: Collectives, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
     ) -> torch.Tensor:
         """This worker's rows, summed over all that have the same layers: fixed-point numbers, or float32 if fast.
 
@@ -143,16 +145,16 @@ class CutSums(Scaled):
         """
         size = rows.shape[1]
         kind = torch.int64 if self._is_exact else torch.float32
-        own = crew.rank % len(rows)
-        if crew.size == 1:
+        own = workers.rank % len(rows)
+        if workers.size == 1:
             return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
         if rows.is_cpu:
             mine = rows.view(-1) if counts else None
-            with crew.exposing([mine]) as others:
+            with workers.exposing([mine]) as others:
                 if others is not None:
                     parts = []
                     for rank, ((address, width),) in enumerate(others.tables.tolist()):
-                        if address and rank == crew.rank:
+                        if address and rank == workers.rank:
                             parts.append(rows[own])
                         elif address:
                             parts.append(torch.empty(size, dtype=torch.float32))
@@ -160,9 +162,9 @@ class CutSums(Scaled):
                             others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
                     return self._add_up(parts, places)
         every = self._converted(rows, places) if counts else rows.new_zeros(rows.shape, dtype=kind)
-        if crew.size > len(rows):
-            every = every.repeat(crew.size // len(rows), 1)
-        crew.reduce_scatter(every.view(-1), found := rows.new_empty(size, dtype=kind))
+        if workers.size > len(rows):
+            every = every.repeat(workers.size // len(rows), 1)
+        workers.reduce_scatter(every.view(-1), found := rows.new_empty(size, dtype=kind))
         return found
 
     def _converted(self, rows: torch.Tensor, places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
@@ -192,7 +194,7 @@ class CutSums(Scaled):
                 self._note(index, loops.add_fixed(part[start:stop], found[start:stop], self.exponents[index]))
         return found
 
-    def reduce(self, crew: Collectives, weight: float) -> None:
+    def reduce(self, workers: Collectives, weight: float) -> None:
         self._divisor = weight
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
@@ -263,10 +265,10 @@ class BothSums:
         for one, own in self._parts(largest):
             one.rescale(own)
 
-    def reduce(self, crew: Collectives, weight: float) -> None:
+    def reduce(self, workers: Collectives, weight: float) -> None:
         for one in self._both:
             if one.parameters:
-                one.reduce(crew, weight)
+                one.reduce(workers, weight)
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         for (one, had), (_, own) in zip(self._parts(touched), self._parts(largest), strict=True):

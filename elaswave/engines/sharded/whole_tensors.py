@@ -17,11 +17,11 @@ import torch.distributed as dist
 from elaswave.base.kernels import in_torch, loops
 from elaswave.engines.sharded.kept import CutKept
 from elaswave.engines.sharded.torch_fsdp import AllGather, own_rows
-from elaswave.script.kept import is_cut
+from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
 
 if TYPE_CHECKING:
-    from elaswave.engines.sharded.loop import ShardedLoop
+    from elaswave.engines.sharded.engine import ShardedEngine
 
 Result = TypeVar("Result")
 HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up without rounding
@@ -30,8 +30,8 @@ HALF_BITS = 26  # of a float64's mantissa; so many halves of one exponent add up
 class Gather(AllGather):
     """Takes the place of FSDP2's collective that gathers the weights of a unit."""
 
-    def __init__(self, loop: "ShardedLoop", name: str) -> None:
-        self._loop = loop
+    def __init__(self, engine: "ShardedEngine", name: str) -> None:
+        self._engine = engine
         self._name = name
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
@@ -41,8 +41,8 @@ class Gather(AllGather):
         self, output_tensor: torch.Tensor, input_tensor: torch.Tensor, group: dist.ProcessGroup, async_op: bool = False
     ) -> None:
         device = output_tensor.device
-        self._loop.meet(f"uses the sharded module {self._name} outside of job.share")
-        done = self._loop.carry(device, lambda crew: crew.all_gather(input_tensor, output_tensor), "shards")
+        self._engine.meet(f"uses the sharded module {self._name} outside of job.share")
+        done = self._engine.carry(device, lambda group: group.all_gather(input_tensor, output_tensor), "shards")
         if not done:
             output_tensor.zero_()  # finite, so that the script's code can go on with it
 
@@ -56,15 +56,15 @@ class WholeTensors:
         receivers: ids of workers that alone have got whole tensors since the last step.
     """
 
-    def __init__(self, loop: "ShardedLoop", kept: CutKept) -> None:
-        self._loop = loop
+    def __init__(self, engine: "ShardedEngine", kept: CutKept) -> None:
+        self._engine = engine
         self._kept = kept
         self.repeats = self.writes = False
         self.receivers = set[str]()
 
     @property
     def has_others(self) -> bool:
-        return self._loop.has_begun
+        return self._engine.has_begun
 
     def is_sharded(self, tensor: torch.Tensor) -> bool:
         return tensor.is_floating_point() and self._kept.is_sharded(tensor)
@@ -89,78 +89,78 @@ class WholeTensors:
         shorten: Callable[[np.ndarray], list[float]] = np.ndarray.tolist,
     ) -> list[list[float]]:
         """For each group of tensors, the numbers that all workers compute from their rows, which are never divided."""
-        loop = self._loop
+        engine = self._engine
 
         def own_numbers() -> list[list[float]]:
             parts = [[by_row(rows) for rows in self._own_rows(group)] for group in groups]
             every = torch.cat([*chain(*parts)]) if any(parts) else torch.empty(0)
-            (on_host,) = loop.member.mesh.read([every])
+            (on_host,) = engine.member.mesh.read([every])
             return [shorten(own.numpy()) for own in on_host.split([sum(map(len, part)) for part in parts])]
 
         def work() -> list[list[float]]:
-            reports = loop.exchange(lambda: loop.crew.gather(f"{what} of sharded tensors", own_numbers()))
+            reports = engine.exchange(lambda: engine.loop.workers.gather(f"{what} of sharded tensors", own_numbers()))
             if reports is None:
                 return [[1.0] for _ in groups]  # worthless, but a script may divide by it
             return [[*chain(*numbers)] for numbers in zip(*reports, strict=True)]
 
-        loop.check_not_ended("the norm or sum of a sharded tensor")
-        return own_numbers() if loop.member.done else self._surviving(work)
+        engine.check_not_ended("the norm or sum of a sharded tensor")
+        return own_numbers() if engine.member.done else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        parts = [own_rows(tensor) if is_cut(tensor) else tensor for tensor in tensors if self._kept.counts(tensor)]
+        parts = [own_rows(tensor) if is_sharded(tensor) else tensor for tensor in tensors if self._kept.counts(tensor)]
         return [torch.atleast_1d(part.detach()) for part in parts if part.numel()]
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
-        crew = self._loop.crew
+        workers = self._engine.loop.workers
 
         def attempt() -> tuple[set[str], Result]:
-            self._loop.meet("gathers whole tensors")
-            return {*crew.worker_ids[:1]} if only_first_gets else set(), work()
+            self._engine.meet("gathers whole tensors")
+            return {*workers.ids[:1]} if only_first_gets else set(), work()
 
         receivers, result = self._surviving(attempt)
-        while not receivers <= {*crew.worker_ids}:  # lost while all agreed that the call is complete
+        while not receivers <= {*workers.ids}:  # lost while all agreed that the call is complete
             receivers, result = self._surviving(attempt)
         self.receivers |= receivers
         return result
 
     def write_checkpoint(self, write: Callable[[], Result]) -> Result | None:
         """None if a member is lost in a step: the script writes again when that is offered again."""
-        loop = self._loop
+        engine = self._engine
 
         def attempt() -> Result | None:
-            loop.meet("writes a distributed checkpoint")
-            if not loop.is_live:
+            engine.meet("writes a distributed checkpoint")
+            if not engine.is_live:
                 return None
             self.writes = True
             try:
                 return write()
             except Exception:
-                if loop.is_live:
+                if engine.is_live:
                     raise
                 return None
             finally:
                 self.writes = False
 
-        loop.check_not_ended("dcp.save")
-        return write() if loop.member.done else self._surviving(attempt)
+        engine.check_not_ended("dcp.save")
+        return write() if engine.member.done else self._surviving(attempt)
 
     def _surviving(self, work: Callable[[], Result]) -> Result:
         """Do something together with the others; outside of steps again and again, until no member is lost in it."""
-        loop = self._loop
-        if self.repeats or loop.shares.open or not (loop.is_live or loop.replay.follows):
+        engine = self._engine
+        if self.repeats or engine.loop.assignment.open or not (engine.is_live or engine.loop.replay.follows):
             return work()
-        loop.settle()
-        if loop.is_in_step or not loop.is_live:
+        engine.loop.close_left_step()
+        if engine.loop.is_in_step or not engine.is_live:
             return work()
 
         def attempt() -> Result:
             result = work()
-            loop.check_members()
+            engine.after_batch()
             return result
 
         self.repeats = True
         try:
-            return loop.crew.together(attempt)
+            return engine.loop.workers.together(attempt)
         finally:
             self.repeats = False
 

@@ -3,7 +3,7 @@
 from collections.abc import Container
 from typing import Any
 
-from elaswave.engines.loop.step import Step
+from elaswave.script.loop.step import Step
 
 TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
 

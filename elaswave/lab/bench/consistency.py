@@ -100,7 +100,7 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResul
         hurt = sum(run.tally["faults"] for run in played)
         return len(played) >= runs and (hurt >= arguments.faults or len(played) >= MORE_RUNS * runs)
 
-    with closing(Starter("elaswave.engines.sharded.loop")) as starter:
+    with closing(Starter("elaswave.engines.sharded.engine")) as starter:
         while not enough():
             case = case_of(arguments.seed + len(played), faults=FAULTS_PER_RUN)
             PROGRESS.tell(f"run {len(played) + 1} of at least {runs}: {case}")

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Self
 
 from elaswave.config import ENDLESS
-from elaswave.script.data.epochs import DATA, kept_by, seed_all
 from elaswave.script.data.generators import GLOBAL, OwnGenerators, restoring, set_state, state_of
+from elaswave.script.data.seeds import DATA, generators_of, seed_all
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
 UNTOLD_MAX = 1 << 19  # indices; so is a sampler without a length that has more
@@ -99,7 +99,7 @@ class SamplerReader:
         given = loader.sampler, loader.batch_sampler
         inner = [getattr(sampler, "sampler", None) for sampler in given]  # a batch sampler may contain a sampler
         samplers = [sampler for sampler in (*given, *inner) if sampler is not None]
-        attributes = [*kept_by([loader, *samplers])]
+        attributes = [*generators_of([loader, *samplers])]
         others = OwnGenerators()
         others.find({"sampler": loader.batch_sampler}, attributes)
         self._generators = [*GLOBAL, *attributes, *others.keys]

@@ -13,8 +13,9 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 from elaswave.errors import ConfigError
 from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
-from elaswave.script.data.epochs import DATA, Place, seed_all
+from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import GLOBAL, OwnGenerators, restoring, state_text
+from elaswave.script.data.seeds import DATA, seed_all
 from elaswave.state import states
 from elaswave.state.numerics.threads import are_flushed, flush
 
@@ -29,7 +30,9 @@ BUFFERS = {"BufferShuffledExamplesIterable"}  # their buffered samples are missi
 START: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samples": None}
 """State of data that has not been read yet."""
 NONE: Any = object()  # stands for a missing batch
-Coming = Callable[[Place], Iterator[Place]]  # place -> places that this worker will need after it, as far as known now
+Coming = Callable[
+    [BatchPosition], Iterator[BatchPosition]
+]  # place -> places that this worker will need after it, as far as known now
 
 
 def without_batches(data: Any) -> ConfigError:
@@ -67,16 +70,16 @@ class Ahead:
         loader: Any,
         data: Any,
         ahead: Coming,
-        wanted: Callable[[Place], list[Any]] = lambda place: [place],
-        renews: Callable[[Place], bool] = lambda place: True,
+        wanted: Callable[[BatchPosition], list[Any]] = lambda place: [place],
+        renews: Callable[[BatchPosition], bool] = lambda place: True,
     ) -> None:
         self._script = loader
         self._data = data
         self._ahead = ahead
         self._wanted = wanted
         self._renews = renews
-        self._places: Iterator[Place] = iter(())
-        self._coming: deque[Place] = deque()
+        self._places: Iterator[BatchPosition] = iter(())
+        self._coming: deque[BatchPosition] = deque()
         self.close()
 
     def close(self) -> None:
@@ -89,7 +92,7 @@ class Ahead:
         self._loaded: Iterator[Any] = iter(())
         self._loader: DataLoader[Any] | None = None  # one with persistent_workers keeps them, too
 
-    def get(self, place: Place) -> Any:
+    def get(self, place: BatchPosition) -> Any:
         if not self._coming or self._coming[0] != place:  # a new epoch, or members have changed
             if self._renews(place):
                 self.close()  # otherwise new processes would inherit the old loader
@@ -128,9 +131,9 @@ class Stream:
     known: Any
 
     def __init__(self) -> None:
-        self._kept: dict[Place, Any] = {}
+        self._kept: dict[BatchPosition, Any] = {}
 
-    def forget_before(self, place: Place) -> None:
+    def forget_before(self, place: BatchPosition) -> None:
         self._kept = {known: batch for known, batch in self._kept.items() if known >= place}
 
     def resume(self, known: Any) -> None:
@@ -188,7 +191,7 @@ class Lanes(Stream):
         self._loading = Ahead(loader, self._reader, ahead)
         self.resume({})
 
-    def get(self, place: Place) -> Any:
+    def get(self, place: BatchPosition) -> Any:
         if place not in self._kept:
             self._kept[place], state = self._loading.get(place)
             if state:
@@ -233,7 +236,7 @@ class Reader:
         self._open: dict[int, Lane] = {}
         self._generators: OwnGenerators | None = None
 
-    def __getitems__(self, wanted: Sequence[Place]) -> tuple[Any, Any]:
+    def __getitems__(self, wanted: Sequence[BatchPosition]) -> tuple[Any, Any]:
         """A batch, and the state after it if that is to be reported."""
         ((epoch, number),) = wanted
         depth, index = divmod(number, self._lanes)
@@ -340,7 +343,7 @@ class Whole(Stream):
         self._loaded: Iterator[Any] = iter(())
         self.known = []
 
-    def get(self, place: Place) -> Any:
+    def get(self, place: BatchPosition) -> Any:
         epoch, number = place
         if self._epoch != epoch or (place not in self._kept and number < self._read):
             self._open(epoch, number)
@@ -353,7 +356,7 @@ class Whole(Stream):
         self._loaded = iter(())
         vars(self._loader).update(_iterator=None)  # a loader with persistent_workers keeps them there
 
-    def left(self, place: Place, most: int) -> int:
+    def left(self, place: BatchPosition, most: int) -> int:
         """Number of batches to the end of this pass, up to `most`; no other pass follows."""
         epoch, number = place
         if self._epoch != epoch:

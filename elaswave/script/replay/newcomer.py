@@ -9,25 +9,23 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.core.member import Member
-from elaswave.errors import PeerLost
 from elaswave.launch import arrival, understudy
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
-from elaswave.script.replay.journal import Journal
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.crew import Crew
+    from elaswave.script.loop.loop import Loop
 
 LOOK_S = 0.05  # how often a spare looks for new lines
 
 
 class Newcomer:
-    def __init__(self, member: Member, crew: "Crew", journal: Journal) -> None:
-        self._member = member
-        self._crew = crew
-        self._journal = journal
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._member = loop.member
+        self._workers = loop.workers
+        self._journal = loop.replay.journal
         # A process that has a rank reads only what is there by then: it might never reach the end of a growing file.
         self._size: int | None = None
 
@@ -59,9 +57,9 @@ class Newcomer:
         with self._at_step_zero():
             if self._member.view is None:
                 self._size = None  # the first worker of a resumed run has filled the file meanwhile
-                self._crew.begin()
+                self._loop.boundaries.begin_training()
             else:
-                self._crew.receive(can_join=can_join)
+                self._loop.admission.ask_to_join(can_join=can_join)
 
     def keep_up(self) -> None:
         """Between two lines: nobody must wait for this process for long."""
@@ -70,12 +68,9 @@ class Newcomer:
             self._hear_node(0.0)
         elif member.view is not None:
             member.liveness.reached(0, StepPart.SNAPSHOT)
-            if not self._crew.has_state:
+            if not self._workers.has_state:
                 with self._at_step_zero():
-                    try:
-                        self._crew.poll()
-                    except PeerLost:
-                        self._crew.enter()
+                    self._loop.admission.follow_views()
 
     def _hear_node(self, timeout_s: float) -> None:
         """Raises Dismissed when the job has ended without this spare."""
@@ -114,7 +109,7 @@ class Newcomer:
         step = self._member.step
         self._member.step = 0
         yield
-        if not self._crew.has_state:
+        if not self._workers.has_state:
             self._member.step = step
 
 

@@ -21,7 +21,7 @@ from elaswave.script.replay.shortcuts import Shortcuts
 from elaswave.state import states
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.crew import Crew
+    from elaswave.script.loop.workers import ActiveWorkers
 
 VALUE_MAX = 16 << 20  # bytes of what the job tells the script at once; of more, the journal has the shapes only
 SMALL_VALUE_MAX = 1 << 12  # the same, once the journal has grown beyond `JOURNAL_MAX`
@@ -71,7 +71,7 @@ class Replay:
         was_resumed: this training goes on from a checkpoint.
     """
 
-    _crew: "Crew | None" = None
+    _workers: "ActiveWorkers | None" = None
     _newcomer: Newcomer
 
     def __init__(self, wanted: ScriptState) -> None:
@@ -88,12 +88,12 @@ class Replay:
         self._first_line = self._stored_until = self._packed_until = 0
         self._packed: bytearray | None = bytearray()
 
-    def begin_training(self, crew: "Crew", newcomer: Newcomer, *, is_later: bool) -> None:
-        self._crew = crew
+    def begin_training(self, workers: "ActiveWorkers", newcomer: Newcomer, *, is_later: bool) -> None:
+        self._workers = workers
         self._newcomer = newcomer
         self._is_ending = self.is_skipping = self.was_resumed = False
         numbers.activate(None if self._is_off else self.numbers)
-        if is_later and crew.has_state:
+        if is_later and workers.has_state:
             self._end_line()
             self.tell(Kind.TRAINING)
         elif is_later:
@@ -103,7 +103,7 @@ class Replay:
 
     def end_training(self, *, is_last: bool) -> None:
         """`is_last`: no other training can follow in this job."""
-        self._crew = None
+        self._workers = None
         self.__dict__.pop("_newcomer", None)  # both would keep the training in memory
         if is_last:
             self.pause()
@@ -113,9 +113,9 @@ class Replay:
     @property
     def is_on(self) -> bool:
         """Whether this process lives through steps, or waits for them."""
-        if self._crew is None:
+        if self._workers is None:
             return this_worker.is_replaying
-        return not self._crew.has_state or bool(self._events) or self.journal.has_unread
+        return not self._workers.has_state or bool(self._events) or self.journal.has_unread
 
     @property
     def follows(self) -> bool:
@@ -140,9 +140,9 @@ class Replay:
 
     def repeat_code(self) -> None:
         """The script runs code whose effects it has had elsewhere, or in an earlier run."""
-        assert self._crew is not None
+        assert self._workers is not None
         self.has_run = True
-        this_worker.is_replaying = not self._crew.has_state
+        this_worker.is_replaying = not self._workers.has_state
         seal.tighten(arrival.job_paths())
 
     def end(self) -> None:
@@ -193,7 +193,7 @@ class Replay:
 
     @property
     def _is_writer(self) -> bool:
-        return self._crew is not None and (self._crew.is_first_of_node or not self.journal.is_shared)
+        return self._workers is not None and (self._workers.is_first_of_node or not self.journal.is_shared)
 
     def _write_inherited(self) -> None:
         """Only once all have begun: until then, a new worker must offer its model as the script has made it."""
@@ -218,8 +218,8 @@ class Replay:
 
         `can_join`: the script is between two steps, where the others admit new workers.
         """
-        crew = self._crew
-        assert crew is not None
+        workers = self._workers
+        assert workers is not None
         while True:
             if self._events and self._events[0].kind == Kind.RESUMED:
                 self._lenient_until = max(self._lenient_until, self.journal.count + self._events.popleft().values)
@@ -229,7 +229,7 @@ class Replay:
                 self._write_inherited()
                 self._newcomer.keep_up()
                 self._events.extend(map(Event._make, self.journal.next_line()))
-            elif crew.has_state:
+            elif workers.has_state:
                 return None
             else:
                 self._newcomer.wait(can_join=can_join)

@@ -13,15 +13,15 @@ from torch.utils._pytree import tree_map
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
 from elaswave.script.data import generators
-from elaswave.script.data.epochs import BEFORE, BEHIND
+from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.replay import shortcuts
 from elaswave.script.replay.replay import Kind
 from elaswave.script.replay.stand_ins import Probes
 from elaswave.script.variables.objects import is_of_product
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.loop import Loop
-    from elaswave.engines.loop.step import Step
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
 
 NO_BATCH = object()
 
@@ -52,7 +52,7 @@ class ReplayedSteps:
         if not self._enter():
             return not replay.is_skipping
         if done is not None and done < 0:
-            done = loop.before - done
+            done = loop.steps_before - done
         while (event := replay.peek(can_join=True)) is not None:
             if event.kind != Kind.STEP:
                 if event.kind == Kind.END:
@@ -84,7 +84,7 @@ class ReplayedSteps:
             return False
         self.has_entered = True
         loop.index = beginning["index"]
-        loop.before = beginning["before"]
+        loop.steps_before = beginning["before"]
         loop.member.step = beginning["step"]
         loop.seed, loop.script_seed = beginning["seeds"]
         loop.batches.reseed(loop.data_seed)
@@ -99,19 +99,21 @@ class ReplayedSteps:
             return False
         if kind != Kind.LOOP:
             return True
-        return values["index"] < loop.index or (values["epoch"] or 0) < loop.wanted.first
+        return values["index"] < loop.index or (values["epoch"] or 0) < loop.request.first_epoch
 
     def _is_at(self, beginning: Mapping[str, Any]) -> bool:
         """Whether the script's first loop is a later one of the others, by its epoch."""
         loop = self._loop
-        return not loop.replay.has_run and loop.wanted.first > 0 and beginning["epoch"] == loop.wanted.first
+        return (
+            not loop.replay.has_run and loop.request.first_epoch > 0 and beginning["epoch"] == loop.request.first_epoch
+        )
 
     def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
         loop = self._loop
         loop.member.step = number - 1
         loop.member.replayed_size = size
         step = loop.open_step(epoch, range(start, stop), ends_epoch=ends_epoch)
-        loop.draw_for(number, BEFORE)
+        loop.seed_generators(number, BEFORE_BATCHES)
         yield from loop.offer(step)
         loop.commit()
 
@@ -121,7 +123,7 @@ class ReplayedSteps:
         if step.passes:
             loop.member.step = step.number
             loop.member.loss = step.means.get("loss", math.nan)
-            loop.place = step.epoch, step.batches.stop
+            loop.next_batch = step.epoch, step.batches.stop
 
     # -- within a step -------------------------------------------------------------------------------------------
 
@@ -144,8 +146,8 @@ class ReplayedSteps:
                 parameter.grad = shortcuts.worthless_like(parameter)
         step._learn(replay.take(Kind.PASS))
         step.whole = True
-        loop.draw_for(step.number, step.passes, BEHIND)
-        loop.leave_batches()
+        loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
+        loop.engine.after_batches()
         replay.resume()
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
@@ -160,14 +162,14 @@ class ReplayedSteps:
             loop.replay.shortcuts.end()
             self._batch = loop.batches.get_alone((step.epoch, 0))
             loop.replay.shortcuts.begin()
-        loop.computing = True
+        loop.is_computing = True
         try:
             for number in range(0, len(step.batches), loop.script.one_of or len(step.batches)):
-                loop.shares.current = number
+                loop.assignment.current = number
                 with generators.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:
-            loop.computing = False
+            loop.is_computing = False
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""
@@ -188,9 +190,9 @@ class ReplayedSteps:
         """The script of a resumed run has ended its training, or begun a loop, beyond the place of its checkpoint."""
         loop = self._loop
         why = (
-            f"was saved in training loop {loop.crew.loop + 1}, which the script does not come to in the same way: "
-            "it may have been edited, or decide by results that the checkpoint lacks. Let it go on to that loop, "
-            "whatever the evaluations before say"
+            f"was saved in training loop {loop.workers.loop_index + 1}, which the script does not come to in the same "
+            "way: it may have been edited, or decide by results that the checkpoint lacks. Let it go on to that "
+            "loop, whatever the evaluations before say"
         )
         raise ConfigError("checkpoint.resume", str(loop.member.checkpoints.origin), why)
 

@@ -27,7 +27,7 @@ class Script:
 
     def __init__(self, wanted: ScriptState, changes: Changes, kept: Kept) -> None:
         self._is_off = wanted is ScriptState.OFF
-        self._changes = changes
+        self.changes = changes
         self._kept = kept
         self.loader: Any = None
         self.of_main = MainValues()
@@ -40,7 +40,7 @@ class Script:
     def begin(self, loader: Any) -> None:
         """A loop begins."""
         self.loader = loader
-        self._changes.begin(self._roots(), self._kept_ids())
+        self.changes.begin(self._roots(), self._kept_ids())
 
     def _roots(self) -> dict[str, Any]:
         return roots_of_script() | {"job.steps(loader)": self.loader}
@@ -118,16 +118,16 @@ class Script:
     # -- new workers and resumed runs ----------------------------------------------------------------------------
 
     def compare(self, group: Group, survivors: Sequence[int], newcomers: Sequence[int], device: torch.device) -> None:
-        self._changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device)
+        self.changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device)
         of_main = states.broadcast(group, self.of_main.state() if group.rank == survivors[0] else None, survivors[0])
         if group.rank in newcomers:
             self.of_main.load(of_main)
 
     def stored(self) -> Any:
-        return self._changes.stored(self._roots(), self._kept_ids())
+        return self.changes.stored(self._roots(), self._kept_ids())
 
     def restore(self, stored: Any, *, tells: bool) -> None:
-        self._changes.restore(stored, self._roots(), self._kept_ids(), tells=tells)
+        self.changes.restore(stored, self._roots(), self._kept_ids(), tells=tells)
 
     def restore_older(self, stored: Any, *, tells: bool) -> None:
         """Go on with the values of a checkpoint that has no journal."""

@@ -16,7 +16,7 @@ from elaswave.base.device import visible_device_name
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 from elaswave.job import Job
-from elaswave.script.data import batches
+from elaswave.script.loop import evaluation
 
 accelerate, transformers = Lazy("accelerate"), Lazy("transformers")
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
@@ -35,7 +35,7 @@ def runs(monkeypatch):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
     found = {"wandb": "first"}
-    monkeypatch.setattr("elaswave.engines.loop.reports.active", lambda: dict(found))
+    monkeypatch.setattr("elaswave.script.loop.trackers.active", lambda: dict(found))
     return found
 
 
@@ -296,8 +296,8 @@ class Named(nn.Module):
 
 
 def test_a_loop_that_gathers_has_its_outputs_from_all_workers(monkeypatch):
-    shared, evaluation = [], batches.Evaluation
-    monkeypatch.setattr(batches, "Evaluation", lambda *given: shared.append(1) or evaluation(*given))
+    shared, make = [], evaluation.Evaluation
+    monkeypatch.setattr(evaluation, "Evaluation", lambda *given: shared.append(1) or make(*given))
     monkeypatch.setattr(Job, "on_main", lambda job, work: work() or True)  # who is asked whether to share them agrees
     accelerator, model = elastic_accelerate.Accelerator(cpu=True), Named()
     loaders = DataLoader(data(), 8), DataLoader([{"x": x, "y": y} for x, y in data()], 6)

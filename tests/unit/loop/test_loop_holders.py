@@ -6,7 +6,8 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.engines.loop.holders import assign, steps_alone
+from elaswave.engines.loop.holders import assign
+from elaswave.script.optimizer_trials import steps_alone
 
 
 def test_every_parameter_has_its_holders_and_nobody_has_much_more():

@@ -14,8 +14,10 @@ from torch.utils.data import DataLoader, Dataset, DistributedSampler, IterableDa
 import elaswave
 from elaswave.config import Numerics
 from elaswave.errors import ConfigError
-from elaswave.script.data.batches import Alone, Batches, connected
-from elaswave.script.kept import Gradients, Kept
+from elaswave.script.data.batches import Batches
+from elaswave.script.kept import Kept
+from elaswave.script.loop.gradients import Gradients
+from elaswave.script.loop.shared_batches import NoCommunication, has_process_group
 from elaswave.state.numerics.scales import BOUND
 from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
 
@@ -137,9 +139,9 @@ def test_a_collective_in_a_batch_is_refused():
     store = torch.distributed.HashStore()
     torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
     try:
-        with pytest.raises(ConfigError, match=r"allreduce_.*communicates with other workers"), Alone():
+        with pytest.raises(ConfigError, match=r"allreduce_.*communicates with other workers"), NoCommunication():
             torch.distributed.all_reduce(torch.ones(1))
-        assert connected()
+        assert has_process_group()
     finally:
         torch.distributed.destroy_process_group()
 

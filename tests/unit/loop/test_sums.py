@@ -7,7 +7,8 @@ import torch
 from torch import nn
 
 from elaswave.config import Numerics
-from elaswave.script.kept import Gradients, Kept
+from elaswave.script.kept import Kept
+from elaswave.script.loop.gradients import Gradients
 
 ALONE = SimpleNamespace(size=1, rank=0)
 

@@ -7,19 +7,19 @@ from traceback import walk_stack
 from typing import TYPE_CHECKING
 
 from elaswave.launch import seal
-from elaswave.script.kept import is_cut
+from elaswave.script.kept import is_sharded
 from elaswave.script.variables.changes import listed
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.loop import Loop
-    from elaswave.engines.loop.step import Step
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
 
 CALLS = "calls "  # begins the place of a worker that is in a call of the script, such as job.save
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 
 
 def remedy_for(places: Iterable[str]) -> str:
-    """What to do where workers are at different places of their script, as `Crew.gather` names them."""
+    """What to do where workers are at different places of their script, as `ActiveWorkers.gather` names them."""
     for place in places:
         if place.startswith(CALLS):
             call = place.split()[1]
@@ -69,9 +69,9 @@ class Hints:
 
     def _idle_workers(self) -> None:
         loop = self._loop
-        workers = len(loop.crew.worker_ids)
+        workers = len(loop.workers.ids)
         batches = loop.epochs.per_step
-        if batches < workers and loop.computes_alone:
+        if batches < workers and loop.engine.computes_alone:
             text = (
                 f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "
                 f"loader's batches: give job.steps(..., batches_per_step={workers}) or more"
@@ -94,7 +94,7 @@ class Hints:
         if (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))) or not self.is_due("nan"):
             return
         for name, parameter in self._loop.kept.named().items():
-            if not is_cut(parameter) and not parameter.isfinite().all():
+            if not is_sharded(parameter) and not parameter.isfinite().all():
                 text = (
                     f"{name.partition('.')[2]} is nan or infinite after step {step.number}, whose loss or gradients "
                     "were not finite. The loop goes on, as in plain torch: to leave such steps out, call "

@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.errors import ConfigError
-from elaswave.script.kept import is_cut
+from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
-    from elaswave.engines.loop.loop import Loop
-    from elaswave.engines.loop.step import Step
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
 
 EARLY = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
 
@@ -36,14 +36,14 @@ class UnusedGradients:
     def _smallest_gradient(self) -> tuple[torch.Tensor, torch.Tensor] | None:
         """A gradient from before the loop, and a copy of it."""
         gradients = [parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None]
-        dense = [gradient for gradient in gradients if not is_cut(gradient) and not gradient.is_sparse]
+        dense = [gradient for gradient in gradients if not is_sharded(gradient) and not gradient.is_sparse]
         smallest = min(dense, key=torch.numel, default=None)
         return None if smallest is None else (smallest, smallest.detach().clone())
 
     def note_update(self) -> None:
         """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
         self._is_updated = True
-        if self._earlier is None or self._loop.computing:
+        if self._earlier is None or self._loop.is_computing:
             return
         gradient, copy = self._earlier
         self._earlier = None
@@ -82,10 +82,10 @@ class UnusedGradients:
             f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
             "step; to leave a step out, call zero_grad() in it"
         )
-        if (was_suspect or first - loop.before <= EARLY) and not self._has_gradients():
+        if (was_suspect or first - loop.steps_before <= EARLY) and not self._has_gradients():
             raise ConfigError("optimizer.step()", f"step {step.number}", why)
         loop.hints.tell("unused", why)
 
     def _has_gradients(self) -> bool:
         gradients = (parameter.grad for parameter in self._loop.kept.parameters() if parameter.grad is not None)
-        return any(is_cut(gradient) or bool(gradient.any()) for gradient in gradients)
+        return any(is_sharded(gradient) or bool(gradient.any()) for gradient in gradients)

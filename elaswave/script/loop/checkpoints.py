@@ -14,7 +14,7 @@ from elaswave.base.device import CPU, never_used_memory, record_event
 from elaswave.core.carrier import gather_rows
 from elaswave.core.checkpoints import Content, changed_settings, optimizer_settings, print_origin, why_other_training
 from elaswave.links.group import Group
-from elaswave.script.data.epochs import SEEDS
+from elaswave.script.data.seeds import SEEDS
 from elaswave.script.kept import Kept
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file

@@ -1,0 +1,107 @@
+"""Every worker has the whole state, so any of them can compute any batch, and a loss takes nothing along."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+
+from elaswave.core.member import Member
+from elaswave.engines.loop.holders import Holders
+from elaswave.script.kept import Kept
+from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.checkpoints import Checkpoints
+from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.gradients import Gradients
+from elaswave.script.loop.state import load_state, script_state_of, state_of
+from elaswave.script.optimizer_trials import steps_alone
+from elaswave.state import states
+from elaswave.state.numerics.digests import Digests
+
+
+class ReplicatedEngine(LoopEngine):
+    """Only the state of optimizers that are kept with `copies` lies on some of the workers, see `holders`."""
+
+    computes_alone = True
+
+    def __init__(self, member: Member) -> None:
+        super().__init__(member, Kept())
+        loop = self.loop
+        loop.assignment = BatchAssignment(loop.workers)
+        loop.gradients = Gradients(loop.kept, member.config.training.numerics)
+        loop.checkpoints = Checkpoints(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
+        self._holders: list[Holders] = []
+
+    def keep(self, thing: Any, copies: int | None) -> None:
+        is_new = self.loop.kept.add(thing)
+        if copies is not None and is_new and isinstance(thing, torch.optim.Optimizer) and steps_alone(thing):
+            self._holders.append(Holders(self.loop.workers, thing, copies))
+
+    def share_newly_kept(self) -> None:
+        loop = self.loop
+        kept = loop.kept
+        workers = loop.workers
+        num_kept = len(kept.things)
+        has_new = num_kept > loop.num_shared
+        data = loop.batches.identity()
+        if has_new:
+            loop.gradients.proven = False
+
+        def share() -> None:
+            workers.gather(f"begins training loop {loop.index + 1}, with {num_kept} kept objects and data {data}", None)
+            if has_new:
+                own_states = [kept.extra_state(), kept.states(loop.num_shared)] if workers.is_first else None
+                extra_state, new_states = states.broadcast(workers.group, own_states, 0)
+                if not workers.is_first:
+                    kept.load_extra_state(extra_state)
+                    kept.load(new_states, loop.num_shared)
+
+        workers.together(share)
+
+    # -- the state ---------------------------------------------------------------------------------------------
+
+    def state_to_send(self) -> dict[str, Any]:
+        return state_of(self.loop) | {"holders": [holders.state_dict() for holders in self._holders]}
+
+    def adopt_state(self, sent: Mapping[str, Any]) -> None:
+        load_state(self.loop, sent)
+        self.loop.checkpoints.newest = sent["saved"]
+        self.loop.main_id = sent["main"]
+        for holders, holders_state in zip(self._holders, sent["holders"], strict=True):
+            holders.load_state_dict(holders_state)
+
+    def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
+        load_state(self.loop, stored)
+
+    @contextmanager
+    def whole_state(self) -> Iterator[None]:
+        """The first worker borrows the state of optimizers that others hold."""
+        with ExitStack() as stack:
+            for holders in self._holders:
+                stack.enter_context(holders.whole())
+            yield
+
+    @property
+    def writes_checkpoints(self) -> bool:
+        return self.loop.workers.is_first
+
+    def digest_weights(self) -> Digests:
+        return self.loop.kept.start_digest(self.loop.workers.read)
+
+    # -- members come and go -----------------------------------------------------------------------------------
+
+    def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
+        handovers = [holders.replace(self.loop.workers.ids, staying) for holders in self._holders]
+        completions = [complete for complete in handovers if complete is not None]
+
+        def complete_all() -> None:
+            for complete in completions:
+                complete()
+
+        return complete_all if completions else None
+
+    def after_evaluation(self) -> None:
+        """Replace lost holders of optimizer state, as evaluations may take long, and may be many."""
+        workers = self.loop.workers
+        if self._holders and (complete := workers.together(lambda: self.hand_over(workers.ids))) is not None:
+            complete()

@@ -1,0 +1,416 @@
+"""The engine for training loops whose model FSDP2 has sharded.
+
+A layer needs the rows of all workers, so all compute at the same time, in rounds of one batch each. When a worker is
+lost, the script must not see an error within its step: the rest of the step goes on with worthless values and counts as
+nothing. Then the others restore the state after the last step, cut for one worker less, and the step is offered again.
+"""
+
+import gc
+from collections.abc import Callable, Mapping, Sequence
+from itertools import compress
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
+
+from elaswave.config import Numerics
+from elaswave.core.engine import StepResult
+from elaswave.core.joining import SoloClient
+from elaswave.core.member import Member
+from elaswave.engines.sharded import torch_fsdp, torch_patches
+from elaswave.engines.sharded.checkpoints import CutCheckpoints
+from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
+from elaswave.engines.sharded.guards import Unkept
+from elaswave.engines.sharded.kept import CutGradients, CutKept, Rounds
+from elaswave.engines.sharded.process_group import JobGroup
+from elaswave.engines.sharded.rows import CommittedRows
+from elaswave.engines.sharded.shards import apart
+from elaswave.engines.sharded.sums import Reduce
+from elaswave.engines.sharded.torch_fsdp import Unit
+from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
+from elaswave.errors import ConfigError, PeerLost
+from elaswave.links.group import Group, GroupSpec
+from elaswave.run.run_folder import began
+from elaswave.script.kept import is_sharded
+from elaswave.script.loop.engine import LoopEngine
+from elaswave.script.loop.state import script_state_of
+from elaswave.script.loop.step import Step
+from elaswave.script.optimizer_trials import steps_by_row
+from elaswave.state import states
+from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.digests import Digests
+
+Result = TypeVar("Result")
+
+
+class ShardedEngine(LoopEngine):
+    """Each worker has some rows of every sharded tensor, and copies of the rows of its neighbours.
+
+    Attributes:
+        grid: how the members share the model now; `wished_grid`: as the script has sharded it.
+        has_begun: the first loop has begun, so there are others.
+        is_lost: a member was lost, and what the script computes now is worthless.
+    """
+
+    computes_alone = False
+
+    def __init__(self, member: Member) -> None:
+        self.kept = CutKept()
+        super().__init__(member, self.kept)
+        loop = self.loop
+        self.grid = self.wished_grid = Grid()
+        self.has_begun = False
+        self.is_lost = False
+        self.rows = CommittedRows(self)
+        self.whole_tensors = WholeTensors(self, self.kept)
+        self.unkept = Unkept(self.kept, lambda: loop.is_in_step and self.is_live)
+        self.meshes = torch_fsdp.Meshes()
+        self.gradients = loop.gradients = CutGradients(self, lambda: self.kept.units)
+        self.rounds = loop.assignment = Rounds(loop.workers)
+        loop.checkpoints = CutCheckpoints(
+            member, self.kept, self.rows.committed, lambda: script_state_of(loop), lambda: loop.weights_digest
+        )
+        self._keep_calls: list[tuple[Any, int | None]] = []
+        self._digest_parts: list[int] = []  # each worker's part of the digest of the weights after the last step
+        self._first_step = 0  # of this worker in the present loop
+
+        # until the job has begun, the rows of a spare must be the right ones
+        member.client.wait_for_local_rank(until=lambda: began(member.run_folder))
+        rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
+        torch_fsdp.make_group(JobGroup(self, rank, size))
+        if member.training == 0 and not isinstance(member.client, SoloClient):
+            gc.freeze()  # a recovery looks for sharded tensors among all objects, most of which are of imports
+        torch_patches.distribute_alone()
+        torch_patches.draw_as_one()
+        torch_patches.copy_by_row()
+        torch_patches.replace_reductions(self.whole_tensors)
+        torch_patches.replace_gathers(self.whole_tensors)
+
+    def close(self) -> None:
+        self.kept.by_row.close()
+        super().close()
+
+    # -- what the script keeps ---------------------------------------------------------------------------------
+
+    def mesh(self, partners: int) -> DeviceMesh:
+        """See `Job.mesh`."""
+        data_parallel, remainder = divmod(dist.get_world_size(), max(1, partners))
+        if remainder or partners < 1:
+            why = f"can't divide {dist.get_world_size()} workers; give one of their divisors"
+            raise ConfigError("job.mesh", f"tp={partners}", why)
+        device = torch.accelerator.current_accelerator() or torch.device("cpu")
+        return init_device_mesh(device.type, (data_parallel, partners), mesh_dim_names=("dp", "tp"))
+
+    def keep(self, thing: Any, copies: int | None) -> None:
+        self.rows.copies = copies or self.rows.copies
+        self._keep_calls.append((thing, copies))
+        groups = thing.param_groups if isinstance(thing, torch.optim.Optimizer) else ()
+        trains_sharded = any(is_sharded(parameter) for group in groups for parameter in group["params"])
+        exactly = self.member.config.training.numerics is not Numerics.FAST
+        if trains_sharded and not steps_by_row(thing, exactly=exactly):
+            why = (
+                "would have other results on another number of workers, as it needs whole parameters, or rounds by "
+                "position (on a CPU: fused=True, SGD on bfloat16): use an elementwise optimizer, such as AdamW"
+            )
+            raise ConfigError("job.keep", type(thing).__name__, why)
+        self.kept.add(thing)
+
+    def gives_way(self) -> bool:
+        if self.kept.things:
+            return False
+        self._leave_torch()
+        return True
+
+    def suits_kept_models(self) -> bool:
+        return self.has_begun or bool(torch_fsdp.units_of(self.kept.modules))
+
+    def give_way_to(self, other: LoopEngine) -> None:
+        """The script knows `fully_shard`, and has not used it."""
+        self._leave_torch()
+        other.loop.kept.buffer_rules = self.kept.buffer_rules
+        for thing, copies in self._keep_calls:
+            other.keep(thing, copies)
+
+    def _leave_torch(self) -> None:
+        torch_fsdp.leave_group()
+        self.kept.by_row.close()
+
+    def share_newly_kept(self) -> None:
+        """As far as they are not sharded."""
+        loop = self.loop
+        kept = self.kept
+        workers = loop.workers
+
+        def share() -> None:
+            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.things)} kept objects", None)
+            unsharded, tensors, _ = apart(kept.states(loop.num_shared), self.grid.partners)
+            unsharded = states.broadcast(workers.group, unsharded if workers.is_first else None, 0)
+            kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), loop.num_shared)
+
+        if len(kept.things) > loop.num_shared:
+            workers.together(share)
+
+    @property
+    def is_main(self) -> bool | None:
+        return self.loop.is_main if self.kept.things else None
+
+    # -- the state ---------------------------------------------------------------------------------------------
+
+    def state_to_send(self) -> dict[str, Any]:
+        """What all workers have, with marks in place of sharded tensors."""
+        return self.rows.present_state().unsharded
+
+    def adopt_state(self, sent: Mapping[str, Any]) -> None:
+        """This new worker gets its rows when it begins the next step together with the others."""
+        loop = self.loop
+        self.member.step = sent["step"]
+        loop.steps_before = sent["before"]
+        loop.next_batch = sent["place"]
+        loop.seed, loop.script_seed = sent["seed"]
+        loop.batches.reseed(loop.data_seed)
+        loop.main_id = sent["main"]
+        loop.num_shared = len(self.kept.things)
+
+    def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
+        self.rows.load_checkpoint(stored)
+
+    @property
+    def writes_checkpoints(self) -> bool:
+        return True
+
+    def digest_weights(self) -> Digests:
+        digests = Digests()
+        digests.note("", sum(self._digest_parts))
+        return digests
+
+    # -- the course of a step ----------------------------------------------------------------------------------
+
+    def before_loop(self) -> None:
+        kept = self.kept
+        known_units = {id(unit) for _, unit in kept.units}
+        kept.units = torch_fsdp.units_of(kept.modules)
+        names = kept.names()
+        for optimizer in kept.optimizers:
+            if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
+                why = "trains no parameter of a kept model: make it after the calls of fully_shard"
+                raise ConfigError("job.keep", type(optimizer).__name__, why)
+        unkept_name, meshes = torch_fsdp.others_of(kept.units)
+        if unkept_name:
+            raise ConfigError("job.keep", unkept_name, "is sharded, but not kept: call job.keep with it, too")
+        grid = torch_fsdp.grid_of(kept.units)
+        self.meshes.learn(meshes, kept.units, grid)
+        if not self.has_begun:
+            self.wished_grid = grid
+        for module, unit in kept.units:
+            if id(unit) not in known_units:
+                self._take_over(module, unit)
+
+    def _take_over(self, module: Any, unit: Unit) -> None:
+        """Let FSDP2 communicate by this engine."""
+        reduce = Reduce(unit, self._add_gradients)
+        torch_fsdp.reduce_each_batch(unit)
+        module.set_custom_all_gather(Gather(self, torch_fsdp.name_of_module(module)))
+        module.set_custom_reduce_scatter(reduce)
+        module.set_all_reduce_hook(reduce.alone)
+        module.set_gradient_divide_factor(1.0)  # float16 would be divided before it is summed
+        module.set_reduce_scatter_unused_params(True)  # nothing else tells which are left out
+        module.unshard()  # makes the parameters that backward fills; nothing is sent yet
+        module.reshard()
+
+    def enter_loop(self, *, is_first_step: bool) -> None:
+        self.has_begun = True
+        self._first_step = self.member.step + 1
+        if is_first_step:
+            self.loop.workers.together(self.rows.hold)
+
+    def before_step(self, step: Step) -> None:
+        self.has_begun = True  # also in a replay, where torch's process group answers alone
+        if not self.loop.replay.is_on:
+            self.loop.script.note_step()
+
+    def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> None:
+        if (sums := self.gradients.cut) is None:
+            return
+        sums.expect(unit, counts=self.is_live)
+        if self.is_live:
+            sums.add(unit, rows)
+
+    def batch_weight(self) -> float | None:
+        """That of the batch that the script computes; None if another worker counts it."""
+        step = self.loop.present_step
+        return step._weight if step and self.rounds.adds_gradients else None
+
+    def after_batch(self) -> None:
+        if self.gradients.cut is not None:
+            self.gradients.cut.shown.end_batch()
+        if self.is_lost:
+            raise PeerLost(self.member.newest_epoch())
+
+    def after_batches(self, *, is_abandoned: bool = False) -> None:
+        self.kept.reshard()
+        if is_abandoned and self.gradients.cut is not None:
+            self.gradients.cut.give_zeros()
+
+    def after_evaluation(self) -> None:
+        self.kept.reshard()
+
+    def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        self.kept.by_row.begin(optimizer)
+
+    def agree_on_step(self) -> StepResult | None:
+        """A step counts when all copies of its rows are complete."""
+        loop = self.loop
+        step = loop.present_step
+        assert step is not None
+        self.kept.reshard()
+        was_left = loop.is_left
+        loop.is_left = False
+        if step.whole and not loop.step_is_abandoned:
+            try:
+                self._copy_new_rows(step)
+            except PeerLost:
+                loop.step_is_abandoned = True
+        if loop.step_is_abandoned:
+            self._recover_behind_step()
+            if self.member.step != step.number:
+                if was_left:  # the script has left its loop, and won't take the step again
+                    raise self.rows.save_stranded()
+                loop.script.end_step(again=True)
+                return None
+            loop.present_step = step  # other members had all copies, so it counts after all
+        loop.script.end_step(again=False)
+        return loop.close_step()
+
+    def _copy_new_rows(self, step: Step) -> None:
+        loop = self.loop
+        loop.comparison.commit()
+        digest_part = self.kept.digest(self.member.mesh.read) if loop.compares_weights(step.number) else 0
+        self._digest_parts = loop.workers.gather(f"has ended step {step.number}", digest_part)
+        loop.next_batch = step.epoch, step.batches.stop
+        self.member.step = step.number
+        self.rows.hold()
+
+    def _recover_behind_step(self) -> None:
+        loop = self.loop
+        loop.present_step = None
+        if not self.rows.is_restored:
+            loop.workers.recover()
+        loop.step_is_abandoned = False
+        self.rows.is_restored = False
+
+    def secure_step(self) -> None:
+        super().secure_step()
+        steps_here = self.member.step - self._first_step + 1
+        if steps_here.bit_count() == 1:  # ever more rarely, as it takes a while
+            self.unkept.watch(self.rows.tensors(), refuses=steps_here == 1)
+
+    # -- communication on behalf of the script -----------------------------------------------------------------
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the others compute the same now."""
+        return self.has_begun and not self.is_lost and not self.loop.is_catching_up and not self.member.done
+
+    def group_along(self, axes: str) -> Group:
+        has_all = self.grid.stride(axes)[0] == self.grid.size
+        return self.loop.workers.group if has_all else self.member.mesh.group(axes)
+
+    def carry(self, device: torch.device, work: Callable[[Collectives], object], axes: str = "replicas shards") -> bool:
+        """Run an operation that all workers do, each with those along some axes; false if that is in vain."""
+
+        def run() -> None:
+            group = self.group_along(axes)
+            all_groups = [self.group_along("shards"), self.group_along("replicas shards")]
+            self.member.carrier.carry(self.loop.workers.group, all_groups, device, lambda via: work(via(group)))
+
+        self.check_not_ended("its forward")
+        self.exchange(run)
+        return self.is_live
+
+    def exchange(self, work: Callable[[], Result]) -> Result | None:
+        """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""
+        if self.is_live:
+            try:
+                return work()
+            except PeerLost:
+                self.note_loss()
+        return None
+
+    def meet(self, activity: str) -> None:
+        """Outside of loops over batches, check that all workers have come to something that needs them all."""
+        if not self.rounds.open:
+            self.exchange(lambda: self.loop.workers.gather(activity, None))
+
+    def check_not_ended(self, what: str) -> None:
+        if self.member.done and self.grid.size > 1:
+            why = "needs the other workers, but the job has ended: do it within `with ew.join() as job:`"
+            raise ConfigError("a sharded model", what, why)
+
+    # -- members come and go -----------------------------------------------------------------------------------
+
+    def note_loss(self) -> None:
+        """A member was lost while the script computes; raises LaunchError if that can't be repeated."""
+        self.is_lost = True
+        if not (self.abandon_step() or self.rounds.open or self.whole_tensors.repeats):
+            self.rows.is_stranded = True
+            self.loop.workers.recover()
+
+    def abandon_step(self) -> bool:
+        self.loop.step_is_abandoned |= self.loop.is_in_step
+        return self.loop.is_in_step
+
+    def recover_in_step(self) -> bool:
+        """Restore the rows, and compute all batches of the step again.
+
+        The step is abandoned if the script has changed the rows since the last step, as in a second pass; if it holds
+        further rows, which it may have made for this step; or if others have passed its batches.
+        """
+        loop = self.loop
+        state = self.rows.present_state()
+        if self.rows.has_changed(state) or self.unkept.find(state.tensors):
+            return not self.abandon_step()
+        assert loop.present_step is not None
+        loop.buffers.end_batch(None)  # undoes what the interrupted batch has changed
+        self.rows.is_within_batches = True
+        try:
+            loop.workers.recover(within_step=True)
+        finally:
+            self.rows.is_within_batches = False
+        if not loop.step_is_abandoned:
+            loop.present_step._begin_anew(self.gradients.open())
+        return not loop.step_is_abandoned
+
+    @property
+    def state_outlives_loss(self) -> bool:
+        return self.rows.have_copies
+
+    def layout(self) -> list[int]:
+        return [self.wished_grid.replicas, self.wished_grid.shards, self.wished_grid.partners]
+
+    def adopt_layout(self, layout: Any) -> None:
+        self.wished_grid = Grid(*layout)
+
+    def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
+        return worker_ids
+
+    def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
+        """Those whose tensor-parallel partners are there, too."""
+        view = self.member.view
+        ranks = [(view and view.rank_of(worker_id)) or 0 for worker_id in worker_ids]
+        return [*compress(worker_ids, complete(ranks, self.wished_grid.partners))]
+
+    def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
+        if len(self.able_to_compute(worker_ids)) < len(worker_ids):
+            return {}  # these members won't compute
+        grid = self.grid = self.kept.grid = fitted(self.wished_grid, len(worker_ids))
+        rank = self.kept.rank = worker_ids.index(self.loop.workers.own_id)
+        self.rounds.partners = grid.partners
+        needed = () if grid.shards == grid.size else [axes for axes in ALONG if axes != ALL]
+        return {axes: GroupSpec(tuple(worker_ids[peer] for peer in grid.along(axes, rank))) for axes in needed}
+
+    def redistribute_state(self, *, is_new_view: bool) -> None:
+        if not is_new_view:
+            self.rows.note_first_batch()
+        if is_new_view or self.rows.cut_for != self.loop.workers.ids:
+            self.rows.recut()

@@ -1,0 +1,294 @@
+"""The rows of the last committed step, here and on neighbours; after a loss they are cut anew for the survivors."""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor
+
+from elaswave.core.carrier import gather_json
+from elaswave.core.ending import note_departure
+from elaswave.core.views import wait
+from elaswave.engines.sharded import torch_fsdp
+from elaswave.engines.sharded.checkpoints import read_rows
+from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.process_group import JobGroup
+from elaswave.engines.sharded.shards import Held, apart, copy_to_neighbours, holders, layout, newest, packed, unpacked
+from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
+from elaswave.script.loop.state import load_state, state_of
+from elaswave.state import states
+from elaswave.state.states import Leaf, marked_leaves, replace_marks
+from elaswave.state.zero import ring
+from elaswave.state.zero.layout import Layout, supply
+from elaswave.state.zero.remap import Part, Remap
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+
+class SplitState(NamedTuple):
+    """The state of a loop: `unsharded` has marks in place of the sharded `tensors`, which `leaves` describe."""
+
+    unsharded: Any
+    tensors: list[DTensor]
+    leaves: tuple[Leaf, ...]
+
+
+class CommittedRows:
+    """Attributes:
+    copies: of each worker's rows, on others.
+    cut_for: ids of the workers for which the script's tensors are cut now.
+    is_within_batches: this worker recovers within its loop over batches, and could go on with them.
+    is_restored: it could not, and its rows are restored already when the abandoned step ends.
+    is_stranded: a member was lost in something that can't be repeated.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self._loop = engine.loop
+        self._member = engine.member
+        self.copies = engine.member.config.snapshot.copies
+        self.cut_for: tuple[str, ...] = ()
+        self.is_within_batches = False
+        self.is_restored = False
+        self.is_stranded = False
+        self._held: Held | None = None
+        self._arriving: Held | None = None  # complete here, and perhaps on all
+        self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_held` has the rows of
+        self._tensor_specs: dict[int | None, Any] = {}
+
+    def committed(self) -> Held:
+        assert self._held is not None
+        return self._held
+
+    @property
+    def have_copies(self) -> bool:
+        return self._held is not None and self._held.cut >= 0
+
+    def tensors(self) -> list[torch.Tensor]:
+        return [tensor for tensor, _ in self._versions]
+
+    def present_state(self) -> SplitState:
+        return SplitState(*apart(state_of(self._loop), self._engine.grid.partners))
+
+    def has_changed(self, state: SplitState) -> bool:
+        """Whether the script has changed sharded tensors since they were copied.
+
+        Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
+        """
+        held = self.committed()
+        if state.leaves != marked_leaves(held.rest):
+            return True
+        if any(tensor._version != version for tensor, version in self._versions):
+            return True
+        return not torch.equal(packed(state.tensors), held.shards[held.own])
+
+    # -- after a step ------------------------------------------------------------------------------------------
+
+    def hold(self) -> None:
+        """Copy the state after the last step, here and on neighbours; all members with the state call this."""
+        state = self.present_state()
+        cut = self._held.cut if self._held else 0
+        self._exchange_copies(state.unsharded, packed(state.tensors), layout(state.leaves, self._engine.grid), cut)
+        self._versions = [(tensor, tensor._version) for tensor in state.tensors]
+        self._engine.whole_tensors.receivers.clear()
+
+    def _exchange_copies(self, unsharded: Any, own_shard: torch.Tensor, cut_as: Layout, cut: int) -> None:
+        """A state counts when all have their copies: then some member passes the barrier."""
+        workers = self._loop.workers
+        group = workers.group
+        grid = self._engine.grid
+        kept_by = holders(workers.domains_of(workers.ids), self.copies, grid)
+        shards = copy_to_neighbours(group, own_shard, cut_as, grid, kept_by)
+        self._arriving = Held(
+            step=self._member.step, cut=cut, layout=cut_as, own=grid.part(group.rank), rest=unsharded, shards=shards
+        )
+        group.barrier()
+        self._held = self._arriving
+        self._arriving = None
+
+    def note_first_batch(self) -> None:
+        """The state with which a loop begins was copied before its first batch was known."""
+        if self._held is not None and self._held.rest["place"] is None:
+            self._held.rest["place"] = self._loop.next_batch
+
+    # -- from a checkpoint -------------------------------------------------------------------------------------
+
+    def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
+        """Continue from a checkpoint, of any number of workers."""
+        folder = self._member.checkpoints.origin
+        grid = self._engine.grid
+        leaves = marked_leaves(stored)
+        assert folder is not None
+        if not leaves:
+            why = "is of a model that wasn't sharded; resume it with that script, or load its weights: elaswave export"
+            raise ConfigError("checkpoint.resume", str(folder), why)
+        if (partners := leaves[0].partners) != grid.partners:
+            why = f"has layers that are divided by {partners}; use as many partners, or its weights: elaswave export"
+            raise ConfigError("checkpoint.resume", str(folder), why)
+        own_part = grid.part(self._loop.workers.group.rank)
+        self._load(stored, leaves, read_rows(folder, layout(leaves, grid), own_part))
+
+    def _load(self, unsharded: Mapping[str, Any], leaves: tuple[Leaf, ...], shard: torch.Tensor) -> None:
+        """Put a state into the objects of the script."""
+        engine = self._engine
+        _, first_unit = engine.kept.units[0]
+        device = first_unit.fsdp_params[0].sharded_param.device
+        rows = [part.to(device) for part in unpacked(shard, leaves, engine.grid, self._loop.workers.group.rank)]
+        state = replace_marks(unsharded, lambda number, leaf: torch_fsdp.cut_as(rows[number], leaf, self._tensor_specs))
+        load_state(self._loop, state)
+
+    # -- when members have changed -----------------------------------------------------------------------------
+
+    def recut(self) -> None:
+        """Restore the newest state that the members have together, cut for their present number."""
+        loop = self._loop
+        self._part_from_partners()
+        if self._held is None and loop.is_founder:
+            self._held = self._as_script_made_it()
+        own_state = self.present_state()
+        is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
+        is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
+        reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
+        decision = self._choose_state(reports)
+        unsharded, own_shard = self._fetch(decision, reports)
+
+        step_before = self._member.step
+        self._member.step = decision.version
+        leaves = marked_leaves(unsharded)
+        newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
+        try:
+            self._exchange_copies(unsharded, own_shard, layout(leaves, self._engine.grid), max(0, newest_cut + 1))
+        except PeerLost:
+            self._member.step = step_before
+            raise
+        if any(report["stranded"] for report in reports):
+            raise self.save_stranded()
+
+        step_goes_on = all(report["within"] for report in reports)
+        if step_goes_on or (is_outside_steps and step_before == decision.version):
+            unsharded = own_state.unsharded
+        self._install(leaves, unsharded, own_state.tensors if own_state.leaves == leaves else [])
+        loop.step_is_abandoned = self.is_restored = self.is_within_batches and not step_goes_on
+
+    def _part_from_partners(self) -> None:
+        """A worker whose tensor-parallel partner is lost makes room for a new one; the others wait until it is gone."""
+        workers = self._loop.workers
+        member = self._member
+        able = self._engine.able_to_compute(workers.ids)
+        if len(able) == len(workers.ids):
+            return
+        if workers.all_begin:
+            self._wait_for_rows()
+        if not able:
+            why = "of each group of tensor-parallel partners, a worker was lost"
+            raise Unrecoverable(f"{why}. {member.checkpoints.advice()}")
+        if workers.own_id not in able:
+            why = "a tensor-parallel partner of this worker was lost; a new worker takes its place"
+            member.client.depart()
+            note_departure(member, why)
+            raise Fenced(why)
+        raise PeerLost(member.newest_epoch() + 1)
+
+    def _wait_for_rows(self) -> None:
+        """A worker was lost before the first copies were complete: wait for a new one, which makes the same rows."""
+        member = self._member
+        settings = member.config.elasticity
+        assert member.view is not None
+        member.course.chosen = wait(member, member.view, settings.wait_for_workers_s + settings.start_timeout_s)
+        if member.course.chosen is not None:
+            raise PeerLost(member.course.chosen.epoch)
+
+    def _as_script_made_it(self) -> Held:
+        """The state with which the job begins, as it is on this worker."""
+        grid = torch_fsdp.grid_of(self._engine.kept.units)
+        unsharded, tensors, leaves = apart(state_of(self._loop), grid.partners)
+        own_part = grid.part(dist.get_rank())
+        return Held(
+            step=self._member.step,
+            cut=-grid.size,  # workers of several agents may have been told different numbers of workers
+            layout=layout(leaves, grid),
+            own=own_part,
+            rest=unsharded,
+            shards={own_part: packed(tensors)},
+        )
+
+    def _candidates(self) -> dict[tuple[int, int], Held]:
+        return {held.key: held for held in (self._arriving, self._held) if held is not None}
+
+    def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
+        workers = self._loop.workers
+        has_lost_receiver = not self._engine.whole_tensors.receivers <= {*workers.ids}
+        own_report = {
+            "within": self.is_within_batches,
+            "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
+            "agreed": self._held and self._held.key,
+            "has": [held.row for held in self._candidates().values()],
+        }
+        return gather_json(workers.group, own_report)
+
+    def _choose_state(self, reports: Sequence[dict[str, Any]]) -> ring.Decision:
+        decision = newest(self._loop.workers.ids, reports)
+        if isinstance(decision, ring.Lost):
+            if self._loop.workers.all_begin:
+                self._wait_for_rows()
+            why = "a worker was lost together with all that had copies of its rows"
+            raise Unrecoverable(f"{why}. {self._member.checkpoints.advice()}")
+        return decision
+
+    def _fetch(self, decision: ring.Decision, reports: Sequence[dict[str, Any]]) -> tuple[Any, torch.Tensor]:
+        """The unsharded part of a state, and this worker's shard of it in the present grid."""
+        workers = self._loop.workers
+        group = workers.group
+        grid = self._engine.grid
+        key = decision.version, decision.layout_epoch
+        have_it = [[*key] in [row[:2] for row in report["has"]] for report in reports]
+        held = self._candidates().get(key)
+        unsharded = held.rest if held else None
+        if not all(have_it) or decision.version == 0:  # all begin with the values of the first worker
+            unsharded = states.broadcast(group, unsharded, have_it.index(True))
+
+        leaves = marked_leaves(unsharded)
+        old_layout = layout(leaves, Grid(1, len(decision.holders) // grid.partners, grid.partners))
+        new_layout = layout(leaves, grid)
+        own_part = grid.part(group.rank)
+        own_shard = torch.empty(new_layout.size(own_part), dtype=torch.uint8)
+        wanted = {worker_id: new_layout.ranges(grid.part(rank)) for rank, worker_id in enumerate(workers.ids)}
+        old_shards = held.shards if held else {}
+        sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}
+        target = Part(ranges=new_layout.ranges(own_part), tensors={"": own_shard})
+        Remap(group, supply(old_layout, decision.holders, wanted), sources, target).start().finish()
+        return unsharded, own_shard
+
+    def save_stranded(self) -> LaunchError:
+        """The script can't go on from the last step: save that, and return the error; all members call this."""
+        self._loop.checkpoints.save()
+        with suppress(PeerLost):
+            self._loop.workers.group.barrier()  # the first one that ends takes the others along
+        return LaunchError(
+            "a worker was lost outside of the script's steps, where sharded tensors had changed, or the script "
+            "communicated in a way that can't be repeated; do that within a step, as in `if step.ends_epoch:`. "
+            f"{self._member.checkpoints.advice()}"
+        )
+
+    def _install(self, leaves: tuple[Leaf, ...], unsharded: Any, old_tensors: Sequence[DTensor]) -> None:
+        """Put the rows that are held into the objects of the script, with the rest of the state."""
+        engine = self._engine
+        group = self._loop.workers.group
+        held = self.committed()
+        aliases = engine.unkept.aliases(old_tensors)
+        rows_move = bool(self.cut_for) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
+        torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
+        engine.meshes.renew(engine.grid, group.rank)
+        torch_fsdp.recut(engine.kept.units)
+        self._tensor_specs = torch_fsdp.kinds_of(engine.kept.units)
+        self.cut_for = self._loop.workers.ids
+        self._loop.step_is_abandoned = False
+        engine.is_lost = False
+        engine.gradients.restart(proven=held.step > 0)
+        self._load(unsharded, leaves, held.shards[held.own])
+        new_tensors = self.present_state().tensors
+        engine.unkept.renew(aliases, new_tensors, rows_move=rows_move)
+        self._versions = [(tensor, tensor._version) for tensor in new_tensors]

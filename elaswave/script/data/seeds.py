@@ -1,0 +1,56 @@
+"""Random numbers belong to a batch, whichever worker computes it: generators are seeded by place in the script."""
+
+import random
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+
+from elaswave.base import device
+from elaswave.script.data import generators
+from elaswave.state.rng import key_of
+
+if TYPE_CHECKING:
+    pass
+
+
+AFTER_BATCHES = -1  # in place of a batch's number: the code after the loop over a step's batches
+BEFORE_BATCHES = -4  # in place of a pass: the code before that loop
+SEEDS = 1 << 32  # scripts set smaller seeds, as numpy takes no others; by itself, torch draws one of 64 bits
+DATA = -2  # in place of a step: the loading of data
+EVALUATION = -3  # in place of a pass
+
+Generator = torch.Generator | random.Random | np.random.Generator
+
+
+def seed_all(seed: int, *place: int, own: Iterable[Generator] = ()) -> None:
+    """Seed the generators of torch, `random` and numpy, and some of the script's `own`, by the place of the draws."""
+    key = key_of(seed, *place)
+    torch.default_generator.manual_seed(key)  # torch.manual_seed takes a millisecond
+    device.seed(key)
+    random.seed(key)
+    np.random.seed(key & 0xFFFFFFFF)
+    for number, generator in enumerate(own):
+        generators.seed(generator, key_of(key, number))
+
+
+def keep_initial_seed(seed: int) -> None:
+    """Let `torch.initial_seed()` return the script's own seed, also after the present state was saved and restored."""
+    state = torch.default_generator.get_state()
+    state[:8].view(torch.int64)[0] = seed - (1 << 64 if seed >= 1 << 63 else 0)
+    torch.default_generator.set_state(state)
+
+
+def generators_of(things: Iterable[Any]) -> Iterator[Generator]:
+    """Generators among the attributes of modules, data sets and similar objects, each once.
+
+    These are seeded together with the global ones, also between the batches; for all others see `generators`.
+    """
+    seen = set()
+    for thing in things:
+        for part in thing.modules() if isinstance(thing, torch.nn.Module) else (thing,):
+            for value in getattr(part, "__dict__", {}).values():
+                if isinstance(value, Generator) and id(value) not in seen:
+                    seen.add(id(value))
+                    yield value

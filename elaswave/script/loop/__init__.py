@@ -1,0 +1,4 @@
+"""A training loop that the script writes itself, whether every worker has the whole model or some rows of it.
+
+`loop` goes from step to step, and `step` through the batches of one. `engine` says what they need of an engine.
+"""

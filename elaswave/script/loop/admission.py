@@ -1,0 +1,234 @@
+"""How a new member of a loop gets the state.
+
+It lives through the steps that the others have done, see `replay`. Between two steps it gets the lines of the journal
+that it lacks, and the state when it has lived through all.
+"""
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+import torch
+
+from elaswave.config import Denormals
+from elaswave.core.carrier import gather_json
+from elaswave.core.denormals import choose_denormals
+from elaswave.core.recovery import report_recovery
+from elaswave.errors import DeadlineExceeded, Differs, PeerLost
+from elaswave.links.inbox import Handle
+from elaswave.run.events import Phase
+from elaswave.script.loop.workers import DIFFERS, NOTHING_MOVED
+from elaswave.script.replay import journal
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+PATIENCE_S = 0.5  # the members wait so long for new ones that are about to catch up; twice as long if it was in vain
+LINES_BYTES_MAX = 16 << 20  # of the journal that are sent at once
+POLL_S = 0.02
+READY_TAG = 0x5A06  # of the messages in which a new member tells that it has lived through all it knows
+MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
+
+
+class Progress(NamedTuple):
+    """How far a member is, when old and new ones meet."""
+
+    journal_lines: int
+    can_join: bool
+    has_replayed: bool
+    has_job_begun: bool
+
+
+class Admission:
+    """Attributes:
+    ready_signals: by worker id, the receipt of a new member's message that it has lived through all it knows.
+    """
+
+    def __init__(self, loop: "Loop", ready_signals: dict[str, Handle]) -> None:
+        self._loop = loop
+        self._member = loop.member
+        self._workers = loop.workers
+        self.ready_signals = ready_signals
+        self._sends: list[Handle] = []  # kept until they are complete
+        self._patience_s = PATIENCE_S
+        self._expects_signals = False  # new members have just come, or have just got the lines that they lacked
+        self._member_ids = frozenset[str]()  # of the last view
+
+    def note_members(self, worker_ids: Collection[str]) -> None:
+        self._expects_signals = not self._member_ids.issuperset(worker_ids)
+        self._member_ids = frozenset(worker_ids)
+
+    def _new_members(self) -> list[int]:
+        """Their numbers in the group of all."""
+        members = self._member.world().members
+        return [peer for peer, worker_id in enumerate(members) if worker_id not in self._workers.ids]
+
+    def _source(self) -> int:
+        """The number of the member that sends journal and state, in the group of all."""
+        return self._member.world().members.index(self._workers.ids[0])
+
+    # -- the side of the members with the state ----------------------------------------------------------------
+
+    def are_all_ready(self) -> bool:
+        """Whether all new members have lived through what they know of the journal."""
+        world = self._member.world()
+        for peer in self._new_members():
+            if world.members[peer] not in self.ready_signals:
+                self.ready_signals[world.members[peer]] = world.irecv(_signal(), peer, READY_TAG)
+        if not (self._member.began or self._member.training):  # all begin together
+            world.wait(list(self.ready_signals.values()))
+        elif self._expects_signals:
+            self._wait_for_signals()
+        return not self._not_ready()
+
+    def _not_ready(self) -> list[str]:
+        return [worker_id for worker_id, receipt in self.ready_signals.items() if not receipt.done]
+
+    def _wait_for_signals(self) -> None:
+        """New members lack a few steps at most. Without a wait they would lack further ones each time."""
+        self._expects_signals = False
+        try:
+            self._member.mesh.wait(
+                lambda: not self._not_ready(),
+                timeout_s=self._patience_s,
+                what=lambda: "new workers that live through the last steps",
+                needs=self._not_ready,
+            )
+        except DeadlineExceeded:
+            self._patience_s = min(2 * self._patience_s, self._member.mesh.timeout_s / 2)
+
+    def welcome(self) -> None:
+        """Meet the new members, all of which are ready."""
+        with self._member.phase(Phase.MIGRATE, {}):
+            if self._workers.is_first:
+                world = self._member.world()
+                self._sends = [world.isend(_signal(), peer, MEET_TAG) for peer in self._new_members()]
+            self._meet(can_join=False)
+
+    # -- the side of a new member ------------------------------------------------------------------------------
+
+    def ask_to_join(self, *, can_join: bool) -> None:
+        """Having lived through all it knows, meet the others between two of their steps.
+
+        `can_join`: its script is between two steps, too.
+        """
+        member = self._member
+        workers = self._workers
+        world = member.world()
+        try:
+            peers = [world.members.index(worker_id) for worker_id in workers.ids]
+            self._sends = [world.isend(_signal(), peer, READY_TAG) for peer in peers]
+            answer = world.irecv(_signal(), self._source(), MEET_TAG)
+            member.mesh.wait(
+                lambda: answer.done or self._is_left_behind,
+                what=lambda: "the other workers to end their step",
+                needs=lambda: workers.ids[:1],
+                look_s=POLL_S,
+            )
+            if not answer.done:
+                raise PeerLost(member.mesh.inbox.ahead)
+            with member.phase(Phase.MIGRATE, {}):
+                self._meet(can_join=can_join)
+            if workers.has_state:
+                report_recovery(member, NOTHING_MOVED)
+        except PeerLost:
+            workers.recover()
+
+    def follow_views(self) -> None:
+        """While it lives through steps: enter the view in which the others wait for it."""
+        try:
+            self._member.mesh.poll()
+            if self._is_left_behind:
+                raise PeerLost(self._member.mesh.inbox.ahead)
+        except PeerLost:
+            self._workers.recover()
+
+    @property
+    def _is_left_behind(self) -> bool:
+        """Whether the others have entered a view that has interrupted nothing, as one with a further member."""
+        return self._member.mesh.inbox.ahead > self._member.entered_epoch
+
+    # -- both sides --------------------------------------------------------------------------------------------
+
+    def _meet(self, *, can_join: bool) -> None:
+        """Give new members the lines that they lack, or the state if they lack none."""
+        replay = self._loop.replay
+        world = self._member.world()
+        own_progress = Progress(
+            replay.journal.count, can_join, replay.has_run or replay.was_resumed, self._member.began
+        )
+        progress = [Progress(*row) for row in gather_json(world, own_progress)]
+        of_source = progress[self._source()]
+        fewest_lines = min(progress[peer].journal_lines for peer in self._new_members())
+        self.ready_signals = {}
+        self._expects_signals = fewest_lines < of_source.journal_lines
+        if self._expects_signals:
+            self._pass_lines(fewest_lines)
+        up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
+        joining = [peer for peer in up_to_date if progress[peer].can_join]
+        has_all_lines = replay.journal.count >= of_source.journal_lines
+        if not self._workers.has_state and has_all_lines and world.rank not in joining:
+            raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
+        if joining:
+            compares_scripts = of_source.has_replayed or any(progress[peer].has_replayed for peer in joining)
+            self._admit(joining, compares_scripts=compares_scripts, compares_data=of_source.has_job_begun)
+
+    def _pass_lines(self, first_line: int) -> None:
+        world = self._member.world()
+        workers = self._workers
+        own_journal = self._loop.replay.journal
+        data = None
+        if workers.is_first:
+            lines = own_journal.lines_from(first_line, LINES_BYTES_MAX)
+            data = torch.frombuffer(bytearray(b"\n" + journal.encoded(lines)), dtype=torch.uint8)
+        data = states.broadcast(world, data, self._source())
+        if workers.has_state:
+            return
+        lines = journal.in_order(journal.decoded(data.numpy().tobytes()), own_journal.count)
+        if not lines and own_journal.count == first_line:
+            raise Differs(
+                "can't live through the steps, as the journal lacks some; was the disk for temporary files full?"
+            )
+        own_journal.accept(lines)
+        if not own_journal.is_shared or workers.on_own_node((*workers.ids, *world.members))[0] == workers.own_id:
+            own_journal.append(lines)
+
+    def _admit(self, joining: Sequence[int], *, compares_scripts: bool, compares_data: bool) -> None:
+        """Give the state to new members that have lived through all steps."""
+        loop = self._loop
+        workers = self._workers
+        world = self._member.world()
+        source = self._source()
+        joins = world.rank in joining
+        self._pass_state(joins=joins)
+        if compares_scripts:
+            survivors = [world.members.index(worker_id) for worker_id in workers.ids]
+            loop.script.compare(world, survivors, joining, self._member.device)
+        own_data = loop.batches.identity() if compares_data and (workers.is_first or joins) else ""
+        data = gather_json(world, own_data)
+        admitted = {world.members[peer] for peer in joining if data[peer] == data[source]}
+        with_state = [worker_id for worker_id in world.members if worker_id in (*workers.ids, *admitted)]
+        workers.regroup(tuple(loop.engine.able_to_compute(with_state)))
+        workers.loop_index = loop.index
+        self._patience_s = PATIENCE_S
+        if joins and workers.own_id not in admitted:
+            raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
+
+    def _pass_state(self, *, joins: bool) -> None:
+        engine = self._loop.engine
+        workers = self._workers
+        world = self._member.world()
+        if workers.has_state:
+            with engine.whole_state():
+                states.broadcast(world, engine.state_to_send() if workers.is_first else None, self._source())
+            return
+        state = states.broadcast(world, None, self._source())
+        choose_denormals(self._member, Denormals(state["denormals"]))
+        if joins:
+            engine.adopt_state(state)
+        workers.agreements = workers.agreements_at_joining = state["agreed"] if joins else 0
+
+
+def _signal() -> torch.Tensor:
+    """A message that says nothing but that it has come."""
+    return torch.zeros(1, dtype=torch.int64)

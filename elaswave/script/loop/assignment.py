@@ -1,0 +1,60 @@
+"""Which worker computes which batch of a pass."""
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.workers import ActiveWorkers
+
+
+class BatchAssignment:
+    """This worker's batches of the current pass: an even share; batches of lost workers go to the least loaded ones.
+
+    Attributes:
+        open: numbers of all batches of the pass.
+        done: this worker's results by number.
+        current: number of the batch that the script computes.
+        counts: that batch is this worker's own.
+    """
+
+    def __init__(self, workers: "ActiveWorkers") -> None:
+        self._workers = workers
+        self.open = range(0)
+        self.current = 0
+        self.counts = True
+        self.done: dict[int, dict[str, Any]] = {}
+        self._plan: tuple[int, list[int] | None] = (-1, None)
+
+    def begin(self, batches: int) -> None:
+        self.open = range(batches)
+        self.done = {}
+
+    def end(self) -> None:
+        self.begin(0)
+
+    def own_batches(self) -> Iterator[bool]:
+        """Go through this worker's batches: sets `current`, and yields whether it is the last."""
+        while missing := self.missing():
+            self.current = missing[0]
+            yield len(missing) == 1
+
+    def missing(self) -> list[int]:
+        agreed, planned = self._plan
+        if agreed != self._workers.agreements or planned is None:
+            planned = list(self.even_share(len(self.open)))
+        return [number for number in planned if number not in self.done]
+
+    def even_share(self, batches: int) -> range:
+        """This worker's share of `batches` batches, if members stay the same."""
+        return range(self._workers.turn, batches, len(self._workers.ids))
+
+    def redistribute(self, reports: Mapping[str, Any]) -> None:
+        """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind."""
+        have = {worker_id: set(done or ()) for worker_id, done in reports.items()}
+        kept = set[int]().union(*have.values())
+        mine = []
+        for number in [number for number in self.open if number not in kept]:
+            worker_id = min(have, key=lambda one: (len(have[one]), one))
+            have[worker_id].add(number)
+            mine += [number] if worker_id == self._workers.own_id else []
+        self._plan = (self._workers.agreements, mine if kept else None)

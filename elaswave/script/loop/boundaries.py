@@ -1,0 +1,210 @@
+"""Where all workers of a loop meet: at the start of a training, between two steps, and at the end."""
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from elaswave.core.ending import exit_status, note_finished
+from elaswave.core.joining import Stay, begin_stay, take_rank
+from elaswave.core.step import change_members, exchange_reports
+from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
+from elaswave.launch.node_client import NodeClient
+from elaswave.links.inbox import Handle
+from elaswave.script.loop import state
+from elaswave.script.loop.workers import Standing
+from elaswave.script.replay.replay import Replay
+from elaswave.script.variables.changes import Changes
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+NAMED_MAX = 3
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Lasting:
+    """What outlasts the trainings of a script."""
+
+    replay: Replay
+    changes: Changes
+    standing: Standing
+    ready_signals: dict[str, Handle]
+
+
+class Boundaries:
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._member = loop.member
+        self._workers = loop.workers
+        self._begins_later_training = False  # with the next loop, whose state only the first worker makes
+        self._has_started_training = False
+
+    # -- the start ---------------------------------------------------------------------------------------------
+
+    def begin_training(self) -> None:
+        """Join the job; or, if this script has trained before, begin the next training together with the others."""
+        member = self._member
+        workers = self._workers
+        is_new_member = member.view is None
+        take_rank(member)
+        if is_new_member:
+            workers.recover("start")
+        elif workers.has_state:
+            self._loop.set_members(dict.fromkeys(workers.ids))
+            try:
+                workers.loop_index = workers.together(self._meet_for_training)
+            except Dismissed:
+                raise LaunchError(
+                    f"other workers have ended their scripts, and that of rank {member.rank} begins training "
+                    f"{member.training + 1}: the number of trainings must be the same on every worker"
+                ) from None
+            self._begins_later_training = True
+
+    def _meet_for_training(self) -> int:
+        """All members with the state begin a later training; returns the loop that it goes on from."""
+        loop = self._loop
+        workers = self._workers
+        training = f"training {self._member.training + 1}"
+        self._start_on_first_worker()
+        rows = workers.gather(f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited)])
+        loop_index, first_identity, is_resumed = rows[0]
+        for _, identity, _ in rows:
+            if names := [name for name, value in first_identity.items() if identity.get(name) != value]:
+                why = "workers begin it with different values; start every worker with the same"
+                raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
+        if is_resumed:
+            inherited = states.broadcast(workers.group, loop.inherited if workers.is_first else None, 0)
+            state.inherit_script_state(loop, inherited)
+        return loop_index
+
+    def _start_on_first_worker(self) -> None:
+        if self._workers.is_first and not self._has_started_training:
+            self._workers.loop_index = state.start_training(self._loop)
+            self._has_started_training = True
+
+    def begin_loop(self, begin: Callable[[], None]) -> None:
+        """Call `begin`; in a later training only the first worker does so, and the others get its state."""
+        if not self._begins_later_training:
+            begin()
+            return
+        workers = self._workers
+        engine = self._loop.engine
+        has_begun = False
+
+        def begin_and_send() -> None:
+            nonlocal has_begun
+            if workers.is_first and not has_begun:
+                self._start_on_first_worker()
+                begin()
+                has_begun = True  # only now, as a loss in between lets it begin again
+            sent = states.broadcast(workers.group, engine.state_to_send() if workers.is_first else None, 0)
+            if not workers.is_first:
+                engine.adopt_state(sent)
+
+        workers.together(begin_and_send)
+        self._begins_later_training = False
+
+    # -- between two steps -------------------------------------------------------------------------------------
+
+    def between_steps(self) -> None:
+        """Let members leave and join, until all agree on who computes the next step."""
+        self._until_agreed("goes on", self._change_members)
+
+    def _until_agreed(self, activity: str, decide: Callable[[bool], bool]) -> None:
+        """Exchange reports, and call `decide` with whether all new members are ready, until that returns true."""
+        while True:
+            try:
+                self._loop.engine.redistribute_state(is_new_view=False)
+                if decide(self._exchange_reports(activity)):
+                    return
+            except PeerLost:
+                self._workers.recover()
+
+    def _exchange_reports(self, activity: str) -> bool:
+        """Returns whether all new members are ready to be met."""
+        loop = self._loop
+        workers = self._workers
+        activity += f" after step {self._member.step}"
+        if workers.loop_index:
+            activity += f" in training loop {workers.loop_index + 1}"
+        changed_values = loop.script.of_main.report()
+        own_report = [loop.admission.are_all_ready(), loop.main_id == workers.own_id and changed_values]
+        reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
+        _, values_of_main = reports[workers.ids.index(loop.main_id)]
+        loop.script.of_main.learn(values_of_main)
+        return all(are_ready for are_ready, _ in reports)
+
+    def _change_members(self, are_new_members_ready: bool) -> bool:
+        """Make one change; true if none was to be made, and all agree on that."""
+        member = self._member
+        workers = self._workers
+        engine = self._loop.engine
+        staying = tuple(worker_id for worker_id in workers.ids if worker_id not in member.leavers)
+        if staying and (complete_handover := engine.hand_over(staying)) is not None:
+            if workers.agree():
+                complete_handover()
+        elif change_members(member):
+            if member.departed:
+                self._end_script()
+        elif are_new_members_ready and len(workers.ids) < len(engine.able_to_compute(member.world().members)):
+            self._loop.admission.welcome()
+        else:
+            return workers.agree()
+        return False
+
+    def _end_script(self) -> NoReturn:
+        """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
+        member = self._member
+        if member.has_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
+            member.done = True
+            raise Interrupted(exit_status(member))
+        sys.exit(exit_status(member))
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def end_training(self, *, is_early: bool) -> None:
+        """End together with all others. `is_early`: the script has left its loop before the last step."""
+        member = self._member
+        try:
+            self._until_agreed("has ended its training", self._save_last)
+        except Dismissed:
+            pass  # the others have finished and left already
+        if isinstance(member.client, NodeClient):
+            self.stay_for_next_training()
+        else:
+            member.client.finish()
+        note_finished(member, is_early=is_early)
+
+    def _save_last(self, _: bool) -> bool:
+        state.save_last(self._loop)
+        return self._workers.agree()
+
+    def stay_for_next_training(self) -> None:
+        """The training is over, and this process stays in the job for a further one."""
+        member = self._member
+        loop = self._loop
+        workers = self._workers
+        assert isinstance(member.client, NodeClient)
+        lasting = Lasting(
+            replay=loop.replay,
+            changes=loop.script.changes,
+            standing=workers.standing(),
+            ready_signals=loop.admission.ready_signals,
+        )
+        stay = Stay(
+            training=member.training + 1,
+            client=member.client,
+            mesh=member.mesh,
+            course=member.course,
+            offer=member.prepare_offer(),
+            last_recovery=member.last_recovery,
+            lasting=lasting,
+            has_state=workers.has_state,
+            is_main=workers.is_first,
+            successors=(loop.main_id, *workers.ids),
+        )
+        begin_stay(stay)
+        member.stays = member.done = True

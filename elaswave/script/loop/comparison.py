@@ -1,0 +1,135 @@
+"""Compares one worker's weights and buffers with those of the others, in every step."""
+
+import sys
+import zlib
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base.device import PendingRead
+from elaswave.errors import Differs, WorkersDiffer
+from elaswave.script.kept import LOOSE
+from elaswave.script.loop.workers import DIFFERS
+from elaswave.state import states
+from elaswave.state.numerics.digests import Digests
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class StateComparison:
+    """Compares one worker's state with that of the others in every step, as a script may change it in between.
+
+    If it does so on one worker only, weights are refused by name. A buffer gets its value on the main worker, as with
+    one process: a model in train() mode that draws samples there changes its statistics.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._found = Digests()
+        self._is_watched = False  # a worker has changed buffers alone before
+
+    def begin(self) -> None:
+        loop = self._loop
+        self._found = Digests(self._loop.workers.read)
+        if len(loop.workers.ids) > 1:
+            loop.kept.tell(self._found)
+            loop.buffers.tell(self._found)
+
+    def pending_reads(self) -> list[PendingRead]:
+        return self._found.pending_reads()
+
+    def report(self) -> dict[str, Any]:
+        """What workers compare; a new worker does not know the digest of its weights in its first step."""
+        loop = self._loop
+        results = self._found.results()
+        trained = bytes(one.requires_grad for one in loop.kept.parameters())
+        return {
+            "weights": loop.weights_digest,
+            "others": [results.get(LOOSE, 0), len(trained), zlib.crc32(trained)],
+            "buffers": loop.buffers.digest(results),
+            "watched": self._is_watched,
+            "since": loop.workers.agreements_at_joining,
+        }
+
+    def check(self, rows: Sequence[dict[str, Any]]) -> bool:
+        """Check that all workers have the same weights; false if their buffers differ, see `equalize_buffers`."""
+        self._is_watched = any(one["watched"] for one in rows)
+        weights = {one["weights"] for one in rows} - {""}
+        others = {str(one["others"]) for one in rows}
+        if len(weights) > 1 or len(others) > 1:
+            step = self._loop.member.step
+            self._leave_out_new_members(rows)
+            why = (
+                f"differs between the workers after step {step}. Something that the scripts decide by differs between "
+                "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
+                "or decide by a value that is the same on every worker, such as step['loss']"
+            )
+            raise WorkersDiffer("job.keep", self._first_difference(), why)
+        return len({one["buffers"] for one in rows}) == 1
+
+    def _leave_out_new_members(self, rows: Sequence[dict[str, Any]]) -> None:
+        """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
+        workers = self._loop.workers
+        oldest = min(row["since"] for row in rows)
+        states_of_oldest = [(row["weights"], row["others"]) for row in rows if row["since"] == oldest]
+        weights, others = states_of_oldest[0]
+        if any(state != (weights, others) for state in states_of_oldest):
+            return
+        name = self._first_difference()
+        own = rows[workers.group.rank]
+        if own["others"] != others or own["weights"] not in ("", weights):
+            raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
+        workers.group.barrier()  # until those that differ are gone
+
+    def _first_difference(self) -> str:
+        workers = self._loop.workers
+        mine = self._loop.kept.tell_each()
+        first = states.broadcast(workers.group, mine if workers.is_first else None, 0)
+        name = next((name for name in {**first, **mine} if first.get(name) != mine.get(name)), "")
+        found = next(filter(None, workers.gather("looks for a difference", name)), "0.weights")
+        kind, _, short = found.partition(".")
+        return f"parameter {int(short) + 1} that belongs to no kept model" if kind == LOOSE else short
+
+    def commit(self) -> None:
+        """After the code of a step, share what a worker may have changed alone, as it may be lost.
+
+        This takes a message, so it is only done for scripts that have done such a thing before.
+        """
+        if self._is_watched:
+            self.equalize_buffers()
+
+    def equalize_buffers(self, place: str = "compares its buffers") -> None:
+        """Give all workers the buffers of the main one, if some differ; every worker calls this at the same `place`."""
+        loop = self._loop
+        workers = self._loop.workers
+        if len(workers.ids) == 1:
+            return
+
+        def attempt() -> tuple[list[torch.Tensor | None], str] | None:
+            loop.buffers.begin()
+            self.begin()
+            if len(set(workers.gather(place, loop.buffers.digest(self._found.results())))) == 1:
+                return None
+            mine = loop.buffers.values()
+            source = workers.ids.index(loop.main_id)
+            values = states.broadcast(workers.group, mine if loop.is_main else None, source, loop.member.device)
+            names = workers.gather("looks for a difference", loop.kept.name_of_buffer(loop.buffers.differing(values)))
+            return values, next(filter(None, names), "")
+
+        found = workers.together(attempt)
+        if found is None:
+            return
+        values, name = found
+        loop.buffers.adopt(values)
+        loop.kept.note_buffers()
+        self.begin()
+        if loop.member.step and not self._is_watched:
+            self._is_watched = True
+            if loop.is_main:
+                sys.stderr.write(
+                    f"elaswave: the buffer {name} has changed on some workers only, between two steps. All have its "
+                    "value on the main worker now. If that worker is lost just then, the change is lost, too: use the "
+                    "model in eval() mode there, or do the same on all workers\n"
+                )

@@ -1,0 +1,214 @@
+"""What a loop of the script's own asks of its engine, and what both engines answer the core alike."""
+
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+import torch
+
+from elaswave.base.topology import View
+from elaswave.core.engine import Engine, StepResult
+from elaswave.core.identity import everything
+from elaswave.core.member import Member
+from elaswave.errors import Dismissed, is_failure
+from elaswave.links.group import Group, GroupSpec
+from elaswave.run.event_fields import RecoveryFields
+from elaswave.script.kept import Kept
+from elaswave.script.loop import state
+from elaswave.script.loop.loop import Loop
+from elaswave.script.loop.step import Step
+from elaswave.state.numerics.digests import Digests
+
+
+class LoopEngine(Engine):
+    """Decides where the state of a loop lies, and how it outlives a loss. It has the loop, which does the rest.
+
+    An engine gives its loop `assignment`, `gradients` and `checkpoints` when it is made.
+
+    Attributes:
+        computes_alone: this worker needs no other one to compute a batch.
+    """
+
+    takes_newcomers = False
+    saves_memory = (
+        "give the loader a smaller batch_size, and job.steps as many more batches_per_step: the step stays as large"
+    )
+    computes_alone: bool
+
+    def __init__(self, member: Member, kept: Kept) -> None:
+        self.member = member
+        member.engine = self
+        self.loop = Loop(member, self, kept)
+
+    # -- for the core ------------------------------------------------------------------------------------------
+
+    def identity(self) -> dict[str, str]:
+        return everything(self.member.config, self.member.corpus, self.loop.kept.training_identity())
+
+    @property
+    def is_main(self) -> bool | None:
+        return self.loop.is_main
+
+    def note_answer(self, is_main: bool) -> bool:
+        return self.loop.note_answer(is_main)
+
+    def agree_on_step(self) -> StepResult | None:
+        return self.loop.close_step()
+
+    def report_step(self, result: StepResult) -> None:
+        self.loop.report_step(result)
+
+    def secure_step(self) -> None:
+        state.save_if_due(self.loop)
+        self.loop.files.write_due()
+
+    def note_view(self, view: View) -> None:
+        if view.finished and not self.loop.workers.has_state:
+            self.member.mesh.interrupt(view.epoch)  # stop waiting for a state that no member will send
+
+    def release(self) -> None:
+        """Nothing needs to be interrupted; but the job may have ended."""
+        if self.member.client.newest.finished:
+            raise Dismissed("the job was done before this worker could take part")
+
+    def describe_plan(self) -> str:
+        return f"{len(self.loop.workers.ids)} workers share the batches of a step"
+
+    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields | None:
+        return self.loop.workers.restore(times)
+
+    def group_with_state(self, world: Group) -> Group:
+        return self.loop.workers.group
+
+    def save(self, timeout_s: float | None = None) -> None:
+        """The job was told to stop: save the state, and let the script do so in its own way."""
+        loop = self.loop
+        state.save_last(loop)
+        if loop.on_stop is not None and loop.workers.is_first:
+            loop.stop_advice = loop.on_stop()
+
+    def wait_saved(self, timeout_s: float) -> None:
+        self.loop.checkpoints.settle()
+
+    def stop_message(self) -> str:
+        return self.loop.stop_advice or self.member.checkpoints.stop_message(self.member.step)
+
+    def leave(self, member: Member, error: BaseException | None) -> None:
+        try:
+            if not is_failure(error):
+                if member.broken is not None:
+                    raise member.broken
+                self.loop.end()
+        except BaseException as late_error:
+            error = late_error
+            raise
+        finally:
+            if error is not None and not member.done:
+                member.fail(error)
+            member.close()
+
+    def close(self) -> None:
+        self.loop.close()
+
+    # -- for the loop: what the script keeps -------------------------------------------------------------------
+
+    def keep(self, thing: Any, copies: int | None) -> None:
+        """See `Job.keep`."""
+        raise NotImplementedError
+
+    def share_newly_kept(self) -> None:
+        """Give objects that were kept since the last loop the values of the first worker."""
+        raise NotImplementedError
+
+    # -- for the loop: the state -------------------------------------------------------------------------------
+
+    def state_to_send(self) -> dict[str, Any]:
+        """What the first worker sends to new ones, within `whole_state`."""
+        raise NotImplementedError
+
+    def adopt_state(self, sent: Mapping[str, Any]) -> None:
+        """Continue with the `state_to_send` of another worker."""
+        raise NotImplementedError
+
+    def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
+        raise NotImplementedError
+
+    def whole_state(self) -> AbstractContextManager[None]:
+        """In this context the state can be sent or written; all workers with the state enter it."""
+        return nullcontext()
+
+    @property
+    def writes_checkpoints(self) -> bool:
+        """Whether this worker writes a checkpoint, or a part of it."""
+        raise NotImplementedError
+
+    def digest_weights(self) -> Digests:
+        """Its `total` is the digest of all weights after the last step."""
+        raise NotImplementedError
+
+    # -- for the loop: the course of a step --------------------------------------------------------------------
+
+    def before_loop(self) -> None:
+        """The script has come to a loop, which it may have to live through."""
+
+    def enter_loop(self, *, is_first_step: bool) -> None:
+        """This worker has the state, and trains from here on; `is_first_step`: so do all others."""
+
+    def before_step(self, step: Step) -> None:
+        """The script's code of a step is about to run."""
+
+    def after_batch(self) -> None:
+        """The script has computed a batch: raise PeerLost if a member was lost that took part in it."""
+
+    def after_batches(self, *, is_abandoned: bool = False) -> None:
+        """The code behind a loop over batches follows; `is_abandoned`: it will run again, as the step will."""
+
+    def after_evaluation(self) -> None:
+        """All workers have the results of an evaluation."""
+
+    def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """An optimizer is about to step."""
+
+    # -- for the loop: members come and go ---------------------------------------------------------------------
+
+    def abandon_step(self) -> bool:
+        """A member was lost: whether the present step can't go on, and will be offered again."""
+        return False
+
+    def recover_in_step(self) -> bool:
+        """A member was lost while batches were computed: continue with the others; false if the step can't go on."""
+        self.loop.workers.recover()
+        return True
+
+    @property
+    def state_outlives_loss(self) -> bool:
+        return True
+
+    def layout(self) -> Any:
+        """How the members share a model, as a JSON value; those with the state decide."""
+        return None
+
+    def adopt_layout(self, layout: Any) -> None:
+        """Follow the `layout` of the members with the state."""
+
+    def founders(self, worker_ids: tuple[str, ...]) -> tuple[str, ...]:
+        """The members that begin a job with their state; the others receive it."""
+        return worker_ids[:1]
+
+    def able_to_compute(self, worker_ids: Sequence[str]) -> list[str]:
+        """Those of these workers that can compute together, in the same order."""
+        return [*worker_ids]
+
+    def subgroups(self, worker_ids: tuple[str, ...]) -> dict[str, GroupSpec]:
+        """Further groups that the members with the state need."""
+        return {}
+
+    def redistribute_state(self, *, is_new_view: bool) -> None:
+        """The members with the state may be others; all of them call this."""
+
+    def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
+        """Where only some members hold a state, replace those that are lost, or not among `staying`.
+
+        Returns what every member calls once all have finished, if there is anything to do.
+        """
+        return None

@@ -1,0 +1,152 @@
+"""Evaluations between two steps, whose batches the workers share."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+from elaswave.base.device import finish_reads
+from elaswave.errors import ConfigError, PeerLost
+from elaswave.run.events import StepPart
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.epochs import BatchPosition
+from elaswave.script.data.generators import restoring
+from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
+from elaswave.script.loop.shared_batches import SharedBatches, merge_results, pending_logs
+from elaswave.script.replay.replay import Kind
+from elaswave.state.rng import key_of
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class Evaluation(SharedBatches):
+    """Computes every batch of a loader once, on some worker.
+
+    `for batch in evaluation` gives this worker's batches, and takes over those of lost workers. After that loop
+    `evaluation[name]` and `evaluation.total(name)` are the same on every worker.
+
+    Args:
+        get: returns a batch by its number.
+        first: returns the first batch, for a process that gets no others.
+        end: called after the loop.
+    """
+
+    def __init__(
+        self,
+        loop: "Loop",
+        size: int,
+        get: Callable[[int], Any],
+        first: Callable[[], Any],
+        end: Callable[[], None] = lambda: None,
+    ) -> None:
+        super().__init__(loop)
+        self._size = size
+        self._get = get
+        self._first = first
+        self._end = end
+        self._number = loop.evaluations
+
+    def __len__(self) -> int:
+        return self._size
+
+    @property
+    def batch_number(self) -> int:
+        """In the loop over the batches: the number of the current one, from 0."""
+        return self._loop.assignment.current
+
+    def __iter__(self) -> Iterator[Any]:
+        loop = self._loop
+        if loop.replay.follows:
+            yield from self._replayed()
+        elif not loop.is_catching_up:
+            loop.replay.pause()
+            yield from self._shared_out()
+            loop.replay.tell(Kind.EVALUATION, self._results)
+            loop.replay.resume()
+
+    def _replayed(self) -> Iterator[Any]:
+        """The first batch, so that the script's variables exist; then the results of the others."""
+        loop = self._loop
+        replay = self._loop.replay
+        if replay.expect(Kind.EVALUATION):
+            batch = self._first()
+            replay.shortcuts.begin()
+            with restoring(loop.generators.keys):
+                yield batch
+            self._learn(replay.take(Kind.EVALUATION))
+        loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
+        replay.resume()
+
+    def _shared_out(self) -> Iterator[Any]:
+        loop = self._loop
+        workers = self._loop.workers
+        if loop.is_computing:
+            why = "must come after the loop over the step's batches, where all workers have the same weights"
+            raise ConfigError("job.share", f"step {loop.member.step + 1}", why)
+        place = f"shares out {self._size} batches of an evaluation"
+        try:
+            with suppress(PeerLost):  # then the step is given up
+                loop.comparison.equalize_buffers("calls job.share")
+            loop.assignment.begin(self._size)
+            loop.buffers.begin()
+            while not loop.step_is_abandoned:
+                try:
+                    yield from self._compute()
+                    loop.member.reach(StepPart.SNAPSHOT)
+                    finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
+                    done = {str(number): result for number, result in loop.assignment.done.items()}
+                    rows = workers.gather(place, {"done": done, "collects": bool(self._own_collected)})
+                    collected = self._exchange_collected() if any(one["collects"] for one in rows) else []
+                    if workers.agree():
+                        break
+                except PeerLost:
+                    if not loop.engine.abandon_step():
+                        workers.recover()
+            else:
+                return
+            self._average(merge_results(rows))
+            self.collected = collected
+        finally:
+            self._end()
+            loop.assignment.end()
+            loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
+        loop.engine.after_evaluation()
+
+    def _compute(self) -> Iterator[Any]:
+        loop = self._loop
+        for _ in loop.assignment.own_batches():
+            number = loop.assignment.current
+            loop.member.mesh.poll()
+            loop.member.keep_pace()
+            batch = self._get(number)
+            self._begin_batch()
+            place = loop.member.step, EVALUATION, self._number, number
+            loop.seed_generators(*place)
+            with loop.generators.seeded(loop.seed, *place):
+                yield batch
+            loop.engine.after_batch()
+            loop.buffers.end_batch(None)  # undoes changes to the statistics of a model that is in train() mode
+            if loop.assignment.counts:
+                loop.assignment.done[number] = self._end_batch()
+
+
+def share(loop: "Loop", loader: Any) -> Evaluation:
+    if loop.index < 0 or loop.member.done:
+        why = "use it between two steps, or after the loop but within `with ew.join() as job:`"
+        raise ConfigError("job.share", "no other workers here", why)
+    loop.close_left_step()
+    loop.evaluations += 1
+
+    def ahead(place: BatchPosition) -> Iterator[BatchPosition]:
+        return ((0, number) for number in loop.assignment.missing() if number > place[1])
+
+    found = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.evaluations), ahead)
+    if (size := found.whole_size()) is None:
+        why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
+        raise ConfigError("job.share", type(found).__name__, why)
+    return Evaluation(loop, size, lambda number: found.get((0, number)), lambda: found.get_alone((0, 0)), found.close)
+
+
+def share_list(loop: "Loop", batches: Sequence[Any]) -> Evaluation:
+    loop.close_left_step()
+    return Evaluation(loop, len(batches), batches.__getitem__, lambda: batches[0])

@@ -1,0 +1,112 @@
+"""The gradient sums of the objects that a script keeps, and the proof that a batch repeats its bits."""
+
+from collections.abc import Sequence
+
+from torch import nn
+
+from elaswave.base.device import PendingRead
+from elaswave.config import Numerics
+from elaswave.errors import ConfigError
+from elaswave.script.kept import Kept, is_sharded
+from elaswave.script.variables.changes import listed
+from elaswave.state.numerics.digests import Digests, flat
+from elaswave.state.numerics.sums import Sums, make_sums
+
+
+class Gradients:
+    """Gradient sums over the steps of a job, for the parameters of kept objects.
+
+    Attributes:
+        proven: a batch that was computed twice has given the same gradients.
+        carried: paths of the script's values that this batch has changed again the second time.
+    """
+
+    def __init__(self, kept: Kept, numerics: Numerics) -> None:
+        self._kept = kept
+        self._numerics = numerics
+        self.proven = False
+        self.carried: Sequence[str] = ()
+        self._sums: Sums | None = None
+        self._scales: dict[int, int] = {}
+        self._first: Digests | None = None
+        self._second: Digests | None = None
+
+    @property
+    def exponents(self) -> list[int]:
+        """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
+        self._note()
+        return [self._scales.get(id(one), 0) for one in self._kept.parameters()]
+
+    def resume(self, exponents: Sequence[int]) -> None:
+        self._sums = None
+        self._scales = dict(zip(map(id, self._kept.parameters()), exponents, strict=True))
+
+    def _note(self) -> None:
+        if self._sums is not None:
+            self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
+
+    def open(self) -> Sums:
+        """Sums for the parameters that are trained now, with their known scales."""
+        wanted = [one for one in self._kept.parameters() if one.requires_grad]
+        if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
+            self._note()
+            exponents = [self._scales.get(id(one), 0) for one in wanted]
+            self._sums = self._make(wanted, exponents)
+        return self._sums
+
+    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+        return make_sums(self._numerics, parameters, exponents)
+
+    def remember(self) -> None:
+        """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
+        assert self._sums is not None
+        self._first = _digests(self._sums.parameters)
+        self._second = None
+        for parameter in self._sums.parameters:
+            parameter.grad = None
+
+    def prove(self) -> None:
+        """Compare with the gradients of the first computation, if there was one; later if they are on a device."""
+        if self._first is None or self._second is not None:
+            return
+        assert self._sums is not None
+        self._second = _digests(self._sums.parameters)
+        self.proven = True
+        if not self.pending_reads():
+            self.check()
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []
+
+    def check(self) -> None:
+        """Raise ConfigError if both computations have given different gradients; it names the parameter."""
+        if self._first is None or self._second is None:
+            return
+        assert self._sums is not None
+        first = self._first.results()
+        second = self._second.results()
+        self._first = self._second = None
+        for index, parameter in enumerate(self._sums.parameters):
+            if first.get(index) != second.get(index):
+                raise self._refuse(parameter)
+
+    def _refuse(self, parameter: nn.Parameter) -> ConfigError:
+        changes = f"The batch changes {listed(self.carried)}, which the next one may read. " if self.carried else ""
+        text = (
+            "has different gradients when the same batch is computed twice, so results would depend on which worker "
+            f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
+            "after the loop from step.collected, make generators before job.steps, use step.batch_number, join two "
+            "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
+            "FLASH_ATTENTION_DETERMINISTIC=1"
+        )
+        return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
+
+
+def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
+    """Digest of each parameter's gradient, by index; none if it has no gradient."""
+    found = Digests()
+    for index, parameter in enumerate(parameters):
+        if parameter.grad is not None and not is_sharded(parameter):  # see the sums
+            own = flat(parameter.grad)
+            found.add(index, ((0, own.numel()),), {"": own})
+    return found

@@ -1,0 +1,33 @@
+"""A batch for a worker that has none in a step, where a framework needs one."""
+
+import copy
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from elaswave.script.data.generators import restoring
+from elaswave.script.data.seeds import AFTER_BATCHES
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+    from elaswave.script.loop.step import Step
+
+
+def batches_of(loop: "Loop", step: "Step") -> Iterator[Any]:
+    """This worker's batches; if it has none, the first one, without effect, so that the script meets its optimizer."""
+    is_idle = True
+    for batch in step:
+        is_idle = False
+        yield batch
+    if not is_idle or loop.replay.is_on:
+        return
+    gradients = [(parameter, parameter.grad) for parameter in loop.kept.parameters()]
+    for parameter, _ in gradients:
+        parameter.grad = None
+    loop.buffers.begin()
+    batch = copy.deepcopy(loop.batches.get((step.epoch, step.batches[0])))
+    with restoring(loop.generators.keys):
+        yield batch
+    for parameter, gradient in gradients:
+        parameter.grad = gradient
+    loop.buffers.end_batch(None)
+    loop.seed_generators(step.number, step.passes, AFTER_BATCHES)

@@ -1,0 +1,624 @@
+"""A training loop that a script writes itself: from `for step in job.steps` to the committed step."""
+
+import math
+import sys
+from collections import abc
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import replace
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.utils.data import IterableDataset
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
+from elaswave.config import Denormals
+from elaswave.core.denormals import choose_denormals, unmark_denormals
+from elaswave.core.ending import errors_end_worker, exit_status, is_left_by_choice, note_dismissal
+from elaswave.core.engine import StepResult
+from elaswave.core.member import Member
+from elaswave.core.step import commit_step
+from elaswave.errors import ConfigError, Dismissed
+from elaswave.launch import seal
+from elaswave.run.events import StepPart
+from elaswave.script.data import bookmark
+from elaswave.script.data.batches import Batches
+from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
+from elaswave.script.data.generators import OwnGenerators, script_variables
+from elaswave.script.data.seeds import BEFORE_BATCHES, SEEDS, Generator, generators_of, keep_initial_seed, seed_all
+from elaswave.script.kept import Kept
+from elaswave.script.loop import state
+from elaswave.script.loop.accumulation import UnusedGradients
+from elaswave.script.loop.admission import Admission
+from elaswave.script.loop.assignment import BatchAssignment
+from elaswave.script.loop.boundaries import Boundaries, Lasting
+from elaswave.script.loop.buffers import Buffers
+from elaswave.script.loop.checkpoints import Checkpoints
+from elaswave.script.loop.comparison import StateComparison
+from elaswave.script.loop.files import Files
+from elaswave.script.loop.gradients import Gradients
+from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.reports import Reports
+from elaswave.script.loop.step import Step
+from elaswave.script.loop.trackers import Trackers
+from elaswave.script.loop.workers import ActiveWorkers, Standing
+from elaswave.script.replay.newcomer import Newcomer
+from elaswave.script.replay.replay import Kind, Replay
+from elaswave.script.replay.steps import ReplayedSteps
+from elaswave.script.variables import openings
+from elaswave.script.variables.changes import Changes
+from elaswave.script.variables.script import Script
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.rng import key_of
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.engine import LoopEngine
+
+COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
+OTHER_DIGITS = (
+    "goes on after a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
+    "for the same bits, save job.position with it, and give that as job.steps(..., after=)"
+)
+Position = Mapping[str, Any]  # see `Job.position`
+
+
+class Loop:
+    """One worker's part of the training loops of a script.
+
+    Attributes:
+        index: number of the loop that the script is in, from 0.
+        steps_before: number of the last step before that loop.
+        next_batch: the first one of the next step; None until the loop has begun.
+        older_batches_per_step: in a checkpoint that doesn't name its next batch; 0 if that is unknown.
+        num_shared: number of kept objects that are the same on all workers.
+        main_id: of the worker that prints for all; it keeps this role until it is lost.
+        is_founder: no worker had a state when this one began, and its loop has not begun yet.
+        checkpoint_state: of the checkpoint that it has read then, until the loop has begun that it belongs to.
+        inherited: what that checkpoint has of the script's own values, for as long.
+        weight_digests: has the digest of all weights after the last step, if they were compared.
+        present_step: the one that the script has got, until it is committed.
+        is_left: the script has left its loop within that step.
+        is_ending: the script has come to the end of its training.
+        step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
+        is_computing: the script is in the loop over a step's batches.
+        has_stepped: an optimizer has done a step; who wants to know resets it.
+        by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
+    """
+
+    # from the engine
+    assignment: BatchAssignment
+    gradients: Gradients
+    checkpoints: Checkpoints
+    # of the present loop
+    request: LoopRequest
+    batches: Batches
+    buffers: Buffers
+    epochs: Epochs
+    _first_epoch_size: int | None
+
+    def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
+        script_state = member.config.elasticity.script_state
+        if member.stay is None:
+            replay = Replay(script_state)
+            lasting = Lasting(replay=replay, changes=Changes(script_state), standing=Standing(), ready_signals={})
+        else:
+            lasting = member.stay.lasting
+        self.member = member
+        self.engine = engine
+        self.kept = kept
+        self.replay: Replay = lasting.replay
+        self.script = Script(script_state, lasting.changes, kept)
+        self.workers = ActiveWorkers(member, self, lasting.standing)
+        self.admission = Admission(self, lasting.ready_signals)
+        self.boundaries = Boundaries(self)
+        self.comparison = StateComparison(self)
+        self.replayed = ReplayedSteps(self)
+        self.unused_gradients = UnusedGradients(self)
+        self.generators = OwnGenerators()
+        self.reports = Reports(member, self.workers)
+        self.trackers = Trackers()
+        self.files = Files(self)
+        self.hints = Hints(self)
+
+        self.index = -1
+        self.steps_before = 0
+        self.next_batch: BatchPosition | None = None
+        self.older_batches_per_step = 0
+        self.num_shared = 0
+        self.seed = member.config.training.seed
+        self.script_seed = SEEDS
+        self.main_id = ""
+        self.is_founder = False
+        self.checkpoint_state: Mapping[str, Any] | None = None
+        self.inherited: Mapping[str, Any] = {}
+        self.weight_digests = Digests()
+        self.on_stop: Callable[[], str] | None = None
+        self.stop_advice = ""
+
+        self.present_step: Step | None = None
+        self.evaluations = 0  # since the present step began
+        self.is_left = False
+        self.is_ending = False
+        self.step_is_abandoned = False
+        self.is_computing = False
+        self.has_stepped = False
+        self.by_closure = False
+        self._first_index = 0  # of a script that has loaded a checkpoint of its own
+        self._step_began_s = 0.0
+        self._closed_step: Step | None = None
+        self._is_last_by_break = False
+        self._attribute_generators: list[Generator] = []
+        self._optimizer_hooks: list[RemovableHandle] = []
+        self._was_listening: list[bool] = []  # whether numbers were noted when the optimizers began that are stepping
+
+    # -- the steps of a loop -----------------------------------------------------------------------------------
+
+    def steps(self, loader: Any, **arguments: Any) -> "Steps":
+        """See `Job.steps`."""
+        self.hints.begin_loop()
+        if isinstance(arguments["after"], Mapping):
+            bookmark.resume(loader, arguments["after"])
+            arguments["after"] = 0
+        request = LoopRequest(**arguments)
+        return Steps(self._run(loader, request), loader, request)
+
+    def _run(self, loader: Any, request: LoopRequest) -> Iterator[Step]:
+        position = self._open_loop(loader, request)
+        try:
+            self.engine.before_loop()
+            self._begin_training()
+            if (yield from self._catch_up(position)):
+                self._join_loop(position)
+                yield from self._train()
+            self.replay.resume()
+            if not self.member.inside:  # otherwise `with job:` ends the job
+                self.end()
+        except Dismissed as dismissed:
+            note_dismissal(self.member, dismissed)
+            sys.exit(exit_status(self.member))  # it has no trained weights
+        finally:
+            self.batches.close()
+
+    def _train(self) -> Iterator[Step]:
+        while self._has_next_step():
+            self.boundaries.between_steps()
+            epoch, numbers = self._next_batches()
+            if not numbers:
+                break  # iterable data: the previous step was the last one after all
+            step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends(self.member.step + 1))
+            if self.batches.stream:
+                self.batches.stream.forget_before((epoch, numbers[0]))
+            self.replay.tell(Kind.STEP, step._journal_entry)
+            self.seed_generators(step.number, BEFORE_BATCHES)
+            self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
+            yield from self.offer(step)
+            self.commit()
+        self.unused_gradients.check()
+        self.comparison.equalize_buffers()
+        self.replay.tell(Kind.END)
+
+    def _has_next_step(self) -> bool:
+        """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
+        request = self.request
+        last_step_before = self.epochs.last
+        assert self.next_batch is not None
+        epoch, number = self.next_batch
+        while epoch != self.epochs.until:
+            size = request.limited(self.batches.size(epoch, range(number, number + request.batches_per_step)))
+            if size is None or number < size:
+                break
+            if not size and self.epochs.until is None:
+                raise ConfigError("loader", f"epoch {epoch}", "has no batches; check its sampler")
+            epoch += 1
+            number = 0
+        else:
+            size = self.epochs.size
+        self.next_batch = epoch, number
+        self.epochs = replace(self.epochs, done=self.member.step, place=self.next_batch, size=size)
+        if self.epochs.last != last_step_before:
+            self.reports.describe(self.index, self.epochs)
+        return self.member.step < self.epochs.last
+
+    def _next_batches(self) -> tuple[int, range]:
+        """Epoch and batches of the next step: fewer, or none, where iterable data ends and the loop with it."""
+        epoch, numbers = self.epochs.batches_of(self.member.step + 1)
+        if not self.epochs.by_end:
+            return epoch, numbers
+        num_left = self.batches.left((epoch, numbers[0]), len(numbers) + 1)
+        if num_left <= self.epochs.per_step:
+            self.epochs = replace(self.epochs, final=self.member.step + (num_left > 0))
+            self.reports.describe(self.index, self.epochs)
+        return epoch, numbers[:num_left]
+
+    def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
+        self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
+        self._step_began_s = self.member.recorder.clock.monotonic()
+        self.evaluations = 0
+        return self.present_step
+
+    def offer(self, step: Step) -> Iterator[Step]:
+        """Let the script's code of a step run."""
+        self.engine.before_step(step)
+        self.replay.resume()
+        try:
+            yield step
+        except GeneratorExit:
+            self.is_left = True
+            if not self.member.inside and is_left_by_choice(_frame_of_script()):
+                with errors_end_worker(self.member):
+                    self.end(is_early=True)
+            raise
+        self.replay.pause()
+
+    def commit(self) -> None:
+        """The script's code of a step has ended."""
+        if self.replay.is_on:
+            self.replayed.commit(self._take_step())
+        else:
+            self._is_last_by_break = self.is_left
+            commit_step(self.member)
+
+    def _take_step(self) -> Step:
+        step = self.present_step
+        assert step is not None
+        self.present_step = None
+        return step
+
+    def close_step(self) -> StepResult:
+        """All workers have the same gradients, so no further agreement is needed; raises ConfigError for misuse."""
+        step = self._closed_step = self._take_step()
+        if not step.whole:
+            why = "was left before all its batches were computed; run `for batch in step` to its end"
+            raise ConfigError("job.steps", f"step {step.number}", why)
+        self.member.liveness.reached(step.number, StepPart.COMMIT)  # the device may still compute
+        self.comparison.commit()
+        self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
+        self.weight_digests.begin()
+        self.kept.check()
+        self.unused_gradients.note_commit(step)
+        self.hints.after(step)
+        self.next_batch = step.epoch, step.batches.stop
+        seconds = self.member.recorder.clock.monotonic() - self._step_began_s
+        return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
+
+    def report_step(self, result: StepResult) -> None:
+        step = self._closed_step
+        assert step is not None
+        self._closed_step = None
+        self.member.reach(StepPart.COMMIT)
+        retain_freed_memory()
+        self.reports.commit(step, self.weight_digests, result.seconds)
+        self.replay.tell(Kind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
+
+    def compares_weights(self, step: int) -> bool:
+        """Whether workers compare their weights after a step."""
+        return self.member.is_exact or step % COMPARED_EVERY == 0
+
+    # -- the begin of a loop -----------------------------------------------------------------------------------
+
+    def _open_loop(self, loader: Any, request: LoopRequest) -> Position | None:
+        """Find the loop's data, buffers and generators; returns the position that the script has loaded, if any."""
+        if self.is_in_step:
+            why = "begins inside another training loop; evaluate with job.share(loader), or end the first loop before"
+            raise ConfigError("job.steps", f"step {self.member.step + 1}", why)
+        self.replay.pause()
+        self.close_left_step(resumes_script=False)
+        position = bookmark.read(loader)
+        if position is not None:  # new workers may find a later checkpoint; all meet in the loop with the same number
+            self._first_index = position["loop"]
+        if self.index < 0:
+            self.script_seed = torch.initial_seed()
+        self.index = max(self._first_index, self.index + 1)
+        self.request = request
+        if self.member.done:
+            why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
+            raise ConfigError("job.steps", "this job", why)
+        self.script.begin(loader)
+        by_end = request.steps is None
+        self.batches = Batches(loader, self.data_seed, self._coming_batches, request.batches_per_step, by_end=by_end)
+        bookmark.attach(loader, self.position_for_script)
+        self.buffers = Buffers(self.kept.modules, self.kept.parameters(), self.kept.buffer_rules)
+        self.unused_gradients.begin_loop()
+        self.kept.begin()
+        self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
+        self.generators.find({"modules": self.kept.modules, **script_variables()}, self._attribute_generators)
+        self._first_epoch_size = self.batches.size(request.first_epoch)
+        self.epochs = request.epochs_after(self.member.step, self._first_epoch_size)
+        self.next_batch = position.get("place") if position else None
+        return position
+
+    def _begin_training(self) -> None:
+        """With the script's first loop."""
+        if self._optimizer_hooks:
+            return
+        member = self.member
+        self._optimizer_hooks = [
+            register_optimizer_step_pre_hook(self._before_optimizer),
+            register_optimizer_step_post_hook(self._after_optimizer),
+        ]
+        member.corpus = self.batches.identity()
+        num_steps = self.epochs.last - self.epochs.before  # differs if workers have loaded different states
+        self.reports.describe(self.index, self.epochs, num_steps)
+        member.prepare_offer()
+        self.replay.begin_training(self.workers, Newcomer(self), is_later=member.stay is not None)
+        if member.view is not None:
+            self.boundaries.begin_training()
+
+    def _catch_up(self, position: Position | None) -> abc.Generator[Step, None, bool]:
+        """Live through the steps that the journal has of this loop; false if the others have finished it."""
+        after = self.request.after
+        last_done = position["step"] + after if position else -after or None
+        if not (yield from self.replayed.of_loop(last_done)):
+            return False
+        if self.workers.loop_index > self.index:  # the checkpoint of a later loop, without a journal
+            self.replay.repeat_code()
+            return False
+        if self.replay.was_resumed and self.replay.has_run and self.workers.loop_index < self.index:
+            self.replayed.check_reached()
+        return True
+
+    def _join_loop(self, position: Position | None) -> None:
+        """Start a loop with the others, or go on in theirs."""
+        request = self.request
+        older_values = self.inherited.get("changes")
+        self.replay.end()
+        self.boundaries.begin_loop(lambda: self._begin_with_state(position))
+        unmark_denormals(self.kept.optimizers)
+        self.files.catch_up()
+        state.restore_script_state(self)
+        self.checkpoint_state = None
+        self.is_founder = False
+        self.has_stepped = False
+        self.num_shared = len(self.kept.things)
+        if not self.replayed.has_entered:
+            self.replay.tell(Kind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
+        self.epochs = request.epochs_after(self.steps_before, self._first_epoch_size)
+        if self.next_batch is None:
+            per_step = self.older_batches_per_step or request.batches_per_step
+            self.next_batch = request.batch_after(self.member.step - self.steps_before, per_step, self.batches.size)
+        self.reports.describe(self.index, self.epochs)
+
+    def _journal_entry(self, older_values: Any) -> dict[str, Any]:
+        return {
+            "index": self.index,
+            "epoch": self.request.epoch,
+            "before": self.steps_before,
+            "step": self.member.step,
+            "seeds": [self.seed, self.script_seed],
+            "older": self.replay.encode(older_values),
+        }
+
+    def _begin_with_state(self, position: Position | None) -> None:
+        is_new_loop = self.is_founder or self.workers.loop_index < self.index
+        if self.checkpoint_state is not None:
+            self.engine.load_checkpoint(self.checkpoint_state)
+        elif is_new_loop:
+            self._begin_new_loop(position)
+        self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
+
+    def _begin_new_loop(self, position: Position | None) -> None:
+        member = self.member
+        if self.is_founder:
+            choose_denormals(member, Denormals.FLUSH)
+        self.steps_before = member.step
+        if self.workers.loop_index < self.index:
+            self.workers.loop_index = self.index
+            self.engine.share_newly_kept()
+        if position is not None:
+            self.steps_before = position["before"]
+            member.step = position["step"]
+            self.seed = position.get("seed", self.seed)
+            self.batches.reseed(self.data_seed)
+            self.batches.resume(position)
+            if len(position.get("exponents", ())) == len(self.kept.parameters()):
+                self.gradients.resume(position["exponents"])
+        if self.request.after and self.is_founder:
+            self.hints.tell("after", OTHER_DIGITS)
+        member.step += self.request.after
+
+    # -- the end -----------------------------------------------------------------------------------------------
+
+    def close_left_step(self, *, resumes_script: bool = True) -> None:
+        """If the script has left a loop within a step, commit what it has done of the step, and close the loop."""
+        if self.present_step is None or not self.is_left:
+            return
+        self.replay.pause()
+        if self.present_step.passes or self.replay.is_on:
+            self.commit()
+        else:
+            self.replay.tell(Kind.COMMIT)
+        self.present_step = None
+        self.is_left = False
+        if resumes_script:
+            self.replay.resume()
+
+    def end(self, *, is_early: bool = False) -> None:
+        """End the job with all others, or raise LaunchError; `is_early`: the script has left its last loop too soon."""
+        member = self.member
+        self.is_ending = True
+        if not member.is_in_job or self.index < 0 or member.done or member.departed:
+            return
+        self.is_left = True
+        self.replay.pause()
+        self.replay.hold_back()
+        self.close_left_step(resumes_script=False)
+        if not self.workers.has_state:
+            self.replay.expect(Kind.TRAINING)
+            self.boundaries.stay_for_next_training()
+        else:
+            if self.replay.has_run:
+                self.replayed.check_reached()
+            self.boundaries.end_training(is_early=is_early or member.step < self.epochs.last)
+        self.replay.resume()
+
+    def close(self) -> None:
+        if not self._optimizer_hooks:
+            return
+        for hook in self._optimizer_hooks:
+            hook.remove()
+        if self.workers.has_state:  # also if the replay of a resumed run has failed
+            self.replay.end()
+        self.replay.end_training(is_last=not self.member.stays)
+        openings.note_until_batches(is_on=True)
+        release_freed_memory()
+
+    # -- where this worker is ----------------------------------------------------------------------------------
+
+    @property
+    def is_in_step(self) -> bool:
+        return self.present_step is not None and not self.is_left
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether this worker runs code that the others or an earlier run have finished, or that will run again."""
+        is_behind = not self.workers.has_state or self.replay.is_on or self.index < self.workers.loop_index
+        return is_behind or self.step_is_abandoned
+
+    @property
+    def is_between_batches(self) -> bool:
+        """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
+        is_along = self.replay.follows or not self.is_catching_up
+        return self.index >= 0 and is_along and not (self.member.done or self.is_computing)
+
+    @property
+    def is_main(self) -> bool:
+        if self.replay.has_run or self.step_is_abandoned:
+            return False
+        if not self.main_id:  # the training has not begun
+            return self.member.starts_as_main
+        return self.workers.has_state and self.main_id == self.workers.own_id
+
+    def note_answer(self, is_main: bool) -> bool:
+        """See `Engine.note_answer`."""
+        is_training = self.main_id and not (self.is_catching_up or self.member.done)
+        return self.script.answered(is_main) if is_training else is_main
+
+    def set_members(self, batches_done: Mapping[str, Any]) -> None:
+        """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
+        self.assignment.redistribute(batches_done)
+        if self.main_id not in self.workers.ids:
+            is_successor = bool(self.main_id)
+            self.main_id = self.workers.ids[0]
+            if is_successor and self.is_main:
+                seal.move_to_ends()
+                self.trackers.take_over()
+        self.replay.write()
+
+    @property
+    def weights_digest(self) -> str:
+        """Of all weights after the last step, if known; waits until a device has computed it."""
+        return f"{self.weight_digests.total:016x}" if self.weight_digests.results() else ""
+
+    # -- used while the script computes ------------------------------------------------------------------------
+
+    @property
+    def data_seed(self) -> int:
+        """Seed for the order of the data; loops that continue each other's epochs have the same."""
+        return key_of(self.seed, self.index) if self.index and self.request.epoch is None else self.seed
+
+    @property
+    def must_prove(self) -> bool:
+        """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
+        repeats = self.member.is_exact or self.member.device == CPU
+        return repeats and not self.gradients.proven and len(self.workers.ids) > 1
+
+    def seed_generators(self, *place: int) -> None:
+        seed_all(self.seed, *place, own=self._attribute_generators)
+        if place[-1] < 0:  # between batches, where scripts save the state of generators
+            keep_initial_seed(self.script_seed)
+
+    def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
+        """Those that this worker will need after one, if members stay the same."""
+        if self.replay.is_on:
+            return iter(())
+        return self.epochs.ahead(self.member.step + 1, position, self.assignment.missing, self.assignment.even_share)
+
+    def _before_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+        """Check that an optimizer is kept, and used at the right place."""
+        self.kept.check_optimizer(optimizer)
+        self.has_stepped = True
+        if self.is_computing and not self.by_closure:
+            why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
+            raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
+        self._was_listening.append(self.replay.numbers.listens)
+        self.replay.numbers.listens = False  # optimizers ask for the step count of each parameter
+        if not self.replay.is_on:
+            self.unused_gradients.note_update()
+        elif any(optimizer is kept for kept in self.kept.optimizers):
+            self.replayed.before_optimizer(optimizer)
+        self.engine.before_optimizer(optimizer)
+
+    def _after_optimizer(self, *_: object) -> None:
+        if self._was_listening and self._was_listening.pop():
+            self.replay.numbers.listens = True
+        self.replayed.after_optimizer()
+
+    # -- the position, for checkpoints of scripts and frameworks -----------------------------------------------
+
+    @property
+    def position(self) -> dict[str, Any] | None:
+        """For the checkpoints of a framework, see `go_on`; None before a loop."""
+        return self._position() if self.member.is_in_job else None
+
+    def go_on(self, loader: Any, position: Position) -> int | None:
+        """Let the next loop, over this loader, begin at a `position` that a framework has saved.
+
+        Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
+        """
+        if not self.member.is_in_job:
+            bookmark.resume(loader, position)
+            return None
+        shift = self.member.step - position["before"]
+        steps = {name: position[name] + shift for name in ("before", "step")}
+        seed = key_of(position["seed"], position["loop"]) if position["loop"] else position["seed"]
+        bookmark.resume(loader, {**position, **steps, "seed": seed})
+        return 0
+
+    def position_for_script(self) -> dict[str, Any]:
+        """See `Job.position`; the last digits of a step's gradients depend on the scales of their sums."""
+        return self._position() | {"exponents": self.gradients.exponents}
+
+    def _position(self) -> dict[str, Any]:
+        step = self.present_step
+        is_computed = step is not None and step.whole
+        return {
+            "loop": self.index,
+            "before": self.steps_before,
+            "step": step.number if step and is_computed else self.member.step,
+            "place": (step.epoch, step.batches.stop) if step and is_computed else self.next_batch,
+            "seed": self.seed,
+            "stream": self.batches.stream and self.batches.stream.known,
+        }
+
+
+def _frame_of_script() -> FrameType | None:
+    """The frame whose `for` is closing the steps of a loop."""
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None and frame.f_globals["__name__"].startswith(LOOP_PACKAGES):
+        frame = frame.f_back
+    return frame
+
+
+class Steps(Iterator[Step]):
+    """The steps of a loop, and with `len()` their number, for schedulers and progress bars."""
+
+    def __init__(self, steps: Iterator[Step], loader: Any, request: LoopRequest) -> None:
+        self._steps = steps
+        self._loader = loader
+        self.request = request
+
+    def __next__(self) -> Step:
+        return next(self._steps)
+
+    def __len__(self) -> int:
+        """Steps of the whole loop, also if some of them are done already.
+
+        Raises:
+            TypeError: the data does not tell its length.
+        """
+        is_stream = isinstance(self._loader.dataset, IterableDataset)
+        if is_stream and self.request.steps is None:
+            raise TypeError("iterable data does not tell its length; give job.steps(..., steps=)")
+        return self.request.epochs_after(0, None if is_stream else len(self._loader)).last

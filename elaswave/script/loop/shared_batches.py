@@ -1,0 +1,141 @@
+"""What steps and evaluations have in common: each worker computes some batches, and all get the results."""
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.utils._python_dispatch import TorchDispatchMode
+
+from elaswave.base.device import PendingRead
+from elaswave.errors import ConfigError
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class SharedBatches:
+    """Batches of which every worker computes a part, with means and sums of logged numbers.
+
+    Attributes:
+        means: over all batches, by name.
+        totals: sums over all batches, by name.
+        collected: after the loop, the values given to `collect`, in order of batch, on every worker.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self._weight = 1.0
+        self._logged = dict[str, float | torch.Tensor]()
+        self.means: dict[str, float] = {}
+        self.totals: dict[str, float] = {}
+        self._own_collected: dict[int, Any] = {}
+        self.collected: list[Any] = []
+
+    def weigh(self, count: float | torch.Tensor) -> None:
+        """Set the weight of the current batch, such as its number of tokens if its loss is a mean over them."""
+        self._weight = float(count)
+        if not 0 <= self._weight < math.inf:
+            raise ConfigError("weigh", self._weight, "give how many tokens or samples the batch has")
+
+    def log(self, **values: float | torch.Tensor) -> None:
+        """Log numbers of the current batch; after the loop `[name]` is their mean and `total(name)` their sum."""
+        for name, value in values.items():
+            if isinstance(value, torch.Tensor) and value.numel() != 1:
+                raise ConfigError("log", f"{name} of shape {tuple(value.shape)}", "give one number for the batch")
+            if isinstance(value, torch.Tensor) and not value.is_cpu:
+                self._logged[name] = value.detach().clone()  # read later, so that the host doesn't wait here
+            else:
+                self._logged[name] = float(value.detach() if isinstance(value, torch.Tensor) else value)
+
+    def collect(self, value: Any) -> None:
+        """Share a value of the current batch with all workers, such as predictions: tensors, numbers, lists of them."""
+        self._own_collected[self._loop.assignment.current] = value
+
+    def __getitem__(self, name: str) -> float:
+        """Mean of a logged number over all batches, weighted by `weigh`; the same on every worker."""
+        return self._value_of(self.means, name)
+
+    def total(self, name: str) -> float:
+        """Sum of a logged number over all batches; the same on every worker."""
+        return self._value_of(self.totals, name)
+
+    def _value_of(self, values: Mapping[str, float], name: str) -> float:
+        if name in values:
+            return values[name]
+        if self._loop.is_catching_up:
+            return math.nan
+        known = ", ".join(values) or "nothing"
+        raise KeyError(f"{name!r}: known is {known}; log it in the loop over the batches, and read it after that loop")
+
+    def _results(self) -> list[Any]:
+        """For the journal; see `_learn`."""
+        return [dict(self.means), dict(self.totals), self._loop.replay.encode(self.collected)]
+
+    def _learn(self, results: Sequence[Any] | None) -> None:
+        """In a replay: take what the batches of the others have led to."""
+        if results is not None:
+            self.means, self.totals, collected = results[:3]
+            self.collected = self._loop.replay.decode(collected) or []
+
+    def _begin_batch(self) -> None:
+        self._weight = 1.0
+        self._logged = {}
+        self._own_collected.pop(self._loop.assignment.current, None)  # of an earlier pass
+
+    def _end_batch(self) -> dict[str, Any]:
+        return {"weight": self._weight, "logged": self._logged}
+
+    def _exchange_collected(self) -> list[Any]:
+        """The collected values of all workers, in order of batch."""
+        loop = self._loop
+        every = dict[int, Any]()
+        group = loop.workers.group
+        mine = {number: self._own_collected[number] for number in loop.assignment.done if number in self._own_collected}
+        for member in range(group.size):
+            every |= states.broadcast(group, mine if member == group.rank else None, member, loop.member.device)
+        return [every[number] for number in sorted(every)]
+
+    def _average(self, done: Mapping[int, dict[str, Any]]) -> None:
+        """Compute means and sums of logged numbers, over the batches that have them, in order of batch."""
+        for name in sorted({name for batch in done.values() for name in batch["logged"]}):
+            found = [one for one in done.values() if name in one["logged"]]
+            weight = sum(one["weight"] for one in found)
+            added = sum(one["weight"] * one["logged"][name] for one in found if one["weight"])
+            self.means[name] = added / weight if weight else math.nan
+            self.totals[name] = sum(one["logged"][name] for one in found)
+
+
+def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
+    """Logged numbers that are still on a device."""
+    places = [(one["logged"], name) for one in done.values() for name in one["logged"]]
+    open_ones = [(logged, name) for logged, name in places if isinstance(logged[name], torch.Tensor)]
+
+    def take(values: torch.Tensor) -> None:
+        for (logged, name), value in zip(open_ones, values.tolist(), strict=True):
+            logged[name] = value
+
+    return [(torch.stack([logged[name].reshape(()).double() for logged, name in open_ones]), take)] if open_ones else []
+
+
+def merge_results(rows: list[dict[str, Any]]) -> dict[int, dict[str, Any]]:
+    """Merge what all workers report about their batches, in order of batch."""
+    return dict(sorted((int(number), batch) for one in rows for number, batch in one["done"].items()))
+
+
+class NoCommunication(TorchDispatchMode):
+    """Refuses operations that wait for other processes, as each batch is computed by one worker only."""
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if func.namespace in ("c10d", "_c10d_functional"):
+            why = (
+                "communicates with other workers in the loop over the step's batches, where each has a different "
+                "number of them. Move it after that loop; use step.log for sums and means of numbers"
+            )
+            raise ConfigError("torch.distributed", func.__name__.partition(".")[0], why)
+        return func(*args, **(kwargs or {}))
+
+
+def has_process_group() -> bool:
+    return torch.distributed.is_available() and torch.distributed.is_initialized()

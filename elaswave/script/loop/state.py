@@ -1,0 +1,122 @@
+"""The state of a loop as one value: what new workers receive, checkpoints contain, and a job continues from."""
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from elaswave.config import Denormals
+from elaswave.core.denormals import choose_denormals
+from elaswave.script.data.seeds import SEEDS
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.rng import key_of
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+def state_of(loop: "Loop") -> dict[str, Any]:
+    """Everything that a new worker or a later run needs to continue. The keys are those of checkpoints."""
+    return {
+        "step": loop.member.step,
+        "agreed": loop.workers.agreements,
+        "main": loop.main_id,
+        "loop": loop.workers.loop_index,
+        "before": loop.steps_before,
+        "place": loop.next_batch,
+        "seed": [loop.seed, loop.script_seed],
+        "exponents": loop.gradients.exponents,
+        "denormals": loop.member.config.training.denormals.value,
+        "saved": loop.checkpoints.newest,
+        "stream": loop.batches.stream and loop.batches.stream.known,
+        "order": loop.batches.order(),
+        "trackers": loop.trackers.known,
+        "beside": loop.kept.extra_state(),
+        "kept": loop.kept.states(),
+        "files": loop.files.state(),
+    }
+
+
+def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
+    """Older checkpoints lack some keys."""
+    member = loop.member
+    choose_denormals(member, Denormals(state.get("denormals", Denormals.KEEP)))
+    loop.seed, loop.script_seed = state.get("seed", (member.config.training.seed, loop.script_seed))
+    loop.batches.reseed(loop.data_seed)
+    loop.next_batch = state.get("place")
+    loop.older_batches_per_step = state.get("per_step", 0)
+    loop.kept.load_extra_state(state.get("beside"))
+    loop.kept.load(state["kept"])
+    loop.gradients.resume(state["exponents"])
+    loop.batches.resume(state)
+    loop.trackers.resume(state.get("trackers", {}), logs=loop.is_main)
+    loop.files.load(state.get("files"))
+    loop.weight_digests = Digests()
+    member.step = state["step"]
+    loop.steps_before = state["before"]
+    loop.num_shared = len(loop.kept.things)
+
+
+# -- the script's own values -----------------------------------------------------------------------------------
+
+
+def script_state_of(loop: "Loop") -> dict[str, Any]:
+    """What checkpoints have beyond `state_of`; new workers get it by living through the steps."""
+    return {"journal": loop.replay.stored(), "values": loop.script.stored()}
+
+
+def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
+    """The training goes on from a checkpoint, of which this has at least what it says of the script."""
+    loop.inherited = {name: checkpoint.get(name) for name in ("journal", "values", "changes")}
+    loop.replay.inherit(loop.inherited["journal"])
+
+
+def restore_script_state(loop: "Loop") -> None:
+    """The script of a resumed run has come to the place of its checkpoint."""
+    inherited = loop.inherited
+    loop.inherited = {}
+    loop.script.restore(inherited.get("values"), tells=loop.is_main)
+    loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
+
+
+# -- checkpoints -----------------------------------------------------------------------------------------------
+
+
+def start_training(loop: "Loop") -> int:
+    """No member has the state, and this one begins: read a checkpoint, or keep the script's initial state.
+
+    Returns the index of the loop that the state belongs to.
+    """
+    training = loop.member.config.training
+    loop.checkpoints.tells = loop.workers.is_first
+    loop.checkpoint_state = loop.checkpoints.resume(loop.script_seed)
+    loop.is_founder = True
+    if "seed" not in training.model_fields_set and loop.script_seed < SEEDS:
+        loop.seed = key_of(training.seed, loop.script_seed)
+        loop.batches.reseed(loop.data_seed)
+    if loop.checkpoint_state is None:
+        return loop.index
+    inherit_script_state(loop, loop.checkpoint_state)
+    return loop.checkpoint_state["loop"]
+
+
+def save_if_due(loop: "Loop") -> None:
+    checkpoints = loop.checkpoints
+    if not loop.member.checkpoints.due(loop.member.step):
+        return
+    if checkpoints.in_background:
+        loop.workers.together(lambda: _save(loop, lambda: checkpoints.begin(loop.weights_digest)))
+    else:
+        loop.workers.together(lambda: _save(loop, checkpoints.save))
+        checkpoints.newest = loop.member.step
+
+
+def save_last(loop: "Loop") -> None:
+    """No further step follows: save the state, if checkpoints are on and it is not saved."""
+    if loop.checkpoints.due(loop.workers.group):
+        _save(loop, loop.checkpoints.save)
+        loop.checkpoints.newest = loop.member.step
+
+
+def _save(loop: "Loop", write: Callable[[], None]) -> None:
+    with loop.engine.whole_state():
+        if loop.engine.writes_checkpoints:
+            write()

@@ -1,0 +1,330 @@
+"""One step of a training loop: its batches are handed out to the script, and the results of all workers are reduced."""
+
+import copy
+import math
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import torch
+from torch.utils._pytree import tree_leaves
+
+from elaswave.base.device import finish_reads
+from elaswave.errors import PeerLost
+from elaswave.run.events import StepPart
+from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.script.loop.shared_batches import (
+    NoCommunication,
+    SharedBatches,
+    has_process_group,
+    merge_results,
+    pending_logs,
+)
+from elaswave.script.loop.sparse import SparseGradients
+from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.stand_ins import forms_in
+from elaswave.script.variables import openings
+from elaswave.state import states
+from elaswave.state.numerics.collectives import Collectives
+from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
+Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
+
+
+class SideReport(NamedTuple):
+    """Something that travels with the reports of a pass, and has nothing to do with its gradients."""
+
+    make: Callable[[], Any]
+    learn: Callable[[list[Any]], None]
+
+
+class Step(SharedBatches):
+    """A step of a training loop.
+
+    `for batch in step` gives this worker's batches of the step, and takes over those of lost workers. After that loop
+    every parameter has the gradient of the whole step, on every worker. Each further loop over the same step is another
+    pass, for instance for a second optimizer.
+
+    Attributes:
+        number: of the step, from 1; counted over all loops of a job.
+        epoch: of the data, from 0 in each loop.
+        ends_epoch: it is the last step of its epoch.
+        batches: numbers of its batches in the epoch.
+        whole: all batches of the last pass have been computed.
+        has_finite_gradients: no batch of that pass had a gradient that is infinite or nan; fast sums don't tell.
+    """
+
+    def __init__(self, loop: "Loop", number: int, epoch: int, batches: range, *, ends_epoch: bool) -> None:
+        super().__init__(loop)
+        self.number = number
+        self.epoch = epoch
+        self.batches = batches
+        self.ends_epoch = ends_epoch
+        self.passes = 0
+        self.whole = False
+        self.has_finite_gradients = True
+        self._has_handed_out = False
+
+    @property
+    def batch_number(self) -> int:
+        """In the loop over the batches: the number of the current one in its epoch, from 0."""
+        loop = self._loop
+        return 0 if loop.replay.is_on else self.batches[loop.assignment.current]  # a stand-in is the first
+
+    def _journal_entry(self) -> list[int]:
+        return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
+
+    # -- a pass ------------------------------------------------------------------------------------------------
+
+    def __iter__(self) -> Iterator[Any]:
+        loop = self._loop
+        caller = sys._getframe(1)
+        openings.note_until_batches(is_on=False)
+        if loop.replay.is_on:
+            yield from loop.replayed.batches(self, caller)
+            return
+        loop.replay.pause()
+        if loop.step_is_abandoned:
+            yield self._any_batch()
+            return
+        sums = self._begin_pass()
+        forms_before = forms_in(caller)
+        loop.is_computing = True
+        try:
+            yield from self._compute_and_reduce(sums)
+        finally:
+            loop.is_computing = False
+        if loop.step_is_abandoned:
+            if not self._has_handed_out:
+                yield self._any_batch()
+            loop.engine.after_batches(is_abandoned=True)
+            return
+        loop.assignment.end()
+        self.whole = True
+        loop.replay.tell(Kind.PASS, lambda: [*self._results(), forms_in(caller) != forms_before])
+        loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
+        loop.engine.after_batches()
+        loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
+        loop.replay.resume()
+
+    def _any_batch(self) -> Any:
+        """For a step that will be offered again: the script may use variables that it sets in the loop over batches."""
+        return self._loop.batches.get((self.epoch, self.batches[0]))
+
+    def _begin_pass(self) -> Sums:
+        loop = self._loop
+        if not self.passes:
+            loop.unused_gradients.check()
+            loop.kept.discard_gradients()
+        if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
+            loop.gradients.proven = False
+        sums = loop.gradients.open()
+        self.passes += 1
+        self.whole = False
+        self._has_handed_out = False
+        loop.script.begin_pass()
+        loop.assignment.begin(len(self.batches))
+        loop.buffers.begin()
+        loop.comparison.begin()
+        sums.begin(len(self.batches))
+        self._sparse = SparseGradients(sums.parameters)
+        return sums
+
+    def _compute_and_reduce(self, sums: Sums) -> Iterator[Any]:
+        """Until every batch is in the sums once, or the step is abandoned."""
+        while True:
+            try:
+                yield from self._compute_own_batches(sums)
+                if self._finish_batches(sums):
+                    return
+            except PeerLost:
+                if not self._loop.engine.recover_in_step():
+                    return
+                sums = self._loop.gradients.open()
+
+    def _begin_anew(self, sums: Sums) -> None:
+        """Forget all batches that were computed."""
+        sums.begin(len(self.batches))
+        self._loop.buffers.forget()
+        self._loop.assignment.done = {}
+        self._loop.script.repeat_pass()
+
+    # -- computing ---------------------------------------------------------------------------------------------
+
+    def _compute_own_batches(self, sums: Sums) -> Iterator[Any]:
+        loop = self._loop
+        for is_last in loop.assignment.own_batches():
+            number = loop.assignment.current
+            sums.prepare_batch()
+            batch = self._load(number)
+            is_hidden = loop.script.hides(number)
+            is_proof = loop.must_prove
+            if is_proof:
+                yield from self._compute_for_proof(number, copy.deepcopy(batch))
+            if is_proof or is_hidden:
+                loop.script.note()
+            self._begin_batch()
+            if is_last and loop.engine.computes_alone:
+                sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
+            yield from self._hand_out(number, batch)
+            loop.buffers.end_batch(number if loop.assignment.counts else None)
+            if is_proof:
+                loop.gradients.carried = loop.script.carried()
+                loop.gradients.prove()
+                loop.hints.counted_in_batches(loop.gradients.carried)
+            loop.script.put_back()
+            if loop.assignment.counts:
+                sums.accumulate(self._weight, is_last=is_last)
+                loop.assignment.done[number] = self._end_batch()
+
+    def _load(self, number: int) -> Any:
+        """Before each batch: write what a device has finished, and hear of lost members."""
+        loop = self._loop
+        member = loop.member
+        if loop.weight_digests.are_known:
+            member.recorder.flush_deferred()
+        member.mesh.poll()
+        member.keep_pace()
+        member.liveness.loads(self.number - 1)
+        return loop.batches.get((self.epoch, self.batches[number]))
+
+    def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
+        """The first of two computations of a batch; only the digests of its gradients stay."""
+        loop = self._loop
+        yield from self._hand_out(number, batch, is_watched=loop.engine.computes_alone and has_process_group())
+        loop.gradients.remember()
+        loop.buffers.end_batch(None)
+
+    def _hand_out(self, number: int, batch: Any, *, is_watched: bool = False) -> Iterator[Any]:
+        """Let the script compute a batch; if it `is_watched`, it may not communicate."""
+        loop = self._loop
+        loop.seed_generators(self.number, self.passes, number)
+        loop.member.liveness.begins(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
+        self._has_handed_out = True
+        with (
+            loop.member.part(StepPart.FORWARD, micro_batch=number),
+            loop.generators.seeded(loop.seed, self.number, self.passes, number),
+            NoCommunication() if is_watched else nullcontext(),
+        ):
+            yield batch
+        loop.engine.after_batch()
+        self._sparse.make_dense()
+
+    def _collectives(self, sums: Sums) -> Collectives | None:
+        """What transports gradients of this step, as far as that is known; None if there is only one worker."""
+        workers = self._loop.workers
+        return workers.carrier.present(workers.group, sums.device) if len(workers.ids) > 1 else None
+
+    # -- reducing ----------------------------------------------------------------------------------------------
+
+    def _finish_batches(self, sums: Sums) -> bool:
+        """Exchange the results of all workers. False: batches are still to be computed, here or elsewhere."""
+        loop = self._loop
+        reports = self._exchange_reports(sums)
+        largest = largest_of_workers([report["largest"] for report in reports])
+        if self._must_recompute(sums, reports, largest):
+            return False
+        results = merge_results(reports)
+        self._reduce_gradients(sums, reports, total_weight=sum(result["weight"] for result in results.values()) or 1.0)
+        sparse_rows = self._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
+        statistics, of_first_batch = self._reduce_buffers(reports)
+        collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
+        loop.reports.ballot(self, sorted(loop.assignment.done))
+        if not loop.workers.agree():  # a worker was lost meanwhile: its batches come to the others
+            return False
+
+        touched = [any(column) for column in zip(*(report["touched"] for report in reports), strict=True)]
+        sums.set_gradients(touched, largest)
+        self._sparse.make_sparse(sparse_rows)
+        self.has_finite_gradients = math.inf not in largest
+        sums.rescale(largest)
+        loop.buffers.commit(statistics, len(results), of_first_batch)
+        self._average(results)
+        self.collected = collected
+        return True
+
+    def _exchange_reports(self, sums: Sums) -> list[Report]:
+        """Which batches each worker has, how large their gradients are, and what else has changed."""
+        loop = self._loop
+        overlaps = loop.engine.computes_alone
+        overlapped_divisor = sums.overlap_remaining(self._collectives(sums)) if overlaps else None
+        pending_reads = [
+            *pending_logs(loop.assignment.done),
+            *sums.pending_reads(),
+            *loop.buffers.pending_reads(),
+            *loop.gradients.pending_reads(),
+            *loop.comparison.pending_reads(),
+        ]
+        finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
+        loop.gradients.check()
+        side_reports = _side_reports(loop)
+        own_report = {
+            "done": {str(number): result for number, result in loop.assignment.done.items()},
+            "largest": magnitudes_as_json(sums.largest),
+            "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
+            "touched": [int(is_touched) for is_touched in sums.touched],
+            "sparse": self._sparse.report(),
+            "statistics_moved": loop.buffers.moved,
+            "of_first_batch": sorted(loop.buffers.first),
+            "state": loop.comparison.report(),
+            "collects": bool(self._own_collected),
+            "side": [side_report.make() for side_report in side_reports],
+        }
+        loop.member.reach(StepPart.REDUCE)
+        activity = f"has computed its batches of step {self.number} (pass {self.passes})"
+        reports = loop.workers.gather(activity, own_report)
+        for index, side_report in enumerate(side_reports):
+            side_report.learn([report["side"][index] for report in reports])
+        return reports
+
+    def _must_recompute(self, sums: Sums, reports: Sequence[Report], largest: Sequence[float]) -> bool:
+        """If buffers differed, scales did not fit, or the script changed gradients unseen: mend it, start over."""
+        loop = self._loop
+        if not loop.comparison.check([report["state"] for report in reports]):
+            loop.comparison.equalize_buffers()
+            self._begin_anew(sums)
+            return True
+        is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
+        if not (is_stale or sums.needs_rescaling(largest)):
+            return False
+        if loop.workers.agree():
+            if not is_stale:
+                sums.rescale(largest)
+            self._begin_anew(sums)
+        return True
+
+    def _reduce_gradients(self, sums: Sums, reports: Sequence[Report], *, total_weight: float) -> None:
+        if len({report["overlapped_divisor"] for report in reports}) > 1:
+            sums.discard_overlapped()  # workers have divided by different weights
+        workers = self._loop.workers
+        group = workers.group
+        workers.carrier.carry(group, [group], sums.device, lambda via: sums.reduce(via(group), total_weight))
+
+    def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, dict[int, Any]]:
+        """The sum of all workers' statistics, if any has moved; and the other buffers after the step's first batch."""
+        buffers = self._loop.buffers
+        group = self._loop.workers.group
+        statistics = None
+        if any(report["statistics_moved"] for report in reports):
+            statistics = buffers.part()
+            group.all_reduce(statistics)
+        source = next((member for member, report in enumerate(reports) if report["of_first_batch"]), None)
+        return statistics, buffers.first if source is None else states.broadcast(group, buffers.first, source)
+
+
+def _side_reports(loop: "Loop") -> list[SideReport]:
+    def learn_newest_checkpoint(steps: list[int]) -> None:
+        loop.checkpoints.newest = max(steps)
+
+    side_reports = [
+        SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
+        SideReport(loop.checkpoints.progress, learn_newest_checkpoint),
+    ]
+    if stream := loop.batches.stream:
+        side_reports.append(SideReport(lambda: stream.report(first=loop.workers.is_first), stream.learn))
+    return side_reports

@@ -1,0 +1,249 @@
+"""How the members that have the state of a loop continue together when one of them is lost.
+
+Their agreements are numbered. A member that has passed an agreement tells this to members that were interrupted before
+its end, so nothing that was agreed is ever rolled back.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import torch
+
+from elaswave.base.topology import View, failure_domains
+from elaswave.core.carrier import Carrier, gather_json
+from elaswave.core.member import WORLD, Member
+from elaswave.core.recovery import LOST, recover
+from elaswave.errors import Differs, LaunchError, PeerLost, Unrecoverable
+from elaswave.launch.exit_report import this_worker
+from elaswave.links.group import Group, GroupSpec
+from elaswave.run.event_fields import RecoveryFields
+from elaswave.run.events import Phase
+from elaswave.script.loop.hints import remedy_for
+from elaswave.script.loop.state import start_training
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+Result = TypeVar("Result")
+
+ACTIVE = "crew"
+"""Group of the members that have the state. New members are only in the group of all until they have received it."""
+DIFFERS = "Its script has come to something else than theirs in the steps before. The others go on"
+NOTHING_MOVED: RecoveryFields = {"recomputed": 0, "recomputed_share": 0.0, "bytes_moved": 0}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Standing:
+    """What a worker knows of the active ones, from one training of its script to the next; see `ActiveWorkers`."""
+
+    ids: tuple[str, ...] = ()
+    agreements: int = 0
+    agreements_at_joining: int = 0
+    training_and_loop: tuple[int, int] = (0, 0)
+
+
+class ActiveWorkers:
+    """The members that have the state, as one of all members knows them.
+
+    Attributes:
+        ids: of their workers, in order of rank.
+        has_state: this worker is one of them.
+        agreements: number of those that this worker has passed.
+        agreements_at_joining: that the others had passed when this member got the state.
+        all_begin: no member had a state that outlives a loss, so that new workers begin together with the others.
+    """
+
+    def __init__(self, member: Member, loop: "Loop", standing: Standing) -> None:
+        self._member = member
+        self._loop = loop
+        self.ids = standing.ids
+        self.has_state = self.own_id in standing.ids
+        self.agreements = standing.agreements
+        self.agreements_at_joining = standing.agreements_at_joining
+        self.all_begin = False
+        self._training_and_loop = standing.training_and_loop  # that they are in; both from 0
+
+    def standing(self) -> Standing:
+        return Standing(
+            ids=self.ids,
+            agreements=self.agreements,
+            agreements_at_joining=self.agreements_at_joining,
+            training_and_loop=self._training_and_loop,
+        )
+
+    # -- who they are ------------------------------------------------------------------------------------------
+
+    @property
+    def own_id(self) -> str:
+        return self._member.client.worker_id
+
+    @property
+    def loop_index(self) -> int:
+        """Loop that they are in; -1 if they have not begun this training."""
+        training, loop_index = self._training_and_loop
+        return loop_index if training == self._member.training else -1
+
+    @loop_index.setter
+    def loop_index(self, loop_index: int) -> None:
+        self._training_and_loop = self._member.training, loop_index
+
+    @property
+    def group(self) -> Group:
+        return self._member.mesh.group(ACTIVE)
+
+    @property
+    def carrier(self) -> Carrier:
+        return self._member.carrier
+
+    @property
+    def is_first(self) -> bool:
+        """Whether this is the member that does single tasks for all."""
+        return self.has_state and self.ids[0] == self.own_id
+
+    @property
+    def is_first_of_node(self) -> bool:
+        """Whether this member writes the journal of its node; the main one does, as it knows the most numbers."""
+        neighbours = self.on_own_node((self._loop.main_id, *self.ids))
+        return self.has_state and neighbours[:1] == [self.own_id]
+
+    def on_own_node(self, worker_ids: Sequence[str]) -> list[str]:
+        view = self._member.view
+        node_id = self._member.client.node_id
+        neighbours = {member.worker_id for member in view.members if member.node_id == node_id} if view else set()
+        return [worker_id for worker_id in worker_ids if worker_id in neighbours]
+
+    @property
+    def turn(self) -> int:
+        """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
+        return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
+
+    def domains_of(self, worker_ids: Sequence[str]) -> tuple[str, ...]:
+        view = self._member.view
+        assert view is not None
+        domains = dict(zip(view.worker_ids(), failure_domains(view.members), strict=True))
+        return tuple(domains.get(worker_id, worker_id) for worker_id in worker_ids)
+
+    # -- what they do together ---------------------------------------------------------------------------------
+
+    def agree(self) -> bool:
+        """Wait until all have come here; false when a member was lost before, and its part must be computed again."""
+        agreements_before = self.agreements
+        try:
+            self.group.barrier()
+            self.agreements += 1
+        except PeerLost:
+            self.recover()
+        return self.agreements > agreements_before
+
+    def together(self, work: Callable[[], Result]) -> Result:
+        """Run `work` on all of them, and repeat it until no member was lost before all have finished."""
+        while True:
+            try:
+                result = work()
+                if self.agree():
+                    return result
+            except PeerLost:
+                self.recover()
+
+    def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+        """Copy tensors to the host as `Mesh.read` does; if a member is lost meanwhile, continue with the others."""
+        while True:
+            try:
+                return self._member.mesh.read(tensors)
+            except PeerLost:
+                self.recover()
+
+    def gather(self, activity: str, value: Any) -> list[Any]:
+        """Gather a JSON value of each; all must be at the same place of their scripts, which `activity` describes.
+
+        Those that have joined later and are elsewhere raise Differs; if the oldest differ, all raise LaunchError.
+        """
+        rows = gather_json(self.group, [activity, self.agreements_at_joining, value])
+        activities, joined_at, values = zip(*rows, strict=True)
+        if len(set(activities)) > 1:
+            self._refuse_different_activities(activities, joined_at)
+        return list(values)
+
+    def _refuse_different_activities(self, activities: Sequence[str], joined_at: Sequence[int]) -> None:
+        of_oldest = {activity for activity, at in zip(activities, joined_at, strict=True) if at == min(joined_at)}
+        own_activity = activities[self.group.rank]
+        if len(of_oldest) == 1:
+            if own_activity not in of_oldest:
+                raise Differs(f"{own_activity}, but the others {of_oldest.pop()}. {DIFFERS}")
+            self.group.barrier()  # until those that differ are gone
+        view = self._member.view
+        ranks = defaultdict[str, list[str]](list)
+        for worker_id, activity in zip(self.ids, activities, strict=True):
+            ranks[activity].append(str(view.rank_of(worker_id) if view else "?"))
+        who_does_what = ", but ".join(f"rank {', '.join(who)} {activity}" for activity, who in sorted(ranks.items()))
+        raise LaunchError(f"{who_does_what}: every worker must do the same, so {remedy_for(ranks)}")
+
+    # -- a recovery --------------------------------------------------------------------------------------------
+
+    def recover(self, cause: str = LOST, target: View | None = None, *, within_step: bool = False) -> None:
+        """Enter the next view; `within_step`: every member can go on with the batches of its step."""
+        if cause == LOST and not within_step and self._loop.engine.abandon_step():
+            raise PeerLost(self._member.newest_epoch())  # up to where the script calls
+        recover(self._member, cause, target)
+
+    def restore(self, times: dict[str, float]) -> RecoveryFields | None:
+        """Continue with the members of a view just entered; returns None on a new member, which lacks the state."""
+        world = self._member.world()
+        engine = self._loop.engine
+        own_report = {
+            "has_state": self.has_state,
+            "outlives_loss": engine.state_outlives_loss,
+            "agreements": self.agreements,
+            "layout": engine.layout(),
+            "batches": sorted(self._loop.assignment.done),
+        }
+        with self._member.phase(Phase.RESTORE, times):
+            reports = dict(zip(world.members, gather_json(world, own_report), strict=True))
+            self._find_active(reports)
+            self._continue_from_newest_agreement(reports)
+            if self.has_state:
+                engine.redistribute_state(is_new_view=True)
+        return NOTHING_MOVED if self.has_state else None
+
+    def _find_active(self, reports: Mapping[str, Any]) -> None:
+        """Find out which members have the state; if none has, let some begin."""
+        member = self._member
+        loop = self._loop
+        with_state = tuple(worker_id for worker_id, report in reports.items() if report["has_state"])
+        self.all_begin = not any(reports[worker_id]["outlives_loss"] for worker_id in with_state)
+        has_trained = member.began or (member.training and not with_state)
+        if self.all_begin and has_trained:
+            raise Unrecoverable(f"every worker that held state is gone. {member.checkpoints.advice()}")
+        active = loop.engine.founders(tuple(reports)) if self.all_begin else with_state
+        loop.engine.adopt_layout(reports[active[0]]["layout"])
+        loop.admission.note_members(reports)
+        self.regroup(active)
+        if self.all_begin:
+            self.loop_index = max(gather_json(member.world(), start_training(loop) if self.has_state else 0))
+
+    def _continue_from_newest_agreement(self, reports: Mapping[str, Any]) -> None:
+        """Batches that a member has computed before an agreement that others have passed are in the sums already."""
+        newest = max(report["agreements"] for report in reports.values())
+        if self.has_state:
+            self.agreements = newest
+        batches = {
+            worker_id: reports[worker_id]["batches"] if reports[worker_id]["agreements"] == newest else None
+            for worker_id in self.ids
+        }
+        self._loop.set_members(batches)
+
+    def regroup(self, worker_ids: tuple[str, ...]) -> None:
+        """These members have the state from now on; all members call this."""
+        world = self._member.world()
+        self.ids = worker_ids
+        self.has_state = self.own_id in worker_ids
+        self._member.liveness.is_last = worker_ids == (self.own_id,)
+        this_worker.is_catching_up = not self.has_state
+        groups = {WORLD: GroupSpec(world.members)}
+        if self.has_state:
+            groups |= {ACTIVE: GroupSpec(worker_ids), **self._loop.engine.subgroups(worker_ids)}
+        self._member.mesh.regroup(groups)
+        self._loop.admission.ready_signals = {}
+        world.barrier()
