@@ -73,13 +73,13 @@ def _provide_group(member: Member) -> None:
 def _knows_fully_shard() -> bool:
     """Whether the main module knows that name, or one that lies in its folder or below."""
     main = sys.modules["__main__"]
-    own = getattr(main, "__file__", None)
-    folder = os.path.join(os.path.dirname(os.path.abspath(own)), "") if own else None
-    for one in [*sys.modules.values()]:
-        known = getattr(one, "__dict__", {})
+    script = getattr(main, "__file__", None)
+    folder = os.path.join(os.path.dirname(os.path.abspath(script)), "") if script else None
+    for module in [*sys.modules.values()]:
+        known = getattr(module, "__dict__", {})
         if "fully_shard" in known:
             place = known.get("__file__") or ""
-            if one is main or (folder and place.startswith(folder) and "-packages" not in place):
+            if module is main or (folder and place.startswith(folder) and "-packages" not in place):
                 return True
     return False
 

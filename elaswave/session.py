@@ -74,11 +74,11 @@ def prepare() -> None:
     exit_report.install()
     if folder := os.environ.get(VARIABLE):
         if training := joining.next_training():
-            own = f"{os.environ.setdefault(FIRST, folder)}{LATER}{training + 1}"
-            os.makedirs(own, exist_ok=True)
+            later_folder = f"{os.environ.setdefault(FIRST, folder)}{LATER}{training + 1}"
+            os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:
                 del os.environ["WANDB_RUN_ID"]
-            os.environ[VARIABLE] = folder = own
+            os.environ[VARIABLE] = folder = later_folder
         os.environ.setdefault("WANDB_RUN_ID", Path(folder).name)  # so that a replacement logs to the same run of W&B
         os.environ.setdefault("WANDB_RESUME", "allow")
 
@@ -89,8 +89,8 @@ def check_resume(config: Config, training: int) -> None:
     folder = config.checkpoint.folder
     if exit_report.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
         return
-    found = re.search(rf"[-/]{LATER[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
-    if (wanted, folder) in _resumed or (found and int(found[1]) != training + 1):
+    match = re.search(rf"[-/]{LATER[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
+    if (wanted, folder) in _resumed or (match and int(match[1]) != training + 1):
         why = f"is of another training of this script; with {AUTO!r}, each finds its own"
         raise ConfigError("checkpoint.resume", wanted, why)
     _resumed.add((wanted, folder))

@@ -71,9 +71,9 @@ def _name_skipped(config: "Config") -> None:
     path = Path(config.data.path)
     if config.data.source != "text" or not path.is_dir() or os.environ.get("RANK") != "0":
         return
-    found = tokens.find_texts(path)
-    if found.skipped and os.environ.get(FOLLOWED) != "1":
-        sys.stderr.write(f"elaswave: data.path = {config.data.path!r}: {found.summary(path)}\n")
+    texts = tokens.find_texts(path)
+    if texts.skipped and os.environ.get(FOLLOWED) != "1":
+        sys.stderr.write(f"elaswave: data.path = {config.data.path!r}: {texts.summary(path)}\n")
 
 
 if __name__ == "__main__":

@@ -210,8 +210,8 @@ def _drift(used: Sequence[float], measured: Sequence[float]) -> float:
     return max(_apart(ratio, usual) for ratio in ratios)
 
 
-def _apart(one: float, other: float) -> float:
-    return max(one / other, other / one)
+def _apart(first: float, second: float) -> float:
+    return max(first / second, second / first)
 
 
 def _digest(*values: object) -> str:

@@ -14,14 +14,14 @@ if TYPE_CHECKING:
 def choose_denormals(member: "Member", before: Denormals) -> None:
     """Treat denormals by the config, or else as the run did `before`; every member calls this before its first step."""
     training = member.config.training
-    found = before if training.denormals is Denormals.AUTO else training.denormals
-    if found is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
-        found = Denormals.KEEP
+    chosen = before if training.denormals is Denormals.AUTO else training.denormals
+    if chosen is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
+        chosen = Denormals.KEEP
         if member.rank == min(member.client.newest.ranks()):
             text = "this processor can't flush denormals to zero: a run on one that can has other bits"
             member.recorder.emit(Error, message=text)
-    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": found})})
-    if found is Denormals.FLUSH and not member.flushes:
+    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": chosen})})
+    if chosen is Denormals.FLUSH and not member.flushes:
         member.flushes = not threads.are_flushed()
         threads.flush(True, member.device)
 
@@ -31,12 +31,12 @@ def denormals_of(optimizers: Iterable[Any]) -> Denormals:
 
     A run that flushes them marks its optimizers, and so every checkpoint with their state, even a script's own.
     """
-    groups = [group for one in optimizers for group in one.param_groups]
+    groups = [group for optimizer in optimizers for group in optimizer.param_groups]
     return Denormals.FLUSH if any(DENORMALS_MARK in group for group in groups) else Denormals.KEEP
 
 
 def mark_denormals(optimizers: Iterable[Any], member: "Member") -> None:
-    for group in (group for one in optimizers for group in one.param_groups):
+    for group in (group for optimizer in optimizers for group in optimizer.param_groups):
         if member.config.training.denormals is Denormals.FLUSH:
             group[DENORMALS_MARK] = Denormals.FLUSH.value
         else:

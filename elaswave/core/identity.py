@@ -65,13 +65,13 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
 
 def argument_identity(words: Sequence[str]) -> dict[str, str]:
     """Arguments by name, or by position if they have none; without those that may differ and those of the config."""
-    found: dict[str, str] = {}
+    texts: dict[str, str] = {}
     for name, value in _pairs(words):
         compared = _plain(name) not in PLACE_ARGUMENTS and not SECRET & set(_plain(name).split("_"))
         if compared and not _is_setting(name):
             key = f"argument {name}"
-            found[key] = f"{found[key]} {_content(value)}" if key in found else _content(value)
-    return found
+            texts[key] = f"{texts[key]} {_content(value)}" if key in texts else _content(value)
+    return texts
 
 
 def _pairs(words: Iterable[str]) -> Iterator[tuple[str, str]]:
@@ -208,18 +208,18 @@ OPTION_TEXT_MAX = 200  # maximum length of a text; a longer one is cut, and a di
 def option_texts(optimizer: torch.optim.Optimizer) -> dict[str, str]:
     """Class, attributes and the options of every group, by dotted key; of an optimizer before its first step."""
     kind = type(optimizer)
-    found = {"optimizer.class": f"{kind.__module__}.{kind.__qualname__}"}
+    texts = {"optimizer.class": f"{kind.__module__}.{kind.__qualname__}"}
     known = vars(Optimizer([torch.zeros(1)], {}))
     for name, value in vars(optimizer).items():
         if name not in known and not name.startswith("_"):
-            found[f"optimizer.{name}"] = text_of(value)
+            texts[f"optimizer.{name}"] = text_of(value)
     for index, group in enumerate(optimizer.param_groups):
-        found |= {
+        texts |= {
             f"optimizer.groups.{index}.{name}": text_of(value)
             for name, value in group.items()
             if name not in ("params", DENORMALS_MARK)
         }
-    return found
+    return texts
 
 
 def text_of(value: object) -> str:
@@ -238,7 +238,7 @@ def _text(value: Any) -> str:
     if isinstance(value, torch.Tensor):
         return _text(value.tolist())
     if isinstance(value, Mapping):
-        return "{" + ", ".join(f"{key}: {_text(one)}" for key, one in value.items()) + "}"
+        return "{" + ", ".join(f"{key}: {_text(item)}" for key, item in value.items()) + "}"
     if isinstance(value, Sequence):
         return "(" + ", ".join(map(_text, value)) + ")"
     if isinstance(value, set | frozenset):

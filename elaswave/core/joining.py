@@ -55,8 +55,8 @@ class SoloClient:
         self._view: View | None = None
 
     def join(self, *, address: Mapping[str, object], **_: object) -> View:
-        own = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
-        self._view = View(epoch=1, members=(topology.Member(rank=0, **own, address=address),), reason="one process")
+        own_ids = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
+        self._view = View(epoch=1, members=(topology.Member(rank=0, **own_ids, address=address),), reason="one process")
         if self.on_view is not None:
             self.on_view(self._view)
         return self._view
@@ -245,8 +245,8 @@ def take_rank(member: Member) -> None:
     view = client.newest
     recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
     if not member.began and client.rank == min(view.ranks()):
-        own = config.run  # its name is that of the run folder, unless the config sets one
-        name = own.name if "name" in own.model_fields_set else name_of(member.run_folder) or own.name
+        run = config.run  # its name is that of the run folder, unless the config sets one
+        name = run.name if "name" in run.model_fields_set else name_of(member.run_folder) or run.name
         recorder.emit(Run, config=config.model_dump(mode="json"), name=name, workers=len(view.members))
         if not member.is_exact and member.device_kind != "cpu":
             why = "sums and kernels that are fast, not exact; a lost worker, or another run, changes the last digits"

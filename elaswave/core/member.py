@@ -143,26 +143,26 @@ class Member:
     @cached_property
     def device(self) -> torch.device:
         """The device of this worker, for `model.to(job.device)`. A spare may wait in here until it has a rank."""
-        found = device.choose(self.config.training.device, 0)
-        if found == device.CPU:
-            return found
+        chosen = device.choose(self.config.training.device, 0)
+        if chosen == device.CPU:
+            return chosen
         if on_host.is_active():
-            on_host.before_move(lambda: self._enter(found, replaces=True))
-            return found
+            on_host.before_move(lambda: self._enter(chosen, replaces=True))
+            return chosen
         try:
             place, replaces = self.client.wait_for_local_rank()
         except Dismissed as dismissed:
             self.departed = True
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
             sys.exit(0)
-        found = device.choose(self.config.training.device, place)
-        self._enter(found, replaces=replaces)
-        return found
+        chosen = device.choose(self.config.training.device, place)
+        self._enter(chosen, replaces=replaces)
+        return chosen
 
-    def _enter(self, found: torch.device, *, replaces: bool) -> None:
-        device.enter(found, exactly=self.is_exact, replaces=replaces)
-        if found.type in in_torch.KINDS and (why := in_torch.why_not(found)):
-            self.recorder.emit(Error, message=f"sums and digests take longer on {found} than necessary: {why}")
+    def _enter(self, chosen: torch.device, *, replaces: bool) -> None:
+        device.enter(chosen, exactly=self.is_exact, replaces=replaces)
+        if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
+            self.recorder.emit(Error, message=f"sums and digests take longer on {chosen} than necessary: {why}")
 
     def await_device(self) -> None:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""
@@ -209,9 +209,9 @@ class Member:
     def device_kind(self) -> str:
         """A warm spare waits in here until it has a rank; raises Dismissed if it is not needed."""
         wanted = self.config.training.device
-        found = device.choose(wanted, 0)
+        chosen = device.choose(wanted, 0)
         return device.kind(
-            found if found == device.CPU else device.choose(wanted, self.client.wait_for_local_rank()[0])
+            chosen if chosen == device.CPU else device.choose(wanted, self.client.wait_for_local_rank()[0])
         )
 
     @cached_property

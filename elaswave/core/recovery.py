@@ -79,7 +79,7 @@ def _enter_view(
             return newer_view
     fields = engine.restore(phases_s, calm=calm)  # RESTORE, MIGRATE, RESUME
 
-    member.course.settle()
+    member.course.note_recovered()
     if recovery.before is None and member.replacements.over:
         member.last_step = member.step  # the others have left the loop, and wait for this new member at the end
     member.replacements.recovered(sum(phases_s.values()), recovery.before, view)

@@ -100,7 +100,7 @@ class Course:
         self.chosen = None
         this_worker.epoch = view.epoch
 
-    def settle(self) -> None:
+    def note_recovered(self) -> None:
         self.settled = True
         self.seen = [view for view in self.seen if view.epoch > self.entered_epoch]
 

@@ -88,14 +88,14 @@ class Kept:
         self._known: list[Any] = []
         self._checked: set[int] = set()
         self._stored: dict[Any, Any] = {}
-        self._apart: dict[str, nn.Parameter] = {}
+        self._digested_apart: dict[str, nn.Parameter] = {}
         self._in_loop: list[nn.Parameter] = []
         self._begun: dict[Key, Any] = {}
         self._changed: set[Key] = set()
 
     def add(self, thing: Any) -> bool:
         """Keep an object; returns false if it is kept already."""
-        if any(one is thing for one in self._known):
+        if any(kept is thing for kept in self._known):
             return False
         stateful = Values(thing) if isinstance(thing, dict) else thing
         if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
@@ -121,7 +121,7 @@ class Kept:
         held = [*self._known, *(value for thing in wrappers for value in vars(thing).values())]
         names = self.names()
         trains = next((names[id(p)] for group in optimizer.param_groups for p in group["params"] if id(p) in names), "")
-        if trains and not any(one is optimizer for one in held):
+        if trains and not any(candidate is optimizer for candidate in held):
             why = f"trains {trains} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
         self._checked.add(id(optimizer))
@@ -155,26 +155,37 @@ class Kept:
 
     def parameters(self) -> list[nn.Parameter]:
         """All parameters that may be trained, in the same order on every worker; some may be frozen in a step."""
-        of_optimizers = [one for own in self.optimizers for group in own.param_groups for one in group["params"]]
-        return list(dict.fromkeys(of_optimizers or [one for module in self.modules for one in module.parameters()]))
+        of_optimizers = [
+            parameter
+            for optimizer in self.optimizers
+            for group in optimizer.param_groups
+            for parameter in group["params"]
+        ]
+        return list(
+            dict.fromkeys(of_optimizers or [parameter for module in self.modules for parameter in module.parameters()])
+        )
 
     def names(self) -> dict[int, str]:
-        return {id(one): name for module in self.modules for name, one in module.named_parameters()}
+        return {id(parameter): name for module in self.modules for name, parameter in module.named_parameters()}
 
     def _of_modules(self) -> dict[str, nn.Parameter]:
         modules = enumerate(self.modules)
-        return {f"{number}.{name}": one for number, module in modules for name, one in module.named_parameters()}
+        return {
+            f"{number}.{name}": parameter for number, module in modules for name, parameter in module.named_parameters()
+        }
 
     def named(self) -> dict[str, nn.Parameter]:
         """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
-        found = dict[nn.Parameter, str]()
-        for name, one in self._of_modules().items():
-            found.setdefault(one, name)
-        loose = [one for one in self.parameters() if one not in found]
-        return {name: one for one, name in found.items()} | {f"{LOOSE}.{i}": one for i, one in enumerate(loose)}
+        names = dict[nn.Parameter, str]()
+        for name, parameter in self._of_modules().items():
+            names.setdefault(parameter, name)
+        loose = [parameter for parameter in self.parameters() if parameter not in names]
+        return {name: parameter for parameter, name in names.items()} | {
+            f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)
+        }
 
     def _loose(self) -> list[nn.Parameter]:
-        return [one for name, one in self.named().items() if name.startswith(LOOSE)]
+        return [parameter for name, parameter in self.named().items() if name.startswith(LOOSE)]
 
     def _buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """All buffers, also missing ones: name, module, and name there."""
@@ -183,22 +194,22 @@ class Kept:
                 yield from ((f"{path}.{name}", owner, name) for name in owner._buffers)
 
     def name_of_buffer(self, place: tuple[nn.Module, str] | None) -> str:
-        found = (name for name, *one in self._buffers() if tuple(one) == place)
-        return next(found, "").partition(".")[2]
+        names = (name for name, *ref in self._buffers() if tuple(ref) == place)
+        return next(names, "").partition(".")[2]
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        return {name: tuple(one.shape) for name, one in self._of_modules().items()}
+        return {name: tuple(parameter.shape) for name, parameter in self._of_modules().items()}
 
     def training_identity(self) -> dict[str, str]:
-        found = dict[str, str]()
+        identity = dict[str, str]()
         for number, optimizer in enumerate(self.optimizers):
             texts = option_texts(optimizer)
             for index, group in enumerate(optimizer.param_groups):
                 if "initial_lr" in group:  # a script that has loaded its own checkpoint has a later rate now
                     texts[f"optimizer.groups.{index}.lr"] = text_of(group["initial_lr"])
             for name, value in texts.items():
-                found[name if len(self.optimizers) == 1 else f"{name} ({number})"] = value
-        return found | shapes_identity(self.shapes())
+                identity[name if len(self.optimizers) == 1 else f"{name} ({number})"] = value
+        return identity | shapes_identity(self.shapes())
 
     def digest(self, read: Read = fetch_all) -> int:
         """Digest of all weights of modules, rounded to float32; `read` waits for a device."""
@@ -213,19 +224,19 @@ class Kept:
             digests.add("", None, {name: weight.float()})
         return digests
 
-    def tell(self, digests: Digests) -> None:
+    def add_digests(self, digests: Digests) -> None:
         """Add a digest of what `digest` leaves out: parameters of optimizers alone, and further bits of float64."""
-        for name, one in self._apart.items():
-            digests.add(LOOSE, ((0, flat(one).numel()),), {name: flat(one)})
+        for name, parameter in self._digested_apart.items():
+            digests.add(LOOSE, ((0, flat(parameter).numel()),), {name: flat(parameter)})
 
-    def tell_each(self) -> dict[str, int]:
+    def digest_each(self) -> dict[str, int]:
         """Digests of all parameters by name, and whether they are trained, to find out which one differs."""
         named = self.named()
-        found = Digests()
-        for name, one in named.items():
-            found.add(name, ((0, flat(one).numel()),), {"": flat(one)})
-        results = found.results()
-        return {name: 2 * results.get(name, 0) + one.requires_grad for name, one in named.items()}
+        digests = Digests()
+        for name, parameter in named.items():
+            digests.add(name, ((0, flat(parameter).numel()),), {"": flat(parameter)})
+        results = digests.results()
+        return {name: 2 * results.get(name, 0) + parameter.requires_grad for name, parameter in named.items()}
 
     def begin(self) -> None:
         """A loop begins: new workers will not run the code of its steps."""
@@ -234,9 +245,11 @@ class Kept:
         self._changed |= self._differing(facts)
         self._begun = facts
         named = self.named().items()
-        self._in_loop = [one for _, one in named]
-        self._apart = {
-            name: one for name, one in named if (name.startswith(LOOSE) or one.dtype in wide) and not is_sharded(one)
+        self._in_loop = [parameter for _, parameter in named]
+        self._digested_apart = {
+            name: parameter
+            for name, parameter in named
+            if (name.startswith(LOOSE) or parameter.dtype in wide) and not is_sharded(parameter)
         }
 
     def discard_gradients(self) -> None:
@@ -252,23 +265,29 @@ class Kept:
         return {key for key, fact in facts.items() if self._begun.get(key, fact) != fact}
 
     def _facts(self) -> dict[Key, Any]:
-        names = {one: name for name, one in self.named().items()}
-        found: dict[Key, Any] = {(TRAINED, name): one.requires_grad for one, name in names.items()}
+        names = {parameter: name for name, parameter in self.named().items()}
+        facts: dict[Key, Any] = {(TRAINED, name): parameter.requires_grad for parameter, name in names.items()}
         for number, optimizer in enumerate(self.optimizers):
-            found[GROUPS, str(number)] = [[names[one] for one in group["params"]] for group in optimizer.param_groups]
+            facts[GROUPS, str(number)] = [
+                [names[parameter] for parameter in group["params"]] for group in optimizer.param_groups
+            ]
         for name, owner, short in self._buffers():
-            found[BUFFERS, name] = _print(owner._buffers[short], saved=short not in owner._non_persistent_buffers_set)
-        return found
+            facts[BUFFERS, name] = _fingerprint(
+                owner._buffers[short], saved=short not in owner._non_persistent_buffers_set
+            )
+        return facts
 
     def extra_state(self) -> dict[str, Any] | None:
         """What has changed of all this; None if there is nothing."""
         facts = self._facts()
         keys = sorted(key for key in self._changed | self._differing(facts) if key in facts)
-        found: dict[str, Any] = {kind: {name: facts[kind, name] for one, name in keys if one == kind} for kind in ORDER}
+        changes: dict[str, Any] = {
+            kind: {name: facts[kind, name] for its_kind, name in keys if its_kind == kind} for kind in ORDER
+        }
         buffers = {name: owner._buffers[short] for name, owner, short in self._buffers()}
-        found[BUFFERS] = {name: buffers[name] for name in found[BUFFERS]}
-        found[LOOSE] = [one.detach() for one in self._loose()]
-        return found if any(found.values()) else None
+        changes[BUFFERS] = {name: buffers[name] for name in changes[BUFFERS]}
+        changes[LOOSE] = [parameter.detach() for parameter in self._loose()]
+        return changes if any(changes.values()) else None
 
     @torch.no_grad()
     def load_extra_state(self, state: Mapping[str, Any] | None) -> None:
@@ -277,9 +296,11 @@ class Kept:
             return
         named = self.named()
         for number, groups in state[GROUPS].items():
-            _regroup(self.optimizers[int(number)], [[_of(named, name) for name in group] for group in groups])
+            _regroup(
+                self.optimizers[int(number)], [[_parameter_named(named, name) for name in group] for group in groups]
+            )
         for name, is_trained in state[TRAINED].items():
-            _of(named, name).requires_grad_(is_trained)
+            _parameter_named(named, name).requires_grad_(is_trained)
         loose = self._loose()
         if len(loose) != len(state[LOOSE]):
             why = (
@@ -287,8 +308,8 @@ class Kept:
                 f"{len(loose)}: create them before the loop, or make them part of a model"
             )
             raise ConfigError("job.keep", "parameters of optimizers", why)
-        for one, value in zip(loose, state[LOOSE], strict=True):
-            one.copy_(value)
+        for parameter, value in zip(loose, state[LOOSE], strict=True):
+            parameter.copy_(value)
         for name, owner, short in self._buffers():
             if name in state[BUFFERS]:
                 set_buffer(owner, short, state[BUFFERS][name])
@@ -299,13 +320,13 @@ def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
     """Set a buffer; it stays the same tensor if it can."""
     old = owner._buffers[name]
     if old is None or value is None or old.shape != value.shape or old.dtype != value.dtype:
-        place = next((one.device for one in owner.parameters()), None) if old is None else old.device
+        place = next((parameter.device for parameter in owner.parameters()), None) if old is None else old.device
         owner._buffers[name] = value if value is None else value.detach().clone().to(place)
     else:
         old.copy_(value, non_blocking=True)
 
 
-def _print(buffer: torch.Tensor | None, *, saved: bool) -> Any:
+def _fingerprint(buffer: torch.Tensor | None, *, saved: bool) -> Any:
     """Tells whether a buffer has changed in a way that the state of its module doesn't have, if it is `saved`."""
     if buffer is None:
         return None
@@ -313,7 +334,7 @@ def _print(buffer: torch.Tensor | None, *, saved: bool) -> Any:
     return (*buffer.shape, str(buffer.dtype), *tell)
 
 
-def _of(named: Mapping[str, nn.Parameter], name: str) -> nn.Parameter:
+def _parameter_named(named: Mapping[str, nn.Parameter], name: str) -> nn.Parameter:
     if name not in named:
         why = "is a parameter of the training that this script lacks; create it before the loop, or keep its model"
         raise ConfigError("job.keep", name, why)
@@ -331,12 +352,14 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
 
 def _check(module: nn.Module, *, takes_cut: bool) -> None:
     """Refuse modules that can't be trained batch by batch, by name."""
-    for name, one in module.named_modules():
-        if isinstance(one, nn.SyncBatchNorm):
+    for name, layer in module.named_modules():
+        if isinstance(layer, nn.SyncBatchNorm):
             why = "is a SyncBatchNorm, which needs all workers at once; use BatchNorm"
             raise ConfigError("model", name, why)
-        if isinstance(one, nn.parallel.DistributedDataParallel) or type(one).__name__ == "FullyShardedDataParallel":
-            raise ConfigError("model", type(one).__name__, "keep the plain module; elaswave takes the wrapper's place")
+        if isinstance(layer, nn.parallel.DistributedDataParallel) or type(layer).__name__ == "FullyShardedDataParallel":
+            raise ConfigError(
+                "model", type(layer).__name__, "keep the plain module; elaswave takes the wrapper's place"
+            )
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
             raise ConfigError("model", name, "has no shape yet; run the model once on a batch before job.keep")

@@ -24,13 +24,15 @@ def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
 
     def moved(*, loud: bool) -> torch.Tensor:
         random = torch.Generator().manual_seed(0)
-        sizes = [[6] * max((one.dim() for one in group["params"]), default=1) for group in optimizer.param_groups]
+        sizes = [
+            [6] * max((parameter.dim() for parameter in group["params"]), default=1) for group in optimizer.param_groups
+        ]
         groups = [[nn.Parameter(torch.randn(size, generator=random)) for _ in range(2)] for size in sizes]
-        first, *others = [one.shape for own in groups for one in own]
+        first, *others = [parameter.shape for group in groups for parameter in group]
 
         def gradients() -> list[torch.Tensor]:
-            own = torch.randn(first, generator=random)
-            return [own, *(torch.randn(shape, generator=random) * (1e4 if loud else 1) for shape in others)]
+            of_first = torch.randn(first, generator=random)
+            return [of_first, *(torch.randn(shape, generator=random) * (1e4 if loud else 1) for shape in others)]
 
         _try(optimizer, groups, gradients)
         return groups[0][0].detach()
@@ -79,11 +81,15 @@ def _try(
     trial.param_groups = []
     trial._optimizer_step_pre_hooks = OrderedDict()
     trial._optimizer_step_post_hooks = OrderedDict()
-    trial.param_groups = [{**group, "params": own} for group, own in zip(optimizer.param_groups, groups, strict=True)]
+    trial.param_groups = [
+        {**group, "params": parameters} for group, parameters in zip(optimizer.param_groups, groups, strict=True)
+    ]
     for group in trial.param_groups:
         if isinstance(group.get("lr"), float):
             group["lr"] = TRIAL_RATE
     for _ in range(3):
-        for one, gradient in zip((one for own in groups for one in own), gradients(), strict=True):
-            one.grad = gradient
+        for parameter, gradient in zip(
+            (parameter for group in groups for parameter in group), gradients(), strict=True
+        ):
+            parameter.grad = gradient
         type(trial).step(trial)

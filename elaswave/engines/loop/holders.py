@@ -30,18 +30,18 @@ def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequ
     """
     domain_of = dict(zip(ids, domains or ids, strict=True))
     load: dict[str, int] = dict.fromkeys(ids, 0)
-    found: Table = [() for _ in costs]
-    for number in sorted(range(len(costs)), key=lambda one: (-costs[one], one)):
+    table: Table = [() for _ in costs]
+    for number in sorted(range(len(costs)), key=lambda index: (-costs[index], index)):
         free = sorted(ids, key=lambda worker: (load[worker], worker))
         chosen = free[:holders]
         others = free[holders:]
         if len(chosen) > 1 and len({domain_of[worker] for worker in chosen}) == 1:
             elsewhere = [worker for worker in others if domain_of[worker] != domain_of[chosen[0]]]
             chosen[-1:] = elsewhere[:1] or chosen[-1:]
-        found[number] = tuple(chosen)
-        for worker in found[number]:
+        table[number] = tuple(chosen)
+        for worker in table[number]:
             load[worker] += costs[number]
-    return found
+    return table
 
 
 def _beside(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str, Any]:
@@ -68,17 +68,17 @@ class Holders:
 
     @property
     def _parameters(self) -> list[nn.Parameter]:
-        return [one for group in self._optimizer.param_groups for one in group["params"]]
+        return [parameter for group in self._optimizer.param_groups for parameter in group["params"]]
 
     def _assign(self, parameters: Sequence[nn.Parameter], ids: Sequence[str]) -> Table:
         # some optimizers multiply matrices with themselves
-        costs = [one.numel() * (min(one.shape) if one.dim() == 2 else 1) for one in parameters]
+        costs = [parameter.numel() * (min(parameter.shape) if parameter.dim() == 2 else 1) for parameter in parameters]
         return assign(costs, ids, self._holders, self._workers.domains_of(ids))
 
     def _rows(self) -> list[tuple[str, ...] | None]:
         """Holders of each parameter; None if it was never stepped, so that its state is the same on every worker."""
         known = dict(zip(map(id, self._listed), self._table, strict=True))
-        return [known.get(id(one)) for one in self._parameters]
+        return [known.get(id(parameter)) for parameter in self._parameters]
 
     def state_dict(self) -> dict[str, Any]:
         return {"table": [list(holders) for holders in self._table], "crew": list(self._assigned)}
@@ -158,13 +158,13 @@ class Holders:
 
     def _who_has(self, ids: Sequence[str]) -> list[list[int]]:
         """As `_ranks`; raises Unrecoverable if no remaining member holds the state of some parameter."""
-        found = self._ranks(ids)
-        if not all(found):
+        ranks = self._ranks(ids)
+        if not all(ranks):
             raise Unrecoverable(
                 "all workers that held the optimizer's state of some parameter were lost at once; resume from a "
                 f"checkpoint, and keep more copies than {self._holders - 1}"
             )
-        return found
+        return ranks
 
     def _spread(self, ids: Sequence[str], have: list[list[int]]) -> None:
         if all(len(ranks) == len(ids) for ranks in have):
@@ -172,20 +172,22 @@ class Holders:
         parameters = self._parameters
         group = self._workers.group
         me = self._workers.group.rank
-        places = {one.device for one in parameters}
+        places = {parameter.device for parameter in parameters}
         device = places.pop() if len(places) == 1 else CPU
         for kind in dict.fromkeys(parameter.dtype for parameter in parameters):
-            some = [number for number, parameter in enumerate(parameters) if parameter.dtype == kind]
+            of_kind = [number for number, parameter in enumerate(parameters) if parameter.dtype == kind]
             bounds = dict[int, tuple[int, int]]()
             at = 0
-            for number in some:
+            for number in of_kind:
                 bounds[number] = at, at + parameters[number].numel()
                 at += parameters[number].numel()
-            spans = [[bounds[number] for number in some if have[number][0] == rank] for rank in range(len(ids))]
+            spans = [[bounds[number] for number in of_kind if have[number][0] == rank] for rank in range(len(ids))]
             everything = torch.empty(at, dtype=kind, device=device)
-            own = [parameters[number].detach().to(device).reshape(-1) for number in some if have[number][0] == me]
-            mine = torch.cat(own) if own else everything[:0]
-            args = mine, everything, spans
+            own_weights = [
+                parameters[number].detach().to(device).reshape(-1) for number in of_kind if have[number][0] == me
+            ]
+            own_part = torch.cat(own_weights) if own_weights else everything[:0]
+            args = own_part, everything, spans
             self._workers.carrier.carry_on(group, device, lambda via, args=args: via(group).all_gather(*args))
             for number, (start, stop) in bounds.items():
                 if have[number][0] != me:
@@ -196,8 +198,8 @@ class Holders:
         for parameter, ranks, holders in zip(self._parameters, have, table, strict=True):
             if all(ids.index(worker) in ranks for worker in holders):
                 continue
-            own = dict(self._optimizer.state.get(parameter, {})) if ranks[0] == me else None
-            state = states.broadcast(self._workers.group, own, ranks[0])
+            own_state = dict(self._optimizer.state.get(parameter, {})) if ranks[0] == me else None
+            state = states.broadcast(self._workers.group, own_state, ranks[0])
             if ids[me] in holders and me not in ranks:
                 self._optimizer.state[parameter] = _beside(parameter, state)
 

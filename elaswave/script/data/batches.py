@@ -59,7 +59,7 @@ class Seeded:
             batch = self._drawing(place, load)
             if not others.find(roots, self._attributes):
                 return batch
-        seed_all(self._seed, DATA, *place, own=self._attributes)
+        seed_all(self._seed, DATA, *place, script_generators=self._attributes)
         with self._others.seeded(self._seed, DATA, *place):
             return load()
 
@@ -96,8 +96,8 @@ class Batches:
     def _open_stream(self) -> Lanes | Whole:
         loader = self._loader
         per_step = self._per_step
-        found = 0 if self._by_end else streams.count(loader.dataset, per_step * max(1, loader.num_workers))
-        return Lanes(loader, self._seed, self._ahead, found) if found else Whole(loader, self._seed, per_step)
+        num_lanes = 0 if self._by_end else streams.count(loader.dataset, per_step * max(1, loader.num_workers))
+        return Lanes(loader, self._seed, self._ahead, num_lanes) if num_lanes else Whole(loader, self._seed, per_step)
 
     def reseed(self, seed: int) -> None:
         if seed != self._seed:
@@ -137,11 +137,11 @@ class Batches:
         present = self._order
         first, last = self._order_of(0).ends
         self._order = present or self._order
-        found = hashlib.sha256(f"{size} {first} {last}".encode())
+        digest = hashlib.sha256(f"{size} {first} {last}".encode())
         for number in probes:
             for leaf in tree_leaves(data.probe(number)):
-                found.update(_bytes_of(leaf))
-        return found.hexdigest()[:16]
+                digest.update(_bytes_of(leaf))
+        return digest.hexdigest()[:16]
 
     def get(self, place: BatchPosition) -> Any:
         if self.stream:
@@ -160,17 +160,17 @@ class Batches:
         return batch
 
     def close(self) -> None:
-        for one in (self._loading, self.stream):
-            if one is not None:
-                one.close()
+        for source in (self._loading, self.stream):
+            if source is not None:
+                source.close()
 
     def left(self, place: BatchPosition, most: int) -> int:
         """Number of batches from here to the end of a pass over iterable data, up to `most`."""
         assert isinstance(self.stream, Whole)
-        found = self.stream.left(place, most)
-        if not found and not place[1]:
+        num_left = self.stream.left(place, most)
+        if not num_left and not place[1]:
             raise without_batches(self._loader.dataset)
-        return found
+        return num_left
 
     def order(self) -> Any:
         """The order of the present epoch, if it can't be drawn again: the script may have changed its sampler since."""

@@ -62,11 +62,11 @@ class Epochs:
             even: number of batches -> the worker's share of them, for later steps.
         """
         epoch, numbers = self.batches_of(step)
-        yield from ((epoch, numbers[one]) for one in missing() if numbers[one] > place[1])
+        yield from ((epoch, numbers[index]) for index in missing() if numbers[index] > place[1])
         while step < self.last and numbers.stop != self.size:
             step += 1
             epoch, numbers = self.batches_of(step)
-            yield from ((epoch, numbers[one]) for one in even(len(numbers)))
+            yield from ((epoch, numbers[index]) for index in even(len(numbers)))
 
     def ends(self, step: int) -> bool:
         return step == self.last if self.size is None else self.batches_of(step)[1].stop == self.size

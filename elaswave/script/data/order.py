@@ -103,7 +103,7 @@ class SamplerReader:
         others = OwnGenerators()
         others.find({"sampler": loader.batch_sampler}, attributes)
         self._generators = [*GLOBAL, *attributes, *others.keys]
-        seed_all(seed, DATA, epoch, own=attributes)
+        seed_all(seed, DATA, epoch, script_generators=attributes)
         with others.seeded(seed, DATA, epoch):
             for sampler in samplers:
                 if hasattr(sampler, "set_epoch"):

@@ -24,14 +24,14 @@ EVALUATION = -3  # in place of a pass
 Generator = torch.Generator | random.Random | np.random.Generator
 
 
-def seed_all(seed: int, *place: int, own: Iterable[Generator] = ()) -> None:
-    """Seed the generators of torch, `random` and numpy, and some of the script's `own`, by the place of the draws."""
+def seed_all(seed: int, *place: int, script_generators: Iterable[Generator] = ()) -> None:
+    """Seed the generators of torch, `random` and numpy, and some of the script's own, by the place of the draws."""
     key = key_of(seed, *place)
     torch.default_generator.manual_seed(key)  # torch.manual_seed takes a millisecond
     device.seed(key)
     random.seed(key)
     np.random.seed(key & 0xFFFFFFFF)
-    for number, generator in enumerate(own):
+    for number, generator in enumerate(script_generators):
         generators.seed(generator, key_of(key, number))
 
 

@@ -101,15 +101,15 @@ class Ahead:
             self._coming.clear()
             self._places = chain([place], self._ahead(place))
             self._loaded = iter(self._loader)
-        found = next(self._loaded)
+        loaded = next(self._loaded)
         self._coming.popleft()
-        return found
+        return loaded
 
     def __iter__(self) -> Iterator[list[Any]]:
         """For the loader, which takes this for a batch sampler."""
-        for one in self._places:
-            self._coming.append(one)
-            yield self._wanted(one)
+        for position in self._places:
+            self._coming.append(position)
+            yield self._wanted(position)
 
     def _make(self) -> DataLoader[Any]:
         old = self._script
@@ -143,21 +143,21 @@ class Stream:
 
 def _parts(data: Any) -> list[Any]:
     """The parts of a stream of `datasets`; empty for other data."""
-    found = []
+    parts = []
     waiting = [getattr(data, "_ex_iterable", None)]
     while waiting:
         if (part := waiting.pop()) is not None:
-            found.append(part)
+            parts.append(part)
             waiting += [getattr(part, "ex_iterable", None), *getattr(part, "ex_iterables", [])]
-    return found
+    return parts
 
 
 def is_resumable(data: Any) -> bool:
     """Whether iterable data resumes exactly from its state; assumed of data that is not from `datasets`."""
     parts = _parts(data)
-    buffers = any(type(one).__name__ in BUFFERS and one.buffer_size > 1 for one in parts)
+    buffers = any(type(part).__name__ in BUFFERS and part.buffer_size > 1 for part in parts)
     tables = getattr(getattr(data, "_formatting", None), "is_table", False)
-    return not buffers and not (tables and any(getattr(one, "batched", False) for one in parts))
+    return not buffers and not (tables and any(getattr(part, "batched", False) for part in parts))
 
 
 def count(data: Any, per_round: int) -> int:
@@ -167,7 +167,7 @@ def count(data: Any, per_round: int) -> int:
         why = "gives each rank other samples; leave split_dataset_by_node out: elaswave shares the stream out"
         raise ConfigError("loader.dataset", f"split for {split.world_size} nodes", why)
     parts = _parts(data)
-    if not parts or not {type(one).__name__ for one in parts} <= SHARDED or not is_resumable(data):
+    if not parts or not {type(part).__name__ for part in parts} <= SHARDED or not is_resumable(data):
         return 0
     return max(lanes for lanes in range(1, data.num_shards + 1) if per_round % lanes == 0)
 
@@ -205,7 +205,7 @@ class Lanes(Stream):
         return self._new or None
 
     def learn(self, reports: Sequence[Any]) -> None:
-        for lane, state in (pair for one in reports if one for pair in one.items()):
+        for lane, state in (pair for report in reports if report for pair in report.items()):
             # a lost worker's batches may start before the last state
             self.known[lane] = [*self.known.get(lane, []), state][-2:]
         self._new = {}
@@ -243,7 +243,9 @@ class Reader:
         generators = self._own_generators()
         lane = self._open.get(index)
         if lane is None or lane.epoch != epoch or lane.depth > depth:
-            at = [one for one in self.known.get(str(index), []) if one[0] == epoch and one[1] <= depth]
+            at = [
+                bookmark for bookmark in self.known.get(str(index), []) if bookmark[0] == epoch and bookmark[1] <= depth
+            ]
             lane = self._open[index] = Lane(self._data, index, self._lanes, epoch, at[-1][1:] if at else None)
         with restoring(generators.keys):
             while True:
@@ -282,7 +284,7 @@ class Lane:
         self._lanes = lanes
         self.epoch = epoch
         self.depth, self._passes, self._whole, text = state or (0, epoch, lanes == 1, None)
-        self._batched = any(getattr(one, "batched", False) for one in _parts(data))
+        self._batched = any(getattr(part, "batched", False) for part in _parts(data))
         self._found = text is not None
         self._exact = True
         self._begin(states.from_text(text) if text else None)
@@ -294,9 +296,9 @@ class Lane:
             self._part.load_state_dict(state)
         self._samples = iter(self._part)
 
-    def read(self, size: int, own: Iterable[Any], *, drops: bool) -> list[Any]:
+    def read(self, size: int, script_generators: Iterable[Any], *, drops: bool) -> list[Any]:
         """The samples of the next batch; `own`: the script's generators."""
-        watched = [*GLOBAL, *own] if self._batched and self._exact else []
+        watched = [*GLOBAL, *script_generators] if self._batched and self._exact else []
         before = [*map(state_text, watched)]
         while not (samples := list(islice(self._samples, size))) or (drops and len(samples) < size):
             if not self._found:  # all shards of this lane are empty: read all shards instead

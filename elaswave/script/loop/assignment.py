@@ -52,9 +52,9 @@ class BatchAssignment:
         """Distribute the batches that no member has computed; `reports`: what each has, None for one that is behind."""
         have = {worker_id: set(done or ()) for worker_id, done in reports.items()}
         kept = set[int]().union(*have.values())
-        mine = []
+        own_batches = []
         for number in [number for number in self.open if number not in kept]:
-            worker_id = min(have, key=lambda one: (len(have[one]), one))
+            worker_id = min(have, key=lambda candidate: (len(have[candidate]), candidate))
             have[worker_id].add(number)
-            mine += [number] if worker_id == self._workers.own_id else []
-        self._plan = (self._workers.agreements, mine if kept else None)
+            own_batches += [number] if worker_id == self._workers.own_id else []
+        self._plan = (self._workers.agreements, own_batches if kept else None)

@@ -69,9 +69,9 @@ class Buffers:
     """
 
     def __init__(self, modules: Sequence[nn.Module], trained: Sequence[nn.Parameter], rules: Mapping[str, str]) -> None:
-        self._renormed = RenormalizedEmbeddings(modules)
+        self._embeddings = RenormalizedEmbeddings(modules)
         self._teachers = ForwardUpdatedParameters(
-            modules, [*(one for one in trained if one.requires_grad), *self._renormed.weights]
+            modules, [*(parameter for parameter in trained if parameter.requires_grad), *self._embeddings.weights]
         )
         owners = dict.fromkeys(owner for module in modules for owner in module.modules())
         places = [(owner, name) for owner in owners for name in owner._buffers]
@@ -103,7 +103,7 @@ class Buffers:
     def begin(self) -> None:
         for statistics in self._statistics:
             statistics.begin()
-        self._renormed.begin()
+        self._embeddings.begin()
         self._teachers.begin()
         for index in filter(self._differs, range(len(self._places))):
             self._take(index)
@@ -117,24 +117,28 @@ class Buffers:
     def forget(self) -> None:
         for statistics in self._statistics:
             statistics.forget()
-        self._renormed.forget()
+        self._embeddings.forget()
         self.first: dict[int, torch.Tensor | None] = {}
 
     def pending_reads(self) -> list[PendingRead]:
         """What the host must read from a device before `moved`, `part` and `first` are used."""
-        others = [(one, partial(self.first.__setitem__, index)) for index, one in self.first.items() if one is not None]
-        return [*(owed for statistics in self._statistics for owed in statistics.pending_reads()), *others]
+        others = [
+            (buffer, partial(self.first.__setitem__, index))
+            for index, buffer in self.first.items()
+            if buffer is not None
+        ]
+        return [*(read for statistics in self._statistics for read in statistics.pending_reads()), *others]
 
     @property
     def moved(self) -> bool:
-        return any(statistics.moved for statistics in self._statistics) or self._renormed.moved
+        return any(statistics.moved for statistics in self._statistics) or self._embeddings.moved
 
     @torch.no_grad()
     def end_batch(self, number: int | None) -> None:
         """Take the result of a batch, and restore the buffers for the next one; `number` None discards the result."""
         for statistics in self._statistics:
             statistics.end_batch(counts=number is not None)
-        self._renormed.end_batch(counts=number is not None)
+        self._embeddings.end_batch(counts=number is not None)
         for index in filter(self._differs, range(len(self._places))):
             if number == 0:
                 now = _now(self._places[index])
@@ -154,17 +158,19 @@ class Buffers:
             self._versions[index] = known._version
 
     def part(self) -> torch.Tensor:
-        return torch.cat([*(statistics.told.view(-1) for statistics in self._statistics), self._renormed.rows])
+        return torch.cat(
+            [*(statistics.total_on_host.view(-1) for statistics in self._statistics), self._embeddings.rows]
+        )
 
     @torch.no_grad()
     def commit(self, total: torch.Tensor | None, batches: int, first: Mapping[int, torch.Tensor | None]) -> None:
         """Set the buffers to the step's result; `total`: sum of all workers' `part`, None if nothing has changed."""
         if total is not None:
             sizes = [statistics.total.numel() for statistics in self._statistics]
-            *parts, rows = total.split([*sizes, len(self._renormed.rows)])
+            *parts, rows = total.split([*sizes, len(self._embeddings.rows)])
             for statistics, part in zip(self._statistics, parts, strict=True):
                 statistics.commit(part.view(2, -1), batches)
-            self._renormed.commit(rows)
+            self._embeddings.commit(rows)
         teachers = list[torch.Tensor]()
         for index, value in sorted(first.items()):
             if index < len(self._places):
@@ -177,7 +183,7 @@ class Buffers:
         self.moving = [place for place in again if place not in self._rules]
         self._changed = {*first}
 
-    def tell(self, digests: Digests) -> None:
+    def add_digests(self, digests: Digests) -> None:
         """Add digests of all buffers as every batch finds them; `digest` combines the results."""
         small = defaultdict[Any, list[torch.Tensor]](list)
         for index, base in enumerate(self._base):
@@ -187,9 +193,9 @@ class Buffers:
                 small[base.dtype, base.device].append(flat(base))
             else:
                 digests.add((LARGE, index), ((0, flat(base).numel()),), {str(index): flat(base)})
-        every = [torch.cat(found) for found in small.values()]
-        for one in (*every, *(statistics.base for statistics in self._statistics)):
-            digests.add(SMALL, ((0, one.numel()),), {str(one.dtype): one})
+        every = [torch.cat(of_one_type) for of_one_type in small.values()]
+        for values in (*every, *(statistics.base for statistics in self._statistics)):
+            digests.add(SMALL, ((0, values.numel()),), {str(values.dtype): values})
 
     def digest(self, results: Mapping[Any, int]) -> int:
         self._large |= {key[1]: value for key, value in results.items() if isinstance(key, tuple) and key[0] == LARGE}
@@ -216,7 +222,8 @@ class Statistics:
     """Running means and variances, combined in one flat tensor.
 
     Attributes:
-        total: fixed-point sums over the batches, (2, n) int64; `told` is the same on the host, once nothing is `owed`.
+        total: fixed-point sums over the batches, (2, n) int64.
+        total_on_host: the same, once `pending_reads` are finished.
         base: the values with which every batch starts.
     """
 
@@ -226,13 +233,13 @@ class Statistics:
         self.begin()
 
     def _common_dtype(self) -> torch.dtype:
-        return torch.float64 if any(one.dtype is torch.float64 for one in self._now()) else torch.float32
+        return torch.float64 if any(buffer.dtype is torch.float64 for buffer in self._now()) else torch.float32
 
     def _now(self) -> list[torch.Tensor]:
         return [owner._buffers[name] for owner, name in self.places]  # type: ignore[misc]
 
     def _flat(self) -> torch.Tensor:
-        parts = [one.detach().reshape(-1) for one in self._now()]
+        parts = [buffer.detach().reshape(-1) for buffer in self._now()]
         return torch.cat(parts).to(self._dtype) if parts else torch.empty(0, dtype=self._dtype)
 
     def begin(self) -> None:
@@ -243,7 +250,7 @@ class Statistics:
     def forget(self) -> None:
         self.moved: bool | torch.Tensor = False
         self.total = torch.zeros(2, len(self.base), dtype=torch.int64, device=self.base.device)
-        self.told = self.total if self.total.is_cpu else torch.zeros(self.total.shape, dtype=torch.int64)
+        self.total_on_host = self.total if self.total.is_cpu else torch.zeros(self.total.shape, dtype=torch.int64)
 
     def pending_reads(self) -> list[PendingRead]:
         if isinstance(self.moved, bool):
@@ -252,7 +259,7 @@ class Statistics:
         def take(moved: torch.Tensor) -> None:
             self.moved = bool(moved)
 
-        return [(self.moved, take), (self.total, partial(setattr, self, "told"))]
+        return [(self.moved, take), (self.total, partial(setattr, self, "total_on_host"))]
 
     def end_batch(self, *, counts: bool) -> None:
         if not self.places:
@@ -273,7 +280,9 @@ class Statistics:
         for (owner, name), known in zip(self.places, self._known, strict=True):
             if owner._buffers[name] is not known:
                 owner._buffers[name] = known
-        torch._foreach_copy_(self._known, [part.view_as(one) for part, one in zip(parts, self._known, strict=True)])
+        torch._foreach_copy_(
+            self._known, [part.view_as(buffer) for part, buffer in zip(parts, self._known, strict=True)]
+        )
 
     def commit(self, total: torch.Tensor, batches: int) -> None:
         """Set the statistics to the mean over the batches; unchanged ones keep their bits."""

@@ -21,8 +21,10 @@ class RenormalizedEmbeddings:
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
-        found = [one for module in modules for one in module.modules()]
-        self._layers = [one for one in found if isinstance(one, nn.Embedding | nn.EmbeddingBag) and one.max_norm]
+        layers = [layer for module in modules for layer in module.modules()]
+        self._layers = [
+            layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm
+        ]
         self.begin()
 
     @property
@@ -35,10 +37,10 @@ class RenormalizedEmbeddings:
 
     def forget(self) -> None:
         self.moved = False
-        self.rows = torch.zeros(sum(len(one) for one in self._base), dtype=torch.int64)
+        self.rows = torch.zeros(sum(len(weight) for weight in self._base), dtype=torch.int64)
 
     def _each(self, rows: torch.Tensor) -> Iterable[tuple[Any, torch.Tensor, torch.Tensor]]:
-        return zip(self._layers, self._base, rows.split([len(one) for one in self._base]), strict=True)
+        return zip(self._layers, self._base, rows.split([len(weight) for weight in self._base]), strict=True)
 
     @torch.no_grad()
     def end_batch(self, *, counts: bool) -> None:
@@ -53,10 +55,10 @@ class RenormalizedEmbeddings:
     @torch.no_grad()
     def commit(self, rows: torch.Tensor) -> None:
         """Renormalise the rows whose count, summed over all workers, is not 0."""
-        for layer, base, own in self._each(rows):
-            some = own.nonzero().view(-1).to(base.device)
-            if len(some):
-                torch.embedding_renorm_(layer.weight.detach(), some, layer.max_norm, layer.norm_type)
+        for layer, base, counts in self._each(rows):
+            looked_up = counts.nonzero().view(-1).to(base.device)
+            if len(looked_up):
+                torch.embedding_renorm_(layer.weight.detach(), looked_up, layer.max_norm, layer.norm_type)
 
 
 SHARE = 2
@@ -76,22 +78,28 @@ class ForwardUpdatedParameters:
 
     def __init__(self, modules: Iterable[nn.Module], others: Iterable[nn.Parameter]) -> None:
         left_out = set(others)
-        every = {one: name for module in modules for name, one in module.named_parameters()}
-        self._names = {one: name for one, name in every.items() if one not in left_out and not is_sharded(one)}
-        self._fit = sum(one.nbytes for one in self._names) <= SHARE * sum(one.nbytes for one in left_out)
+        every = {parameter: name for module in modules for name, parameter in module.named_parameters()}
+        self._names = {
+            parameter: name
+            for parameter, name in every.items()
+            if parameter not in left_out and not is_sharded(parameter)
+        }
+        self._fit = sum(parameter.nbytes for parameter in self._names) <= SHARE * sum(
+            parameter.nbytes for parameter in left_out
+        )
         self._move: bool | None = None if self._fit else False
         self._base: list[torch.Tensor] = []
         self.begin()
 
     def _marks(self) -> list[tuple[int, int]]:
         """Tell which parameters were written to, or have got other memory, as the first use may bring about."""
-        return [(one._version, one.data_ptr() if self._fit else 0) for one in self._names]
+        return [(parameter._version, parameter.data_ptr() if self._fit else 0) for parameter in self._names]
 
     def begin(self) -> None:
         if self._base:
-            torch._foreach_copy_(self._base, [one.detach() for one in self._names])
+            torch._foreach_copy_(self._base, [parameter.detach() for parameter in self._names])
         elif self._move is not False:
-            self._base = [one.detach().clone() for one in self._names]
+            self._base = [parameter.detach().clone() for parameter in self._names]
         self._before = self._marks()
         self.first: list[torch.Tensor] = []
 
@@ -110,7 +118,7 @@ class ForwardUpdatedParameters:
             return
         self._move = True
         if number == 0:
-            self.first = [one.detach().clone() for one in self._names]
+            self.first = [parameter.detach().clone() for parameter in self._names]
         self._set(self._base)
 
     def _refuse(self, name: str) -> ConfigError:
@@ -120,8 +128,8 @@ class ForwardUpdatedParameters:
 
     @torch.no_grad()
     def _set(self, values: Sequence[torch.Tensor]) -> None:
-        for one, value in zip(self._names, values, strict=True):
-            one.copy_(value, non_blocking=True)
+        for parameter, value in zip(self._names, values, strict=True):
+            parameter.copy_(value, non_blocking=True)
         self._before = self._marks()
 
     def commit(self, first: Sequence[torch.Tensor]) -> None:

@@ -27,24 +27,24 @@ class StateComparison:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._found = Digests()
+        self._digests = Digests()
         self._is_watched = False  # a worker has changed buffers alone before
 
     def begin(self) -> None:
         loop = self._loop
-        self._found = Digests(self._loop.workers.read)
+        self._digests = Digests(self._loop.workers.read)
         if len(loop.workers.ids) > 1:
-            loop.kept.tell(self._found)
-            loop.buffers.tell(self._found)
+            loop.kept.add_digests(self._digests)
+            loop.buffers.add_digests(self._digests)
 
     def pending_reads(self) -> list[PendingRead]:
-        return self._found.pending_reads()
+        return self._digests.pending_reads()
 
     def report(self) -> dict[str, Any]:
         """What workers compare; a new worker does not know the digest of its weights in its first step."""
         loop = self._loop
-        results = self._found.results()
-        trained = bytes(one.requires_grad for one in loop.kept.parameters())
+        results = self._digests.results()
+        trained = bytes(parameter.requires_grad for parameter in loop.kept.parameters())
         return {
             "weights": loop.weights_digest,
             "others": [results.get(LOOSE, 0), len(trained), zlib.crc32(trained)],
@@ -55,9 +55,9 @@ class StateComparison:
 
     def check(self, rows: Sequence[dict[str, Any]]) -> bool:
         """Check that all workers have the same weights; false if their buffers differ, see `equalize_buffers`."""
-        self._is_watched = any(one["watched"] for one in rows)
-        weights = {one["weights"] for one in rows} - {""}
-        others = {str(one["others"]) for one in rows}
+        self._is_watched = any(row["watched"] for row in rows)
+        weights = {row["weights"] for row in rows} - {""}
+        others = {str(row["others"]) for row in rows}
         if len(weights) > 1 or len(others) > 1:
             step = self._loop.member.step
             self._leave_out_new_members(rows)
@@ -67,7 +67,7 @@ class StateComparison:
                 "or decide by a value that is the same on every worker, such as step['loss']"
             )
             raise WorkersDiffer("job.keep", self._first_difference(), why)
-        return len({one["buffers"] for one in rows}) == 1
+        return len({row["buffers"] for row in rows}) == 1
 
     def _leave_out_new_members(self, rows: Sequence[dict[str, Any]]) -> None:
         """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
@@ -78,18 +78,18 @@ class StateComparison:
         if any(state != (weights, others) for state in states_of_oldest):
             return
         name = self._first_difference()
-        own = rows[workers.group.rank]
-        if own["others"] != others or own["weights"] not in ("", weights):
+        own_row = rows[workers.group.rank]
+        if own_row["others"] != others or own_row["weights"] not in ("", weights):
             raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
         workers.group.barrier()  # until those that differ are gone
 
     def _first_difference(self) -> str:
         workers = self._loop.workers
-        mine = self._loop.kept.tell_each()
-        first = states.broadcast(workers.group, mine if workers.is_first else None, 0)
-        name = next((name for name in {**first, **mine} if first.get(name) != mine.get(name)), "")
-        found = next(filter(None, workers.gather("looks for a difference", name)), "0.weights")
-        kind, _, short = found.partition(".")
+        own_digests = self._loop.kept.digest_each()
+        first = states.broadcast(workers.group, own_digests if workers.is_first else None, 0)
+        name = next((name for name in {**first, **own_digests} if first.get(name) != own_digests.get(name)), "")
+        differing = next(filter(None, workers.gather("looks for a difference", name)), "0.weights")
+        kind, _, short = differing.partition(".")
         return f"parameter {int(short) + 1} that belongs to no kept model" if kind == LOOSE else short
 
     def commit(self) -> None:
@@ -110,18 +110,18 @@ class StateComparison:
         def attempt() -> tuple[list[torch.Tensor | None], str] | None:
             loop.buffers.begin()
             self.begin()
-            if len(set(workers.gather(place, loop.buffers.digest(self._found.results())))) == 1:
+            if len(set(workers.gather(place, loop.buffers.digest(self._digests.results())))) == 1:
                 return None
-            mine = loop.buffers.values()
+            own_values = loop.buffers.values()
             source = workers.ids.index(loop.main_id)
-            values = states.broadcast(workers.group, mine if loop.is_main else None, source, loop.member.device)
+            values = states.broadcast(workers.group, own_values if loop.is_main else None, source, loop.member.device)
             names = workers.gather("looks for a difference", loop.kept.name_of_buffer(loop.buffers.differing(values)))
             return values, next(filter(None, names), "")
 
-        found = workers.together(attempt)
-        if found is None:
+        difference = workers.together(attempt)
+        if difference is None:
             return
-        values, name = found
+        values, name = difference
         loop.buffers.adopt(values)
         loop.kept.note_buffers()
         self.begin()

@@ -96,7 +96,7 @@ class Evaluation(SharedBatches):
                     finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
                     done = {str(number): result for number, result in loop.assignment.done.items()}
                     rows = workers.gather(place, {"done": done, "collects": bool(self._own_collected)})
-                    collected = self._exchange_collected() if any(one["collects"] for one in rows) else []
+                    collected = self._exchange_collected() if any(row["collects"] for row in rows) else []
                     if workers.agree():
                         break
                 except PeerLost:
@@ -140,11 +140,13 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
     def ahead(place: BatchPosition) -> Iterator[BatchPosition]:
         return ((0, number) for number in loop.assignment.missing() if number > place[1])
 
-    found = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.evaluations), ahead)
-    if (size := found.whole_size()) is None:
+    batches = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.evaluations), ahead)
+    if (size := batches.whole_size()) is None:
         why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
-        raise ConfigError("job.share", type(found).__name__, why)
-    return Evaluation(loop, size, lambda number: found.get((0, number)), lambda: found.get_alone((0, 0)), found.close)
+        raise ConfigError("job.share", type(batches).__name__, why)
+    return Evaluation(
+        loop, size, lambda number: batches.get((0, number)), lambda: batches.get_alone((0, 0)), batches.close
+    )
 
 
 def share_list(loop: "Loop", batches: Sequence[Any]) -> Evaluation:

@@ -125,20 +125,20 @@ class Files:
                 "another process, where it can't be found. Give what the script loads again one path in all processes"
             )
             return
-        own, other = _differing_folders(missed, last)
+        own_folder, other = _differing_folders(missed, last)
         for used in map(Path, self._written):
             if other in used.parents:
-                self._link(used, own / used.relative_to(other))
+                self._link(used, own_folder / used.relative_to(other))
         if self._run == str(self._loop.member.run_folder):  # a resumed run writes nothing to the earlier one's folder
-            self._folders[own] = other
+            self._folders[own_folder] = other
             self._knows = True
 
-    def _link(self, used: Path, own: Path) -> bool:
+    def _link(self, used: Path, own_path: Path) -> bool:
         """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
 
         Such scripts load from there what they have saved, as with the best weights in a temporary directory.
         """
-        if folders.is_remote(own) or not own.parent.is_dir():
+        if folders.is_remote(own_path) or not own_path.parent.is_dir():
             return True
 
         def link_or_copy(hidden: Path) -> None:
@@ -148,18 +148,18 @@ class Files:
                 shutil.copyfile(used, hidden)
 
         try:
-            write_file(own, link_or_copy)
+            write_file(own_path, link_or_copy)
         except OSError:
             return False
-        self._links[own] = used
+        self._links[own_path] = used
         return True
 
     def _unlink_deleted(self) -> None:
         """A script deletes its older checkpoints on one worker; their links would keep the disk full."""
-        for own, used in [*self._links.items()]:
+        for own_path, used in [*self._links.items()]:
             if used.parent.is_dir() and not used.exists():
-                own.unlink(missing_ok=True)
-                del self._links[own]
+                own_path.unlink(missing_ok=True)
+                del self._links[own_path]
 
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""
@@ -176,7 +176,14 @@ class Files:
         """
         loop = self._loop
         workers = self._loop.workers
-        path = next((to / path.relative_to(own) for own, to in self._folders.items() if own in path.parents), path)
+        path = next(
+            (
+                to / path.relative_to(own_folder)
+                for own_folder, to in self._folders.items()
+                if own_folder in path.parents
+            ),
+            path,
+        )
         if loop.member.done:
             if workers.is_first:
                 write(path)
@@ -188,7 +195,7 @@ class Files:
             error = None
             rows = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows])
             main = rows[workers.ids.index(loop.main_id)]
-            used = next((one for one in (main, *rows) if one[1]), main)[0]
+            used = next((row for row in (main, *rows) if row[1]), main)[0]
             self._knows = True
             at = path if used == str(path) else self._note(path, Path(used))
             with loop.engine.whole_state() if state else nullcontext():
@@ -208,14 +215,14 @@ class Files:
 
     def _note(self, path: Path, used: Path) -> Path:
         """Remember which folder is used in place of this worker's own; returns `used`."""
-        own, other = _differing_folders(path, used)
-        self._folders[own] = other
+        own_folder, other = _differing_folders(path, used)
+        self._folders[own_folder] = other
         return used
 
 
-def _differing_folders(own: Path, other: Path) -> tuple[Path, Path]:
+def _differing_folders(own_path: Path, other: Path) -> tuple[Path, Path]:
     """Two different paths without the end that they have in common."""
-    while own.name == other.name:
-        own = own.parent
+    while own_path.name == other.name:
+        own_path = own_path.parent
         other = other.parent
-    return own, other
+    return own_path, other

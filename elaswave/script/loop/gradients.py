@@ -35,7 +35,7 @@ class Gradients:
     def exponents(self) -> list[int]:
         """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
         self._note()
-        return [self._scales.get(id(one), 0) for one in self._kept.parameters()]
+        return [self._scales.get(id(parameter), 0) for parameter in self._kept.parameters()]
 
     def resume(self, exponents: Sequence[int]) -> None:
         self._sums = None
@@ -47,10 +47,10 @@ class Gradients:
 
     def open(self) -> Sums:
         """Sums for the parameters that are trained now, with their known scales."""
-        wanted = [one for one in self._kept.parameters() if one.requires_grad]
+        wanted = [parameter for parameter in self._kept.parameters() if parameter.requires_grad]
         if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
             self._note()
-            exponents = [self._scales.get(id(one), 0) for one in wanted]
+            exponents = [self._scales.get(id(parameter), 0) for parameter in wanted]
             self._sums = self._make(wanted, exponents)
         return self._sums
 
@@ -104,9 +104,9 @@ class Gradients:
 
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
     """Digest of each parameter's gradient, by index; none if it has no gradient."""
-    found = Digests()
+    digests = Digests()
     for index, parameter in enumerate(parameters):
         if parameter.grad is not None and not is_sharded(parameter):  # see the sums
-            own = flat(parameter.grad)
-            found.add(index, ((0, own.numel()),), {"": own})
-    return found
+            gradient = flat(parameter.grad)
+            digests.add(index, ((0, gradient.numel()),), {"": gradient})
+    return digests

@@ -525,7 +525,7 @@ class Loop:
         return repeats and not self.gradients.proven and len(self.workers.ids) > 1
 
     def seed_generators(self, *place: int) -> None:
-        seed_all(self.seed, *place, own=self._attribute_generators)
+        seed_all(self.seed, *place, script_generators=self._attribute_generators)
         if place[-1] < 0:  # between batches, where scripts save the state of generators
             keep_initial_seed(self.script_seed)
 

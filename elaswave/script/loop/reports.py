@@ -25,7 +25,7 @@ class Reports:
         self._workers = workers
         self._loop = self._per_step = self._voted = 0
         self._last = -1
-        self._mine: list[int] = []
+        self._own_batches: list[int] = []
 
     def describe(self, loop: int, epochs: Epochs, steps: int | None = None) -> None:
         """Update the config: it has the last step of the present loop, or the given number of steps."""
@@ -45,13 +45,15 @@ class Reports:
             with suppress(OSError):  # a full disk must not end the training
                 write_config(member.run_folder, member.config.model_dump(mode="json"))
 
-    def ballot(self, step: "Step", mine: list[int]) -> None:
+    def ballot(self, step: "Step", own_batches: list[int]) -> None:
         """Record which batches this worker has put into the sums, before they count."""
-        self._mine = mine
+        self._own_batches = own_batches
         self._voted = self._member.entered_epoch
-        places = [(number, 0, 1) for number in mine]
+        places = [(number, 0, 1) for number in own_batches]
         fields = self._size(step)
-        self._member.recorder.emit(Ballot, step=step.number, epoch=self._voted, losses=mine, gradients=places, **fields)
+        self._member.recorder.emit(
+            Ballot, step=step.number, epoch=self._voted, losses=own_batches, gradients=places, **fields
+        )
 
     def commit(self, step: "Step", weighed: Digests, step_s: float) -> None:
         """Record a committed step, and what the script has logged; later if a device still weighs the weights."""
@@ -64,7 +66,7 @@ class Reports:
             epoch=member.entered_epoch,
             voted=self._voted,
             loss=member.loss if math.isfinite(member.loss) else None,
-            micro_batches=self._mine,
+            micro_batches=self._own_batches,
             step_s=step_s,
             **self._size(step),
             **self._end(),

@@ -92,24 +92,26 @@ class SharedBatches:
         loop = self._loop
         every = dict[int, Any]()
         group = loop.workers.group
-        mine = {number: self._own_collected[number] for number in loop.assignment.done if number in self._own_collected}
+        own_values = {
+            number: self._own_collected[number] for number in loop.assignment.done if number in self._own_collected
+        }
         for member in range(group.size):
-            every |= states.broadcast(group, mine if member == group.rank else None, member, loop.member.device)
+            every |= states.broadcast(group, own_values if member == group.rank else None, member, loop.member.device)
         return [every[number] for number in sorted(every)]
 
     def _average(self, done: Mapping[int, dict[str, Any]]) -> None:
         """Compute means and sums of logged numbers, over the batches that have them, in order of batch."""
         for name in sorted({name for batch in done.values() for name in batch["logged"]}):
-            found = [one for one in done.values() if name in one["logged"]]
-            weight = sum(one["weight"] for one in found)
-            added = sum(one["weight"] * one["logged"][name] for one in found if one["weight"])
+            results = [result for result in done.values() if name in result["logged"]]
+            weight = sum(result["weight"] for result in results)
+            added = sum(result["weight"] * result["logged"][name] for result in results if result["weight"])
             self.means[name] = added / weight if weight else math.nan
-            self.totals[name] = sum(one["logged"][name] for one in found)
+            self.totals[name] = sum(result["logged"][name] for result in results)
 
 
 def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
     """Logged numbers that are still on a device."""
-    places = [(one["logged"], name) for one in done.values() for name in one["logged"]]
+    places = [(result["logged"], name) for result in done.values() for name in result["logged"]]
     open_ones = [(logged, name) for logged, name in places if isinstance(logged[name], torch.Tensor)]
 
     def take(values: torch.Tensor) -> None:
@@ -121,7 +123,7 @@ def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
 
 def merge_results(rows: list[dict[str, Any]]) -> dict[int, dict[str, Any]]:
     """Merge what all workers report about their batches, in order of batch."""
-    return dict(sorted((int(number), batch) for one in rows for number, batch in one["done"].items()))
+    return dict(sorted((int(number), batch) for row in rows for number, batch in row["done"].items()))
 
 
 class NoCommunication(TorchDispatchMode):

@@ -21,8 +21,8 @@ def active() -> dict[str, str]:
     """Ids of this process's open runs, by tracker; imports no tracker."""
     mlflow = getattr(sys.modules.get(MLFLOW), "active_run", lambda: None)()
     wandb = getattr(sys.modules.get(WANDB), "run", None)
-    found = {MLFLOW: mlflow and mlflow.info.run_id, WANDB: wandb and wandb.id}
-    return {name: run for name, run in found.items() if run}
+    run_ids = {MLFLOW: mlflow and mlflow.info.run_id, WANDB: wandb and wandb.id}
+    return {name: run for name, run in run_ids.items() if run}
 
 
 class Trackers:
@@ -40,8 +40,8 @@ class Trackers:
         return {name: run for name, run in self.find().items() if self.known.get(name) != run} or None
 
     def learn(self, reports: Sequence[Mapping[str, str] | None]) -> None:
-        for one in filter(None, reports):
-            self.known |= one
+        for run_ids in filter(None, reports):
+            self.known |= run_ids
 
     def resume(self, known: Mapping[str, str], *, logs: bool) -> None:
         """Continue with the runs of a state; `logs`: on this worker."""

@@ -88,7 +88,7 @@ class Undo:
 def objects_of_script(roots: Roots, left_out: Collection[int]) -> Iterator[Reached]:
     """Those that `Undo` puts back, without tensors and generators."""
     reached = objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered)
-    return (found for found in reached if _is_undone(found.thing))
+    return (candidate for candidate in reached if _is_undone(candidate.thing))
 
 
 def is_plain(array: Any) -> bool:
