@@ -78,7 +78,7 @@ def is_sharded(tensor: torch.Tensor) -> bool:
 class Kept:
     """The objects that a script keeps, in the order in which it names them."""
 
-    takes_cut = False
+    takes_sharded = False
 
     def __init__(self) -> None:
         self.things: list[Any] = []
@@ -104,7 +104,7 @@ class Kept:
                 why = "has no state: keep models, optimizers, schedulers, dicts, or objects with attributes"
                 raise ConfigError("job.keep", type(thing).__name__, why)
         if isinstance(thing, nn.Module):
-            _check(thing, takes_cut=self.takes_cut)
+            _check(thing, takes_sharded=self.takes_sharded)
             self.modules.append(thing)
         if isinstance(thing, Optimizer):
             self.optimizers.append(thing)
@@ -350,7 +350,7 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
         optimizer.add_param_group({"params": wanted})
 
 
-def _check(module: nn.Module, *, takes_cut: bool) -> None:
+def _check(module: nn.Module, *, takes_sharded: bool) -> None:
     """Refuse modules that can't be trained batch by batch, by name."""
     for name, layer in module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm):
@@ -363,7 +363,7 @@ def _check(module: nn.Module, *, takes_cut: bool) -> None:
     for name, parameter in module.named_parameters():
         if isinstance(parameter, nn.parameter.UninitializedParameter):
             raise ConfigError("model", name, "has no shape yet; run the model once on a batch before job.keep")
-        if is_sharded(parameter) and not takes_cut:
+        if is_sharded(parameter) and not takes_sharded:
             why = (
                 "is sharded over a process group of its own: leave out init_process_group, as ew.join() takes its place"
             )

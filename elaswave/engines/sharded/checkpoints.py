@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from elaswave.core.checkpoints import Content
-from elaswave.engines.sharded.kept import CutKept
-from elaswave.engines.sharded.shards import Held
+from elaswave.engines.sharded.kept import ShardedKept
+from elaswave.engines.sharded.shards import Snapshot
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
@@ -36,11 +36,11 @@ def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
     return rows
 
 
-class CutCheckpoints(checkpoints.Checkpoints):
+class ShardedCheckpoints(checkpoints.Checkpoints):
     """Checkpoints of one worker's part.
 
     Args:
-        held: returns the state after the last step.
+        snapshot: returns the state after the last step.
         stored: returns what a checkpoint has besides.
         digest: returns that of all weights, if known.
     """
@@ -50,14 +50,14 @@ class CutCheckpoints(checkpoints.Checkpoints):
     def __init__(
         self,
         member: "Member",
-        kept: CutKept,
-        held: Callable[[], Held],
+        kept: ShardedKept,
+        snapshot: Callable[[], Snapshot],
         stored: Callable[[], Mapping[str, Any]],
         digest: Callable[[], str],
     ) -> None:
         super().__init__(member, kept, dict)
-        self._cut = kept
-        self._held = held
+        self._sharded_kept = kept
+        self._committed = snapshot
         self._stored = stored
         self._digest = digest
 
@@ -65,23 +65,23 @@ class CutCheckpoints(checkpoints.Checkpoints):
         return kept_file.read(folder, fills_marks=False)
 
     def begin(self, digest: str) -> None:
-        if self._cut.is_first_replica:
+        if self._sharded_kept.is_first_replica:
             super().begin(digest)
 
     def _write_state(self, path: Path) -> Outcome:
-        if not self._cut.is_first_replica:
+        if not self._sharded_kept.is_first_replica:
             return Outcome(step=self._member.step)
         return self._snapshot(self._digest())(path)
 
     def _snapshot(self, digest: str) -> Content:
-        held = self._held()
-        state = {**held.rest, **self._stored()}
+        snapshot = self._committed()
+        state = {**snapshot.unsharded, **self._stored()}
         part = Part(
-            index=held.own,
-            epoch=held.cut,
-            spans=_spans(held.layout),
-            ranges=held.layout.ranges(held.own),
-            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=held.layout.num_shards),
+            index=snapshot.own_part,
+            epoch=snapshot.cut,
+            spans=_spans(snapshot.layout),
+            ranges=snapshot.layout.ranges(snapshot.own_part),
+            manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=snapshot.layout.num_shards),
             files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
         )
-        return partial(write, part, {MASTER: held.shards[held.own]})
+        return partial(write, part, {MASTER: snapshot.shards[snapshot.own_part]})

@@ -19,13 +19,13 @@ from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp, torch_patches
-from elaswave.engines.sharded.checkpoints import CutCheckpoints
+from elaswave.engines.sharded.checkpoints import ShardedCheckpoints
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
-from elaswave.engines.sharded.guards import Unkept
-from elaswave.engines.sharded.kept import CutGradients, CutKept, Rounds
+from elaswave.engines.sharded.guards import UnkeptTensors
+from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
-from elaswave.engines.sharded.shards import apart
+from elaswave.engines.sharded.shards import split_state
 from elaswave.engines.sharded.sums import Reduce
 from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
@@ -56,7 +56,7 @@ class ShardedEngine(LoopEngine):
     computes_alone = False
 
     def __init__(self, member: Member) -> None:
-        self.kept = CutKept()
+        self.kept = ShardedKept()
         super().__init__(member, self.kept)
         loop = self.loop
         self.grid = self.wished_grid = Grid()
@@ -64,11 +64,11 @@ class ShardedEngine(LoopEngine):
         self.is_lost = False
         self.rows = CommittedRows(self)
         self.whole_tensors = WholeTensors(self, self.kept)
-        self.unkept = Unkept(self.kept, lambda: loop.is_in_step and self.is_live)
+        self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.meshes = torch_fsdp.Meshes()
-        self.gradients = loop.gradients = CutGradients(self, lambda: self.kept.units)
-        self.rounds = loop.assignment = Rounds(loop.workers)
-        loop.checkpoints = CutCheckpoints(
+        self.gradients = loop.gradients = ShardedGradients(self, lambda: self.kept.units)
+        self.rounds = loop.assignment = RoundAssignment(loop.workers)
+        loop.checkpoints = ShardedCheckpoints(
             member, self.kept, self.rows.committed, lambda: script_state_of(loop), lambda: loop.weights_digest
         )
         self._keep_calls: list[tuple[Any, int | None]] = []
@@ -144,7 +144,7 @@ class ShardedEngine(LoopEngine):
 
         def share() -> None:
             workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.things)} kept objects", None)
-            unsharded, tensors, _ = apart(kept.states(loop.num_shared), self.grid.partners)
+            unsharded, tensors, _ = split_state(kept.states(loop.num_shared), self.grid.partners)
             unsharded = states.broadcast(workers.group, unsharded if workers.is_first else None, 0)
             kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), loop.num_shared)
 
@@ -230,7 +230,7 @@ class ShardedEngine(LoopEngine):
             self.loop.script.note_step()
 
     def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> None:
-        if (sums := self.gradients.cut) is None:
+        if (sums := self.gradients.sharded_sums) is None:
             return
         sums.expect(unit, counts=self.is_live)
         if self.is_live:
@@ -242,15 +242,15 @@ class ShardedEngine(LoopEngine):
         return step._weight if step and self.rounds.adds_gradients else None
 
     def after_batch(self) -> None:
-        if self.gradients.cut is not None:
-            self.gradients.cut.shown.end_batch()
+        if self.gradients.sharded_sums is not None:
+            self.gradients.sharded_sums.batch_gradients.end_batch()
         if self.is_lost:
             raise PeerLost(self.member.newest_epoch())
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
         self.kept.reshard()
-        if is_abandoned and self.gradients.cut is not None:
-            self.gradients.cut.give_zeros()
+        if is_abandoned and self.gradients.sharded_sums is not None:
+            self.gradients.sharded_sums.give_zeros()
 
     def after_evaluation(self) -> None:
         self.kept.reshard()

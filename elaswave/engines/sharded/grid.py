@@ -43,8 +43,10 @@ class Grid:
     def along(self, axes: str, rank: int) -> tuple[int, ...]:
         """The ranks of those that differ from a worker only along some axes."""
         fixed = [number for number, axis in enumerate(AXES) if axis not in axes.split()]
-        own = self.place(rank)
-        return tuple(one for one in range(self.size) if all(self.place(one)[axis] == own[axis] for axis in fixed))
+        coordinates = self.place(rank)
+        return tuple(
+            peer for peer in range(self.size) if all(self.place(peer)[axis] == coordinates[axis] for axis in fixed)
+        )
 
     def stride(self, axes: str) -> tuple[int, int]:
         """Size of a mesh's dimension along neighbouring axes, and the distance of its ranks."""
@@ -55,7 +57,7 @@ class Grid:
         for axis, here in zip(reversed(AXES), reversed(sizes), strict=True):
             if axis in chosen:
                 size *= here
-            elif size == 1 and not any(one in chosen for one in AXES[AXES.index(axis) :]):
+            elif size == 1 and not any(later_axis in chosen for later_axis in AXES[AXES.index(axis) :]):
                 distance *= here
         return size, distance
 
@@ -69,7 +71,7 @@ def fitted(wanted: Grid, workers: int) -> Grid:
     """The grid for another number of workers: no part is larger than wanted, if possible, and nobody is left over."""
     units = workers // wanted.partners
     least = units if wanted.replicas == 1 else min(wanted.shards, units)
-    shards = next(one for one in range(least, units + 1) if units % one == 0)
+    shards = next(count for count in range(least, units + 1) if units % count == 0)
     return replace(wanted, replicas=units // shards, shards=shards)
 
 

@@ -14,7 +14,7 @@ from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
 
 if TYPE_CHECKING:
-    from elaswave.engines.sharded.kept import CutKept
+    from elaswave.engines.sharded.kept import ShardedKept
 
 Aliases = list[tuple[torch.Tensor, int | None]]
 NOT_KEPT = (
@@ -73,13 +73,13 @@ def _refuse_gradient(parameter: nn.Parameter) -> NoReturn:
     raise ConfigError(".grad of a sharded parameter", f"of shape {tuple(parameter.shape)}", why)
 
 
-class Unkept:
+class UnkeptTensors:
     """Sharded tensors of the script that are no part of the state: nobody has copies of their rows.
 
     Most are left over in variables, and never used again. So they are not refused, but watched.
     """
 
-    def __init__(self, kept: "CutKept", is_in_step: Callable[[], bool]) -> None:
+    def __init__(self, kept: "ShardedKept", is_in_step: Callable[[], bool]) -> None:
         self._kept = kept
         self._is_in_step = is_in_step
         self._has_warned = False

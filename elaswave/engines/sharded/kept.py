@@ -10,7 +10,7 @@ from torch import nn
 from elaswave.base.device import Read, fetch_all
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import ByRow
-from elaswave.engines.sharded.sums import BothSums, CutSums
+from elaswave.engines.sharded.sums import BothSums, ShardedSums
 from elaswave.engines.sharded.torch_fsdp import Unit, leaf_of, own_rows, rows_of
 from elaswave.script.kept import Kept, is_sharded
 from elaswave.script.loop.assignment import BatchAssignment
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class Rounds(BatchAssignment):
+class RoundAssignment(BatchAssignment):
     """All workers compute equally many batches. Who has none in the last round repeats one, which counts as nothing.
 
     Tensor-parallel partners compute the same batch, and the first of them reports it.
@@ -36,12 +36,12 @@ class Rounds(BatchAssignment):
     partners = 1
 
     def own_batches(self) -> Iterator[bool]:
-        own = self.even_share(len(self.open))
+        own_numbers = self.even_share(len(self.open))
         rounds = -(-len(self.open) // (len(self._workers.ids) // self.partners))
         for number in range(rounds):
-            self.adds_gradients = number < len(own)
+            self.adds_gradients = number < len(own_numbers)
             self.counts = self.adds_gradients and self._number() % self.partners == 0
-            self.current = own[number] if self.adds_gradients else own[-1] if own else 0
+            self.current = own_numbers[number] if self.adds_gradients else own_numbers[-1] if own_numbers else 0
             yield number + 1 == rounds
 
     def _number(self) -> int:
@@ -54,10 +54,10 @@ class Rounds(BatchAssignment):
         self.done = {}  # their gradients are gone with the rows of the lost worker
 
 
-class CutKept(Kept):
+class ShardedKept(Kept):
     """Kept objects of which some are sharded."""
 
-    takes_cut = True
+    takes_sharded = True
     units: Sequence[tuple[Any, Unit]] = ()
     grid = Grid()
     rank = 0
@@ -79,7 +79,7 @@ class CutKept(Kept):
             return super()._load_one(thing, state)
         with self.by_row.of(thing):
             return super()._load_one(
-                thing, states.copy_state(state, lambda one: own_rows(one) if is_sharded(one) else one)
+                thing, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
             )
 
     def names(self) -> dict[int, str]:
@@ -113,21 +113,21 @@ class CutKept(Kept):
         """This worker's part of the digest of all weights."""
         digests = Digests(read)
         _, index, partner = self.grid.place(self.rank)
-        for name, one in self._of_modules().items():
-            if not self.counts(one):
+        for name, parameter in self._of_modules().items():
+            if not self.counts(parameter):
                 continue
-            if not is_sharded(one):
-                digests.add(name, None, {name: flat(one).float()})
+            if not is_sharded(parameter):
+                digests.add(name, None, {name: flat(parameter).float()})
                 continue
-            local = own_rows(one).reshape(-1)
-            leaf = leaf_of(one, self.grid.partners)
+            local = own_rows(parameter).reshape(-1)
+            leaf = leaf_of(parameter, self.grid.partners)
             rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
             start = rows * math.prod(leaf.part[1:])
             digests.add(name, ((start, start + len(local)),), {name: local.float()})
         return digests.total
 
 
-class CutGradients(Gradients):
+class ShardedGradients(Gradients):
     """Sums of plain parameters and of sharded ones."""
 
     def __init__(self, engine: "ShardedEngine", units: Callable[[], Sequence[tuple[Any, Unit]]]) -> None:
@@ -135,17 +135,19 @@ class CutGradients(Gradients):
         self._engine = engine
         self._units = units
         self._before = list[int]()
-        self.cut: CutSums | None = None
+        self.sharded_sums: ShardedSums | None = None
 
     def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
-        parts = {id(one.sharded_param): one for _, unit in self._units() for one in unit.fsdp_params}
-        size = sum(not is_sharded(one) for one in parameters)
-        if self.cut is not None:
-            self.cut.close()
-        cut = [parts[id(one)] for one in parameters[size:]]
+        parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
+        size = sum(not is_sharded(parameter) for parameter in parameters)
+        if self.sharded_sums is not None:
+            self.sharded_sums.close()
+        sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
         engine = self._engine
-        self.cut = CutSums(self._numerics, cut, exponents[size:], engine.carry, engine.batch_weight)
-        return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.cut))
+        self.sharded_sums = ShardedSums(
+            self._numerics, sharded_parts, exponents[size:], engine.carry, engine.batch_weight
+        )
+        return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.sharded_sums))
 
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""
@@ -156,14 +158,16 @@ class CutGradients(Gradients):
 
     def remember(self) -> None:
         super().remember()
-        assert self.cut is not None
-        self._before = self.cut.digests(self._engine.member.mesh.read)
-        self.cut.begin(len(self._engine.loop.assignment.open))
+        assert self.sharded_sums is not None
+        self._before = self.sharded_sums.digests(self._engine.member.mesh.read)
+        self.sharded_sums.begin(len(self._engine.loop.assignment.open))
 
     def prove(self) -> None:
-        assert self.cut is not None
-        if self._before and self._before != (now := self.cut.digests(self._engine.member.mesh.read)):
-            index = next(index for index, (one, two) in enumerate(zip(self._before, now, strict=True)) if one != two)
-            raise self._refuse(self.cut.parameters[index])
+        assert self.sharded_sums is not None
+        if self._before and self._before != (now := self.sharded_sums.digests(self._engine.member.mesh.read)):
+            index = next(
+                index for index, (first, second) in enumerate(zip(self._before, now, strict=True)) if first != second
+            )
+            raise self._refuse(self.sharded_sums.parameters[index])
         self._before = []
         super().prove()

@@ -29,14 +29,14 @@ class ByRow:
     def begin(self, optimizer: torch.optim.Optimizer) -> None:
         pairs = list[tuple[nn.Parameter, nn.Parameter]]()
         for group in optimizer.param_groups:
-            for index, one in enumerate(group["params"]):
-                if not is_sharded(one):
+            for index, sharded in enumerate(group["params"]):
+                if not is_sharded(sharded):
                     continue
-                plain = nn.Parameter(own_rows(one), requires_grad=one.requires_grad)
-                plain.grad = None if one.grad is None else own_rows(one.grad)
+                plain = nn.Parameter(own_rows(sharded), requires_grad=sharded.requires_grad)
+                plain.grad = None if sharded.grad is None else own_rows(sharded.grad)
                 group["params"][index] = plain
-                pairs.append((one, plain))
-                if state := optimizer.state.pop(one, None):
+                pairs.append((sharded, plain))
+                if state := optimizer.state.pop(sharded, None):
                     optimizer.state[plain] = {name: _plain(value) for name, value in state.items()}
         self._open.append(pairs)
 
@@ -52,19 +52,23 @@ class ByRow:
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._open:
             return
-        found = {id(plain): one for one, plain in self._open.pop()}  # none within a step that another one calls
+        sharded_of = {
+            id(plain): sharded for sharded, plain in self._open.pop()
+        }  # none within a step that another one calls
         for group in optimizer.param_groups:
             for index, plain in enumerate(group["params"]):
-                if (one := found.get(id(plain))) is None:
+                if (sharded := sharded_of.get(id(plain))) is None:
                     continue
-                group["params"][index] = one
+                group["params"][index] = sharded
                 if state := optimizer.state.pop(plain, None):
-                    optimizer.state[one] = {name: _cut(value, plain, one) for name, value in state.items()}
+                    optimizer.state[sharded] = {
+                        name: _as_sharded(value, plain, sharded) for name, value in state.items()
+                    }
 
 
 def _plain(value: Any) -> Any:
     return own_rows(value) if isinstance(value, torch.Tensor) and is_sharded(value) else value
 
 
-def _cut(value: Any, plain: nn.Parameter, like: nn.Parameter) -> Any:
+def _as_sharded(value: Any, plain: nn.Parameter, like: nn.Parameter) -> Any:
     return with_rows(value, like) if isinstance(value, torch.Tensor) and value.shape == plain.shape else value

@@ -83,7 +83,9 @@ class JobGroup(ElasticProcessGroup):
             return None
         grid = self._engine.grid
         rank = self.getRank()
-        axes = next((one for one in ("", *ALONG) if grid.size > rank and grid.along(one, rank) == tuple(ranks)), None)
+        axes = next(
+            (axes for axes in ("", *ALONG) if grid.size > rank and grid.along(axes, rank) == tuple(ranks)), None
+        )
         return JobGroup(self._engine, ranks.index(rank), len(ranks), axes)
 
     def getGroupName(self) -> str:
@@ -101,14 +103,14 @@ class JobGroup(ElasticProcessGroup):
     # pyrefly: ignore [bad-override]
     def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         """DTensor gathers by this one."""
-        for output, own in zip(outputs, inputs, strict=True):
-            self._allgather_base(output, own)
+        for output, part in zip(outputs, inputs, strict=True):
+            self._allgather_base(output, part)
         return done(list(outputs))
 
     # pyrefly: ignore [bad-override]
     def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
-        for output, own in zip(outputs, inputs, strict=True):
-            self._reduce_scatter_base(output, own, opts)
+        for output, whole in zip(outputs, inputs, strict=True):
+            self._reduce_scatter_base(output, whole, opts)
         return done(list(outputs))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
@@ -140,16 +142,16 @@ class JobGroup(ElasticProcessGroup):
             raise ConfigError("torch.distributed", operation, why)
 
 
-def _steady(name: str) -> Callable[..., dist.Work]:
+def _surviving_operation(name: str) -> Callable[..., dist.Work]:
     operation = getattr(ElasticProcessGroup, name)
 
     def through_host(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
         """The links only carry host memory. All operations but `send` write to the tensors of their first argument."""
-        far = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor) and not leaf.is_cpu]
-        if not far:
+        on_device = [leaf for leaf in tree_leaves(args) if isinstance(leaf, torch.Tensor) and not leaf.is_cpu]
+        if not on_device:
             return operation(self, *args, **options)
         with torch.no_grad():
-            copies = dict(zip(far, self.read(far), strict=True))
+            copies = dict(zip(on_device, self.read(on_device), strict=True))
             operation(self, *tree_map_only(torch.Tensor, lambda tensor: copies.get(tensor, tensor), args), **options)
             results = [] if name == "send" else tree_leaves(args[0])
             for result in results:
@@ -174,4 +176,4 @@ for _name in (
     *("allgather", "_allgather_base", "all_gather_single", "gather"),
     *("broadcast", "scatter", "barrier", "send", "recv"),
 ):
-    setattr(JobGroup, _name, _steady(_name))
+    setattr(JobGroup, _name, _surviving_operation(_name))

@@ -15,7 +15,16 @@ from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
-from elaswave.engines.sharded.shards import Held, apart, copy_to_neighbours, holders, layout, newest, packed, unpacked
+from elaswave.engines.sharded.shards import (
+    Snapshot,
+    copy_to_neighbours,
+    holders,
+    layout,
+    newest,
+    packed,
+    split_state,
+    unpacked,
+)
 from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
 from elaswave.script.loop.state import load_state, state_of
 from elaswave.state import states
@@ -54,43 +63,43 @@ class CommittedRows:
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False
-        self._held: Held | None = None
-        self._arriving: Held | None = None  # complete here, and perhaps on all
-        self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_held` has the rows of
+        self._committed: Snapshot | None = None
+        self._arriving: Snapshot | None = None  # complete here, and perhaps on all
+        self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_committed` has the rows of
         self._tensor_specs: dict[int | None, Any] = {}
 
-    def committed(self) -> Held:
-        assert self._held is not None
-        return self._held
+    def committed(self) -> Snapshot:
+        assert self._committed is not None
+        return self._committed
 
     @property
     def have_copies(self) -> bool:
-        return self._held is not None and self._held.cut >= 0
+        return self._committed is not None and self._committed.cut >= 0
 
     def tensors(self) -> list[torch.Tensor]:
         return [tensor for tensor, _ in self._versions]
 
     def present_state(self) -> SplitState:
-        return SplitState(*apart(state_of(self._loop), self._engine.grid.partners))
+        return SplitState(*split_state(state_of(self._loop), self._engine.grid.partners))
 
     def has_changed(self, state: SplitState) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
 
         Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
         """
-        held = self.committed()
-        if state.leaves != marked_leaves(held.rest):
+        snapshot = self.committed()
+        if state.leaves != marked_leaves(snapshot.unsharded):
             return True
         if any(tensor._version != version for tensor, version in self._versions):
             return True
-        return not torch.equal(packed(state.tensors), held.shards[held.own])
+        return not torch.equal(packed(state.tensors), snapshot.shards[snapshot.own_part])
 
     # -- after a step ------------------------------------------------------------------------------------------
 
     def hold(self) -> None:
         """Copy the state after the last step, here and on neighbours; all members with the state call this."""
         state = self.present_state()
-        cut = self._held.cut if self._held else 0
+        cut = self._committed.cut if self._committed else 0
         self._exchange_copies(state.unsharded, packed(state.tensors), layout(state.leaves, self._engine.grid), cut)
         self._versions = [(tensor, tensor._version) for tensor in state.tensors]
         self._engine.whole_tensors.receivers.clear()
@@ -102,17 +111,22 @@ class CommittedRows:
         grid = self._engine.grid
         kept_by = holders(workers.domains_of(workers.ids), self.copies, grid)
         shards = copy_to_neighbours(group, own_shard, cut_as, grid, kept_by)
-        self._arriving = Held(
-            step=self._member.step, cut=cut, layout=cut_as, own=grid.part(group.rank), rest=unsharded, shards=shards
+        self._arriving = Snapshot(
+            step=self._member.step,
+            cut=cut,
+            layout=cut_as,
+            own_part=grid.part(group.rank),
+            unsharded=unsharded,
+            shards=shards,
         )
         group.barrier()
-        self._held = self._arriving
+        self._committed = self._arriving
         self._arriving = None
 
     def note_first_batch(self) -> None:
         """The state with which a loop begins was copied before its first batch was known."""
-        if self._held is not None and self._held.rest["place"] is None:
-            self._held.rest["place"] = self._loop.next_batch
+        if self._committed is not None and self._committed.unsharded["place"] is None:
+            self._committed.unsharded["place"] = self._loop.next_batch
 
     # -- from a checkpoint -------------------------------------------------------------------------------------
 
@@ -146,8 +160,8 @@ class CommittedRows:
         """Restore the newest state that the members have together, cut for their present number."""
         loop = self._loop
         self._part_from_partners()
-        if self._held is None and loop.is_founder:
-            self._held = self._as_script_made_it()
+        if self._committed is None and loop.is_founder:
+            self._committed = self._as_script_made_it()
         own_state = self.present_state()
         is_inside_step = loop.is_in_step or loop.step_is_abandoned or loop.is_ending
         is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
@@ -201,22 +215,22 @@ class CommittedRows:
         if member.course.chosen is not None:
             raise PeerLost(member.course.chosen.epoch)
 
-    def _as_script_made_it(self) -> Held:
+    def _as_script_made_it(self) -> Snapshot:
         """The state with which the job begins, as it is on this worker."""
         grid = torch_fsdp.grid_of(self._engine.kept.units)
-        unsharded, tensors, leaves = apart(state_of(self._loop), grid.partners)
+        unsharded, tensors, leaves = split_state(state_of(self._loop), grid.partners)
         own_part = grid.part(dist.get_rank())
-        return Held(
+        return Snapshot(
             step=self._member.step,
             cut=-grid.size,  # workers of several agents may have been told different numbers of workers
             layout=layout(leaves, grid),
-            own=own_part,
-            rest=unsharded,
+            own_part=own_part,
+            unsharded=unsharded,
             shards={own_part: packed(tensors)},
         )
 
-    def _candidates(self) -> dict[tuple[int, int], Held]:
-        return {held.key: held for held in (self._arriving, self._held) if held is not None}
+    def _candidates(self) -> dict[tuple[int, int], Snapshot]:
+        return {snapshot.key: snapshot for snapshot in (self._arriving, self._committed) if snapshot is not None}
 
     def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:
         workers = self._loop.workers
@@ -224,8 +238,8 @@ class CommittedRows:
         own_report = {
             "within": self.is_within_batches,
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
-            "agreed": self._held and self._held.key,
-            "has": [held.row for held in self._candidates().values()],
+            "agreed": self._committed and self._committed.key,
+            "has": [snapshot.row for snapshot in self._candidates().values()],
         }
         return gather_json(workers.group, own_report)
 
@@ -245,8 +259,8 @@ class CommittedRows:
         grid = self._engine.grid
         key = decision.version, decision.layout_epoch
         have_it = [[*key] in [row[:2] for row in report["has"]] for report in reports]
-        held = self._candidates().get(key)
-        unsharded = held.rest if held else None
+        snapshot = self._candidates().get(key)
+        unsharded = snapshot.unsharded if snapshot else None
         if not all(have_it) or decision.version == 0:  # all begin with the values of the first worker
             unsharded = states.broadcast(group, unsharded, have_it.index(True))
 
@@ -256,7 +270,7 @@ class CommittedRows:
         own_part = grid.part(group.rank)
         own_shard = torch.empty(new_layout.size(own_part), dtype=torch.uint8)
         wanted = {worker_id: new_layout.ranges(grid.part(rank)) for rank, worker_id in enumerate(workers.ids)}
-        old_shards = held.shards if held else {}
+        old_shards = snapshot.shards if snapshot else {}
         sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}
         target = Part(ranges=new_layout.ranges(own_part), tensors={"": own_shard})
         Remap(group, supply(old_layout, decision.holders, wanted), sources, target).start().finish()
@@ -277,7 +291,7 @@ class CommittedRows:
         """Put the rows that are held into the objects of the script, with the rest of the state."""
         engine = self._engine
         group = self._loop.workers.group
-        held = self.committed()
+        snapshot = self.committed()
         aliases = engine.unkept.aliases(old_tensors)
         rows_move = bool(self.cut_for) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
@@ -287,8 +301,8 @@ class CommittedRows:
         self.cut_for = self._loop.workers.ids
         self._loop.step_is_abandoned = False
         engine.is_lost = False
-        engine.gradients.restart(proven=held.step > 0)
-        self._load(unsharded, leaves, held.shards[held.own])
+        engine.gradients.restart(proven=snapshot.step > 0)
+        self._load(unsharded, leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self.present_state().tensors
         engine.unkept.renew(aliases, new_tensors, rows_move=rows_move)
         self._versions = [(tensor, tensor._version) for tensor in new_tensors]

@@ -1,8 +1,8 @@
 """The state after a step, cut by rows: as one worker holds it, with copies of the shards of others.
 
-In a state, which is a nested value, a mark takes the place of each sharded tensor, see `apart`; every worker has the
-rest. Its rows are one flat shard of bytes, so `zero` plans and carries out their moves. Of each tensor, the
-rows of the first tensor-parallel partner are followed by those of the others.
+In a state, which is a nested value, a mark takes the place of each sharded tensor, see `split_state`; every worker
+has the rest. Its rows are one flat shard of bytes, so `zero` plans and carries out their moves. Of each
+tensor, the rows of the first tensor-parallel partner are followed by those of the others.
 """
 
 import math
@@ -28,19 +28,19 @@ from elaswave.state.zero.layout import Layout
 TAG = 0x5A07
 
 
-def apart(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Leaf, ...]]:
+def split_state(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Leaf, ...]]:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
-    found = list[DTensor]()
+    tensors = list[DTensor]()
     leaves = list[Leaf]()
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):
             return tensor.clone()
-        found.append(tensor)
+        tensors.append(tensor)
         leaves.append(leaf_of(tensor, partners))
         return leaves[-1].mark(len(leaves) - 1)
 
-    return states.copy_state(state, of), found, tuple(leaves)
+    return states.copy_state(state, of), tensors, tuple(leaves)
 
 
 @lru_cache(maxsize=4)
@@ -68,10 +68,14 @@ def layout(leaves: tuple[Leaf, ...], grid: Grid) -> Layout:
 
 def packed(tensors: Sequence[DTensor]) -> torch.Tensor:
     """This worker's rows as one flat shard on the host."""
-    own = [one._local_tensor.detach().reshape(-1).view(torch.uint8) for one in tensors if one._local_tensor.numel()]
-    shard = torch.empty(sum(map(len, own)), dtype=torch.uint8)
-    if own:
-        torch._foreach_copy_(list(shard.split([*map(len, own)])), own)
+    pieces = [
+        tensor._local_tensor.detach().reshape(-1).view(torch.uint8)
+        for tensor in tensors
+        if tensor._local_tensor.numel()
+    ]
+    shard = torch.empty(sum(map(len, pieces)), dtype=torch.uint8)
+    if pieces:
+        torch._foreach_copy_(list(shard.split([*map(len, pieces)])), pieces)
     return shard
 
 
@@ -84,23 +88,23 @@ def unpacked(shard: torch.Tensor, leaves: Sequence[Leaf], grid: Grid, rank: int)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Held:
+class Snapshot:
     """The state after a step, as one worker holds it.
 
     Attributes:
         step: the last that it contains.
         cut: number of the layout, which grows whenever the members change.
         layout: of the shards.
-        own: number of this worker's shard.
-        rest: the state with marks.
+        own_part: number of this worker's shard.
+        unsharded: the state with marks.
         shards: by number, this worker's shard and copies of others.
     """
 
     step: int
     cut: int
     layout: Layout
-    own: int
-    rest: Any
+    own_part: int
+    unsharded: Any
     shards: Mapping[int, torch.Tensor]
 
     @property
@@ -110,7 +114,7 @@ class Held:
     @property
     def row(self) -> list[int]:
         """What other members need to know of it; see `newest`."""
-        return [*self.key, self.layout.num_shards, self.own, *self.shards]
+        return [*self.key, self.layout.num_shards, self.own_part, *self.shards]
 
 
 def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring.Decision | ring.Lost:
@@ -118,16 +122,16 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
 
     `rows`: by member, in `has` the states that it holds, in `agreed` the key of the one that it knows to be complete.
     """
-    agreed = {tuple(one["agreed"]) for one in rows if one["agreed"]}
+    agreed = {tuple(report["agreed"]) for report in rows if report["agreed"]}
     return ring.choose(
         {
             worker: [
-                ring.Holding(layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own)
-                for step, cut, size, own, *shards in one["has"]
+                ring.Holding(layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own_part)
+                for step, cut, size, own_part, *shards in report["has"]
                 if (step, cut) in agreed
                 for shard in shards
             ]
-            for worker, one in zip(worker_ids, rows, strict=True)
+            for worker, report in zip(worker_ids, rows, strict=True)
         }
     )
 
@@ -137,8 +141,8 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
 
     `domains`: of each worker.
     """
-    own = [grid.place(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
-    units = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), own)
+    shard_numbers = [grid.place(rank)[1] for rank in range(0, grid.size, grid.partners)] if grid.replicas > 1 else None
+    units = ring.holders(domains[:: grid.partners], max(0, copies + 1 - grid.replicas), shard_numbers)
     return [
         tuple(unit * grid.partners + rank % grid.partners for unit in units[rank // grid.partners])
         for rank in range(grid.size)
@@ -146,19 +150,19 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
 
 
 def copy_to_neighbours(
-    group: Group, own: torch.Tensor, layout: Layout, grid: Grid, holders: Sequence[Sequence[int]]
+    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, holders: Sequence[Sequence[int]]
 ) -> dict[int, torch.Tensor]:
     """Exchange copies of shards; returns all that this worker has. `holders`: per worker, who keeps copies."""
-    found = {grid.part(group.rank): own}
+    shards = {grid.part(group.rank): own_shard}
     wanted = [owner for owner, others in enumerate(holders) if group.rank in others]
     rooms = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in wanted}
-    with group.exposing([own]) as shown:
+    with group.exposing([own_shard]) as shown:
         if shown is not None:
             for owner, room in rooms.items():
                 if len(room):
                     address = int(shown.tables[owner][0][0])
                     shown.copy(owner, np.array([[address, len(room)]]), np.array([[room.data_ptr(), len(room)]]))
-            return found | {grid.part(owner): room for owner, room in rooms.items()}
-    handles = [group.isend(own, one, TAG) for one in holders[group.rank]]
+            return shards | {grid.part(owner): room for owner, room in rooms.items()}
+    handles = [group.isend(own_shard, holder, TAG) for holder in holders[group.rank]]
     group.wait([*handles, *(group.irecv(room, owner, TAG) for owner, room in rooms.items())])
-    return found | {grid.part(owner): room for owner, room in rooms.items()}
+    return shards | {grid.part(owner): room for owner, room in rooms.items()}

@@ -27,7 +27,7 @@ from elaswave.state.numerics.scales import Scaled, bound_of
 from elaswave.state.numerics.sums import Sums
 
 
-class CutSums(Scaled):
+class ShardedSums(Scaled):
     """This worker's rows of the sums; the same methods as `Sums`.
 
     Args:
@@ -48,17 +48,19 @@ class CutSums(Scaled):
         self.exponents = list(exponents)
         self._carry = carry
         self._weight = weight
-        self.parameters: list[nn.Parameter] = [one.sharded_param for one in parts]
-        self._index = {id(one): index for index, one in enumerate(self.parameters)}
+        self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
+        self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._is_exact = numerics is not Numerics.FAST
-        for one in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
-            one._unsharded_param.requires_grad_(True)
+        for part in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
+            part._unsharded_param.requires_grad_(True)
         self._hooks = [
-            one._unsharded_param.register_post_accumulate_grad_hook(lambda _, index=index: self._touch(index))
-            for index, one in enumerate(parts)
+            part._unsharded_param.register_post_accumulate_grad_hook(lambda _, index=index: self._touch(index))
+            for index, part in enumerate(parts)
         ]
-        self.shown = BatchGradients()
-        self._hooks += [parameter.register_post_accumulate_grad_hook(self.shown.watch) for parameter in self.parameters]
+        self.batch_gradients = BatchGradients()
+        self._hooks += [
+            parameter.register_post_accumulate_grad_hook(self.batch_gradients.watch) for parameter in self.parameters
+        ]
         self.begin()
 
     def close(self) -> None:
@@ -75,12 +77,12 @@ class CutSums(Scaled):
         self._used = list[float]()
         self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
         self._unread: list[tuple[list[int], torch.Tensor]] = []  # parameters, and their largest gradients on a device
-        self.shown.forget()
+        self.batch_gradients.forget()
         for parameter in self.parameters:
             parameter.grad = None
 
     def accumulate(self, weight: float) -> None:
-        if any(one != weight for one in self._used):
+        if any(used != weight for used in self._used):
             why = "must come before backward(), which sums the gradients of a sharded model at once"
             raise ConfigError("step.weigh", weight, why)
         self._used = []
@@ -92,7 +94,7 @@ class CutSums(Scaled):
         return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
 
     def _take(self, values: torch.Tensor) -> None:
-        indices = [index for some, _ in self._unread for index in some]
+        indices = [index for unit_indices, _ in self._unread for index in unit_indices]
         self._unread.clear()
         for index, largest in zip(indices, values.tolist(), strict=True):
             self._note(index, largest)
@@ -100,35 +102,37 @@ class CutSums(Scaled):
     def expect(self, unit: Unit, *, counts: bool) -> None:
         """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
         parameters = (part.sharded_param for part in unit.fsdp_params)
-        self.shown.expect([parameter for parameter in parameters if id(parameter) in self._index], counts=counts)
+        self.batch_gradients.expect(
+            [parameter for parameter in parameters if id(parameter) in self._index], counts=counts
+        )
 
     def give_zeros(self) -> None:
         """For the rest of a step that will be offered again: the script takes its gradients for granted."""
-        self.shown.forget()
+        self.batch_gradients.forget()
         for parameter in self.parameters:
             parameter.grad = torch_fsdp.with_rows(torch.zeros_like(own_rows(parameter)), parameter)
 
     @torch.no_grad()
     def add(self, unit: Unit, rows: torch.Tensor) -> None:
         """Add the gradients of one backward pass, (workers, elements): what every worker's rows get."""
-        trained = [one for one in unit.fsdp_params if one.sharded_param.requires_grad]
-        widths = [one.padded_sharded_param_size.numel() for one in trained]
+        trained = [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
+        widths = [part.padded_sharded_param_size.numel() for part in trained]
         if sum(widths) != rows.shape[1]:
             raise RuntimeError(f"a unit's buffer has {rows.shape[1]} elements per worker, its parameters {sum(widths)}")
         starts = np.cumsum([0, *widths])
         places = [
-            (self._index[id(one.sharded_param)], int(start), int(start) + width)
-            for one, start, width in zip(trained, starts, widths, strict=False)
-            if id(one.sharded_param) in self._index
+            (self._index[id(part.sharded_param)], int(start), int(start) + width)
+            for part, start, width in zip(trained, starts, widths, strict=False)
+            if id(part.sharded_param) in self._index
         ]
-        own = rows.float()
+        weighted = rows.float()
         weight = self._weight()
         sums = list[torch.Tensor]()
         if weight is not None:
             self._used.append(weight)
-            own = own if weight == 1.0 else own * weight
+            weighted = weighted if weight == 1.0 else weighted * weight
         self._carry(
-            rows.device, lambda workers: sums.append(self._summed(workers, own, places, counts=weight is not None))
+            rows.device, lambda workers: sums.append(self._summed(workers, weighted, places, counts=weight is not None))
         )
         for index, start, stop in places if sums else ():
             if (total := self._totals[index]) is None:
@@ -145,27 +149,27 @@ class CutSums(Scaled):
         """
         size = rows.shape[1]
         kind = torch.int64 if self._is_exact else torch.float32
-        own = workers.rank % len(rows)
+        own_row = workers.rank % len(rows)
         if workers.size == 1:
             return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
         if rows.is_cpu:
-            mine = rows.view(-1) if counts else None
-            with workers.exposing([mine]) as others:
+            exposed = rows.view(-1) if counts else None
+            with workers.exposing([exposed]) as others:
                 if others is not None:
                     parts = []
                     for rank, ((address, width),) in enumerate(others.tables.tolist()):
                         if address and rank == workers.rank:
-                            parts.append(rows[own])
+                            parts.append(rows[own_row])
                         elif address:
                             parts.append(torch.empty(size, dtype=torch.float32))
-                            there = np.array([[address + width * size * own, width * size]])
+                            there = np.array([[address + width * size * own_row, width * size]])
                             others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
                     return self._add_up(parts, places)
         every = self._converted(rows, places) if counts else rows.new_zeros(rows.shape, dtype=kind)
         if workers.size > len(rows):
             every = every.repeat(workers.size // len(rows), 1)
-        workers.reduce_scatter(every.view(-1), found := rows.new_empty(size, dtype=kind))
-        return found
+        workers.reduce_scatter(every.view(-1), own_sums := rows.new_empty(size, dtype=kind))
+        return own_sums
 
     def _converted(self, rows: torch.Tensor, places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
         """Gradients as they are summed; a device converts all in one launch, and keeps the largest until the vote."""
@@ -188,11 +192,11 @@ class CutSums(Scaled):
         size = len(parts[0]) if parts else max((stop for *_, stop in places), default=0)
         if not self._is_exact:
             return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size, dtype=torch.float32)
-        found = torch.zeros(size, dtype=torch.int64)
+        total = torch.zeros(size, dtype=torch.int64)
         for part in parts:
             for index, start, stop in places:
-                self._note(index, loops.add_fixed(part[start:stop], found[start:stop], self.exponents[index]))
-        return found
+                self._note(index, loops.add_fixed(part[start:stop], total[start:stop], self.exponents[index]))
+        return total
 
     def reduce(self, workers: Collectives, weight: float) -> None:
         self._divisor = weight
@@ -200,10 +204,10 @@ class CutSums(Scaled):
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean over the step as the gradient of this worker's rows."""
         divisor = cache(partial(bring, torch.tensor(self._divisor, dtype=torch.float32)))  # by device
-        for index, one in enumerate(self._parts):
+        for index, part in enumerate(self._parts):
             total = self._totals[index]
             if not touched[index] or total is None:
-                one.sharded_param.grad = None
+                part.sharded_param.grad = None
                 continue
             mean = total
             if self._is_exact:
@@ -213,7 +217,7 @@ class CutSums(Scaled):
                 mean.div_(divisor(mean.device))
             if math.isinf(largest[index]):
                 mean.fill_(math.nan)
-            one.sharded_param.grad = torch_fsdp.gradient_of(one, mean.to(one.sharded_param.dtype))
+            part.sharded_param.grad = torch_fsdp.gradient_of(part, mean.to(part.sharded_param.dtype))
 
     def digests(self, read: Read) -> list[int]:
         digests = Digests(read)
@@ -227,11 +231,11 @@ class CutSums(Scaled):
 class BothSums:
     """Sums of parameters that every worker has, followed by those of sharded ones; the same methods as `Sums`."""
 
-    def __init__(self, whole: Sums, cut: CutSums) -> None:
-        self._both = (whole, cut)
+    def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
+        self._both = (whole, sharded)
         self._bound = len(whole.parameters)
-        self.cut = cut
-        self.parameters = [*whole.parameters, *cut.parameters]
+        self.sharded_sums = sharded
+        self.parameters = [*whole.parameters, *sharded.parameters]
         self.device = whole.device
 
     exponents = property(lambda self: self._joined("exponents"))
@@ -239,40 +243,40 @@ class BothSums:
     touched = property(lambda self: self._joined("touched"))
 
     def _joined(self, name: str) -> list[Any]:
-        return [value for one in self._both for value in getattr(one, name)]
+        return [value for sums in self._both for value in getattr(sums, name)]
 
     def _parts(self, values: Sequence[Any]) -> Iterable[tuple[Any, Sequence[Any]]]:
         return zip(self._both, (values[: self._bound], values[self._bound :]), strict=True)
 
     def begin(self, batches: int = 1) -> None:
-        for one in self._both:
-            one.begin(batches)
+        for sums in self._both:
+            sums.begin(batches)
 
     def accumulate(self, weight: float, *, is_last: bool = False) -> None:
         self._both[0].accumulate(weight, is_last=is_last)
-        self.cut.accumulate(weight)
+        self.sharded_sums.accumulate(weight)
 
     def prepare_batch(self) -> None:
         self._both[0].prepare_batch()
 
     def pending_reads(self) -> list[PendingRead]:
-        return [*self._both[0].pending_reads(), *self.cut.pending_reads()]
+        return [*self._both[0].pending_reads(), *self.sharded_sums.pending_reads()]
 
     def needs_rescaling(self, largest: Sequence[float]) -> bool:
-        return any(one.needs_rescaling(own) for one, own in self._parts(largest))
+        return any(sums.needs_rescaling(magnitudes) for sums, magnitudes in self._parts(largest))
 
     def rescale(self, largest: Sequence[float]) -> None:
-        for one, own in self._parts(largest):
-            one.rescale(own)
+        for sums, magnitudes in self._parts(largest):
+            sums.rescale(magnitudes)
 
     def reduce(self, workers: Collectives, weight: float) -> None:
-        for one in self._both:
-            if one.parameters:
-                one.reduce(workers, weight)
+        for sums in self._both:
+            if sums.parameters:
+                sums.reduce(workers, weight)
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        for (one, had), (_, own) in zip(self._parts(touched), self._parts(largest), strict=True):
-            one.set_gradients(had, own)
+        for (sums, is_touched), (_, magnitudes) in zip(self._parts(touched), self._parts(largest), strict=True):
+            sums.set_gradients(is_touched, magnitudes)
 
 
 class Reduce(ReduceScatter):

@@ -48,7 +48,7 @@ def make_group(group: dist.ProcessGroup) -> None:
     if dist.is_initialized():
         dist.destroy_process_group()
     if BACKEND not in dist.Backend.backend_list:
-        devices = ["cpu", *({one.type} if (one := torch.accelerator.current_accelerator()) else ())]
+        devices = ["cpu", *({accelerator.type} if (accelerator := torch.accelerator.current_accelerator()) else ())]
         dist.Backend.register_backend(BACKEND, lambda *_: _making[-1], extended_api=True, devices=devices)
     _clear_sharding_prop_cache()  # to torch, meshes of one size are equal whatever rank this worker has there
     _making[:] = [group]
@@ -111,13 +111,13 @@ def part_of(whole: torch.Tensor, like: DTensor) -> torch.Tensor:
 
 def units_of(modules: Iterable[nn.Module]) -> list[tuple[Any, Unit]]:
     """The units of models, each with its first module; raises ConfigError for what can't be cut anew."""
-    found = []
-    for module in (one for root in modules for one in root.modules() if isinstance(one, FSDPModule)):
+    units = []
+    for module in (inner for root in modules for inner in root.modules() if isinstance(inner, FSDPModule)):
         for unit in module._get_fsdp_state()._fsdp_param_groups:
             if module is unit.modules[0]:
                 _check(module, unit)
-                found.append((module, unit))
-    return found
+                units.append((module, unit))
+    return units
 
 
 def name_of_module(module: Any) -> str:
@@ -126,11 +126,11 @@ def name_of_module(module: Any) -> str:
 
 def others_of(known: Sequence[tuple[Any, Unit]]) -> tuple[str, list[DeviceMesh]]:
     """What else the script has: the name of a sharded module that is not among these, if any, and all device meshes."""
-    own = {id(unit) for _, unit in known}
+    known_ids = {id(unit) for _, unit in known}
     every = [*gc.get_objects()]
-    units = (one for one in every if type(one) in (FSDPParamGroup, _AlwaysReduces) and id(one) not in own)
-    name = next((name_of_module(one.modules[0]) for one in units), "")
-    return name, [one for one in every if type(one) is DeviceMesh]
+    units = (thing for thing in every if type(thing) in (FSDPParamGroup, _AlwaysReduces) and id(thing) not in known_ids)
+    name = next((name_of_module(thing.modules[0]) for thing in units), "")
+    return name, [thing for thing in every if type(thing) is DeviceMesh]
 
 
 def _check(module: FSDPModule, unit: Unit) -> None:
@@ -142,11 +142,11 @@ def _check(module: FSDPModule, unit: Unit) -> None:
         why = "has a mesh without shards, or dp_mesh_dims, which is not supported: shard it over some workers"
     elif unit.post_forward_mesh_info not in (None, unit.mesh_info):
         why = "has a number as reshard_after_forward: give True or False"
-    elif any(one.fsdp_placement.dim for one in unit.fsdp_params):
+    elif any(part.fsdp_placement.dim for part in unit.fsdp_params):
         why = "is cut along another dimension than the first: leave out shard_placement_fn"
-    elif any(hasattr(one._sharded_local_tensor, "fsdp_pre_all_gather") for one in unit.fsdp_params):
+    elif any(hasattr(part._sharded_local_tensor, "fsdp_pre_all_gather") for part in unit.fsdp_params):
         why = "has parameters of a special type, as for float8, which is not supported yet"
-    elif any(one.is_dtensor and one._unsharded_dtensor_spec.mesh.size() != partners for one in unit.fsdp_params):
+    elif any(part.is_dtensor and part._unsharded_dtensor_spec.mesh.size() != partners for part in unit.fsdp_params):
         why = "has another mesh than its layers: give fully_shard all workers but the tensor-parallel partners"
     else:
         why = next(filter(None, (_why_uneven(module, part) for part in unit.fsdp_params if part.is_dtensor)), "")
@@ -179,14 +179,14 @@ def reduce_each_batch(unit: Unit) -> None:
 
 def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
     """How the script has divided its workers; all units must agree."""
-    found = set[Grid]()
+    grids = set[Grid]()
     for _, unit in units:
         info = unit.mesh_info
         replicas = 1 if info.replicate_mesh_dim is None else info.mesh.size(info.replicate_mesh_dim)
-        found.add(Grid(replicas, info.shard_mesh_size, dist.get_world_size() // info.mesh.size()))
-    if len(found) > 1:
+        grids.add(Grid(replicas, info.shard_mesh_size, dist.get_world_size() // info.mesh.size()))
+    if len(grids) > 1:
         raise ConfigError("fully_shard", "the models", "have different meshes: use one for all")
-    return found.pop()
+    return grids.pop()
 
 
 class Meshes:
@@ -195,7 +195,7 @@ class Meshes:
     def __init__(self) -> None:
         self._known: list[tuple[DeviceMesh, list[str]]] = []
 
-    def learn(self, found: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
+    def learn(self, meshes: Sequence[DeviceMesh], units: Sequence[tuple[Any, Unit]], grid: Grid) -> None:
         """Find out what the dimensions stand for; `grid`: that of the present members."""
         names: dict[str | None, str] = {None: "shards"}
         for _, unit in units:
@@ -204,12 +204,12 @@ class Meshes:
                 if number is not None:
                     names[(info.mesh.mesh_dim_names or [None] * info.mesh.ndim)[number]] = axis
         known = {id(mesh) for mesh, _ in self._known}
-        for mesh in found:
+        for mesh in meshes:
             if id(mesh) in known:
                 continue
             axes = []
-            for name, one in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
-                place = (one.numel(), one.stride[0] if one.stride else 0)
+            for name, dimension in zip(mesh.mesh_dim_names or [None] * mesh.ndim, mesh._layout, strict=True):
+                place = (dimension.numel(), dimension.stride[0] if dimension.stride else 0)
                 axes.append(names.get(name, "") if place[0] == 1 else grid.axes_of(*place))
                 if place[0] > 1 and not axes[-1]:
                     why = (
@@ -226,12 +226,12 @@ class Meshes:
             flat = mesh._flatten_mapping
             root = mesh._root_mesh
             names = mesh._mesh_dim_names
-            own = _MeshLayout([_FlatLayout(*grid.stride(one)) for one in axes])
-            inner = {"_layout": own, "_rank_map": ranks, "_root_mesh": root, "_init_backend": False}
+            layout = _MeshLayout([_FlatLayout(*grid.stride(dimension)) for dimension in axes])
+            inner = {"_layout": layout, "_rank_map": ranks, "_root_mesh": root, "_init_backend": False}
             DeviceMesh.__init__(mesh, mesh.device_type, mesh_dim_names=names, **inner)
             mesh._flatten_mapping = flat
-            mesh._dim_group_names = [groups[one].group_name for one in axes]
-            mesh._pg_registry = {one.group_name: one for one in groups.values()}
+            mesh._dim_group_names = [groups[dimension].group_name for dimension in axes]
+            mesh._pg_registry = {group.group_name: group for group in groups.values()}
 
 
 def recut(units: Sequence[tuple[Any, Unit]]) -> None:
@@ -250,39 +250,39 @@ def recut(units: Sequence[tuple[Any, Unit]]) -> None:
         unit.mesh_info = infos[id(info.mesh)]
         if unit.post_forward_mesh_info is not None:
             unit.post_forward_mesh_info = unit.mesh_info
-        for one in unit.fsdp_params:
-            _recut(one, unit.mesh_info)
+        for part in unit.fsdp_params:
+            _recut(part, unit.mesh_info)
 
 
-def _recut(one: Any, info: FSDPMeshInfo) -> None:
+def _recut(part: Any, info: FSDPMeshInfo) -> None:
     """Cut one of torch's `FSDPParam`s anew."""
-    length, *rest = one._orig_size
+    length, *rest = part._orig_size
     parts = info.shard_mesh_size
     index = info.shard_mesh_rank
-    one.mesh_info = info
-    one._sharding_spec = _again(one._sharding_spec)
-    if one.is_dtensor:
-        one._unsharded_dtensor_spec = _again(one._unsharded_dtensor_spec)
-        if hasattr(one, "_unsharded_param"):
-            one._unsharded_param._spec = _again(one._unsharded_param._spec)
-    one.sharded_size = torch.Size([len(rows_of(length, parts, index)), *rest])
-    one.padded_sharded_param_size = torch.Size([len(rows_of(length, parts, 0)), *rest])
-    padded = one._sharded_param_data.new_zeros(one.padded_sharded_param_size)
-    if one.pin_memory:
+    part.mesh_info = info
+    part._sharding_spec = _again(part._sharding_spec)
+    if part.is_dtensor:
+        part._unsharded_dtensor_spec = _again(part._unsharded_dtensor_spec)
+        if hasattr(part, "_unsharded_param"):
+            part._unsharded_param._spec = _again(part._unsharded_param._spec)
+    part.sharded_size = torch.Size([len(rows_of(length, parts, index)), *rest])
+    part.padded_sharded_param_size = torch.Size([len(rows_of(length, parts, 0)), *rest])
+    padded = part._sharded_param_data.new_zeros(part.padded_sharded_param_size)
+    if part.pin_memory:
         padded = padded.pin_memory()
-    one._sharded_param_data = padded.view(-1)
-    one.sharded_param._local_tensor = padded.narrow(0, 0, one.sharded_size[0])
-    one.sharded_param._spec = one._sharding_spec
-    one.sharded_param.grad = None
-    for number, whole in enumerate(one.all_gather_outputs):  # the same memory, so that views of it remain valid
+    part._sharded_param_data = padded.view(-1)
+    part.sharded_param._local_tensor = padded.narrow(0, 0, part.sharded_size[0])
+    part.sharded_param._spec = part._sharding_spec
+    part.sharded_param.grad = None
+    for number, whole in enumerate(part.all_gather_outputs):  # the same memory, so that views of it remain valid
         again = whole.new_empty(0).set_(whole.untyped_storage(), 0, (padded.numel() * parts,), (1,))
         again.untyped_storage().resize_(0)
-        one.all_gather_outputs[number] = again
+        part.all_gather_outputs[number] = again
 
 
-def gradient_of(one: Any, rows: torch.Tensor) -> DTensor:
+def gradient_of(part: Any, rows: torch.Tensor) -> DTensor:
     """Flat rows of a gradient, perhaps with padding behind them, as that of one of torch's `FSDPParam`s."""
-    return one.to_sharded_dtensor(rows[: one.sharded_size.numel()].view(one.sharded_size))
+    return part.to_sharded_dtensor(rows[: part.sharded_size.numel()].view(part.sharded_size))
 
 
 def _again(spec: DTensorSpec) -> DTensorSpec:
@@ -295,8 +295,8 @@ Kinds = dict[int | None, DTensorSpec]
 
 def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
     """How sharded tensors lie on their meshes, by `Leaf.along`."""
-    every = (one.sharded_param for _, unit in units for one in unit.fsdp_params)
-    return {leaf_of(one, 1).along: one._spec for one in every}
+    every = (parameter.sharded_param for _, unit in units for parameter in unit.fsdp_params)
+    return {leaf_of(parameter, 1).along: parameter._spec for parameter in every}
 
 
 def cut_as(rows: torch.Tensor, leaf: Leaf, kinds: Kinds) -> DTensor:
@@ -329,7 +329,7 @@ class _Watched(DTensor):
         return _ROWS.__get__(self)
 
 
-_Watched.__name__ = DTensor.__name__  # `is_cut` asks for that
+_Watched.__name__ = DTensor.__name__  # `is_sharded` asks for that
 
 
 def watch(tensor: Any, on_use: Callable[[], None]) -> None:

@@ -15,7 +15,7 @@ import torch
 import torch.distributed as dist
 
 from elaswave.base.kernels import in_torch, loops
-from elaswave.engines.sharded.kept import CutKept
+from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.torch_fsdp import AllGather, own_rows
 from elaswave.script.kept import is_sharded
 from elaswave.state.numerics.digests import flat
@@ -56,7 +56,7 @@ class WholeTensors:
         receivers: ids of workers that alone have got whole tensors since the last step.
     """
 
-    def __init__(self, engine: "ShardedEngine", kept: CutKept) -> None:
+    def __init__(self, engine: "ShardedEngine", kept: ShardedKept) -> None:
         self._engine = engine
         self._kept = kept
         self.repeats = self.writes = False
@@ -95,7 +95,7 @@ class WholeTensors:
             parts = [[by_row(rows) for rows in self._own_rows(group)] for group in groups]
             every = torch.cat([*chain(*parts)]) if any(parts) else torch.empty(0)
             (on_host,) = engine.member.mesh.read([every])
-            return [shorten(own.numpy()) for own in on_host.split([sum(map(len, part)) for part in parts])]
+            return [shorten(numbers.numpy()) for numbers in on_host.split([sum(map(len, part)) for part in parts])]
 
         def work() -> list[list[float]]:
             reports = engine.exchange(lambda: engine.loop.workers.gather(f"{what} of sharded tensors", own_numbers()))
