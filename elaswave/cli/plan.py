@@ -18,7 +18,7 @@ from elaswave.config import Config, DvfsBackend, load
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.dvfs.build import Simulated
 from elaswave.engines.layers.models.shape import shape_of
-from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of
+from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, clocks_of
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
@@ -76,7 +76,7 @@ def forecast(config: Config, profile: Profile, view: View, previous: View | None
     clocks = None
     if config.dvfs.backend is not DvfsBackend.OFF:
         device = Simulated(config.dvfs)
-        offer = Offer(nominal_mhz=device.profile.nominal_mhz, range_mhz=device.range_mhz(0))
+        offer = AvailableClocks(nominal_mhz=device.profile.nominal_mhz, range_mhz=device.range_mhz(0))
         clocks = clocks_of(plan, profile.costs, parallel, config.dvfs, offer, table)
     step = table.finish if clocks is None else clocks.step_s
     slowdowns = [1.0] * len(table.busy) if clocks is None else map(clocks.request.profile.slowdown, clocks.mhz)

@@ -15,7 +15,7 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
 from elaswave.core.profile import WHOLE, Profile
 from elaswave.engines.layers.planner.plan import Leg, Plan, Task, buckets, cut
-from elaswave.engines.layers.planner.scheduler import Policy, changes
+from elaswave.engines.layers.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
 
 Pipeline = tuple[tuple[int, ...], tuple[int, ...]]
@@ -43,7 +43,7 @@ def assemble(
         layers=layers,
         buckets=buckets(profile, layers),
         tasks=tuple(tasks),
-        reason=f"{changes(before, view)}{reason}, {idle} idle" if idle else f"{changes(before, view)}{reason}",
+        reason=describe_changes(before, view) + (f"{reason}, {idle} idle" if idle else reason),
         message=profile.message,
     )
 

@@ -18,7 +18,7 @@ from elaswave.state.zero.layout import Layout, cut, route
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.pool import Copy, Pool
 from elaswave.state.zero.remap import Part, Remap
-from elaswave.state.zero.ring import Decision, Holding, choose, holders
+from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
 
 LAYERS = (500_000, 400_123, 300_000, 77)
 SIZE = sum(LAYERS)
@@ -56,9 +56,11 @@ class Held:
             if copy.is_behind:
                 copy.catch_up()
 
-    def offers(self) -> list[Holding]:
+    def offers(self) -> list[ShardOffer]:
         own = [
-            Holding(layout_epoch=self.epoch, num_shards=self.layout.num_shards, shard=self.index, version=v, owner=True)
+            ShardOffer(
+                layout_epoch=self.epoch, num_shards=self.layout.num_shards, shard=self.index, version=v, owner=True
+            )
             for v in self.optimizer.versions
         ]
         return [*own, *self.pool.holdings(())]
@@ -82,9 +84,9 @@ def restore(group: Group, old: Held | None) -> tuple[Held, int]:
     scalars = {v: dict(old.optimizer.state(v).scalars) for v in old.optimizer.versions} if old else {}
     row = {"offers": [asdict(h) for h in old.offers()] if old else [], "scalars": scalars}
     rows = gather_json(group, row)
-    offers = {w: [Holding(**h) for h in row["offers"]] for w, row in zip(group.members, rows, strict=True)}
+    offers = {w: [ShardOffer(**h) for h in row["offers"]] for w, row in zip(group.members, rows, strict=True)}
     decision = choose(offers)
-    assert isinstance(decision, Decision)
+    assert isinstance(decision, RestorePlan)
     held = Held(group)
     before = cut(LAYERS, len(decision.holders))
     slot = held.optimizer.staging()

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from elaswave.base.topology import Member, View
 from elaswave.config import Config, Schedule, from_mapping
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.frequency import Clocks, recost
+from elaswave.engines.layers.planner.frequency import Clocks, choose_again
 from elaswave.engines.layers.planner.plan import Plan, Task
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import Op, OpKind
@@ -128,5 +128,5 @@ def settle(plan: Clocks, apply: Callable[[tuple[int, ...]], Sequence[int]]) -> C
         applied = tuple(apply(plan.mhz))
         if applied == plan.mhz:
             break
-        plan = recost(plan, applied)
+        plan = choose_again(plan, applied)
     return plan

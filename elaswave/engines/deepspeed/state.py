@@ -169,7 +169,7 @@ class Kept:
     numbers: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
-    def offers(self) -> tuple[ring.Holding, ...]:
+    def offers(self) -> tuple[ring.ShardOffer, ...]:
         """Every complete shard that this worker can serve: its own, and copies."""
         return self.pool.holdings([version for version in self.own.versions if version in self.numbers])
 
@@ -202,9 +202,9 @@ class Found:
 def survey(kept: Sequence[Kept], group: Group, began: bool) -> Found | None:
     """Find the newest version that the members have completely; None if there is no state, and no member `began`."""
     rows = gather_json(group, [began, [asdict(offer) for one in kept for offer in one.offers()]])
-    offers = {worker: [ring.Holding(**row) for row in rows[n][1]] for n, worker in enumerate(group.members)}
+    offers = {worker: [ring.ShardOffer(**row) for row in rows[n][1]] for n, worker in enumerate(group.members)}
     decision = ring.choose(offers)
-    if isinstance(decision, ring.Lost):
+    if isinstance(decision, ring.LostState):
         if not any(row[0] for row in rows):
             return None
         raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no remaining member has them")

@@ -20,7 +20,7 @@ from elaswave.engines.layers.pacing import Governor, Pacing, here
 from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.pipeline.table import Key
-from elaswave.engines.layers.planner.plan import NOBODY, Plan, Task, micro_batches
+from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.engines.layers.restore import Restored, restore
@@ -50,7 +50,7 @@ class OpenStep:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
-        self._plan = NOBODY
+        self._plan = EMPTY_PLAN
         self._tasks = tuple[Task, ...]()
         self._began_s = self.busy_s = 0.0
         self.operations: tuple[Operation, ...] = ()

@@ -101,7 +101,7 @@ class Holding:
     whole: bool = False
     digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
-    def holdings(self) -> tuple[ring.Holding, ...]:
+    def holdings(self) -> tuple[ring.ShardOffer, ...]:
         return self.pool.holdings(self.optimizer.versions) if self.whole else ()
 
     def state(self, shard: int, version: int) -> Slot:

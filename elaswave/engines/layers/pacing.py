@@ -23,8 +23,8 @@ from elaswave.engines.layers.dvfs import build
 from elaswave.engines.layers.dvfs.build import Backend, open_backend
 from elaswave.engines.layers.pipeline.meter import LAYER_WORDS
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.frequency import Clocks, Offer, clocks_of, common, recost
-from elaswave.engines.layers.planner.plan import NOBODY, Plan, limit_of
+from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, choose_again, clocks_of, common_clocks
+from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, layers_gib_of
 from elaswave.engines.layers.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.errors import ConfigError
 from elaswave.launch.node_client import given_local_rank
@@ -91,7 +91,7 @@ class Governor:
         self._backend: Backend | None = None
         self._device = self._member = self._epoch = self._rounds = 0
         self._offer: list[int] = []
-        self._offers: tuple[Offer, ...] = ()
+        self._offers: tuple[AvailableClocks, ...] = ()
         self._cores: Sequence[int] = ()
         self._thread = ThreadPoolExecutor(1, "clocks")
         self._round: Future[tuple[Clocks, int]] | None = None
@@ -113,14 +113,14 @@ class Governor:
         return self._offer
 
     def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
-        self._offers = tuple(Offer(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
+        self._offers = tuple(AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
 
     def begin(self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None) -> None:
         """Choose clocks for a plan and request this worker's, in the background."""
         if self._backend is None or len(self._offers) < len(plan.worker_ids):
             return
         config = self._config
-        offer = common(self._offers)
+        offer = common_clocks(self._offers)
         self._member = member
         self._epoch = plan.epoch
         self._rounds = 0
@@ -150,7 +150,7 @@ class Governor:
             reason=asked.reason,
         )
         if not self.settled:
-            self._start(lambda: recost(asked, applied))
+            self._start(lambda: choose_again(asked, applied))
 
     def energy(self, busy_s: float, step_s: float) -> CommitFields:
         """Modelled for this worker's step; a simulated device's measured times are those at the nominal clock."""
@@ -210,7 +210,7 @@ class Pacing(Speeds):
     def __init__(self, config: Config, governor: Governor) -> None:
         super().__init__(config)
         self._governor = governor
-        self.present_plan = NOBODY
+        self.present_plan = EMPTY_PLAN
         self._stage: Stage | None = None
         self._unclocked: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
@@ -270,7 +270,7 @@ class Pacing(Speeds):
     def profile(self) -> Profile:
         known = self.stage.layers.profile()
         stage = self.stage
-        limit = limit_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
+        limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
         return replace(known, message=message_of(self.agreed), limit_gib=limit)
 
     def known(self) -> list[int]:

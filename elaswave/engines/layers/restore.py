@@ -44,8 +44,7 @@ from elaswave.state.zero.layout import Bucket, Layout, cut, route, supply
 from elaswave.state.zero.optimizer import FRESH, make_shard
 from elaswave.state.zero.pool import Copy, Pool
 from elaswave.state.zero.remap import Part, Remap
-from elaswave.state.zero.ring import Decision, Lost, choose
-from elaswave.state.zero.ring import Holding as Offer
+from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, choose
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
@@ -152,15 +151,15 @@ def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Or
     When all is calm nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
     the state differs from its announced digest, and no single part is known to be wrong.
     """
-    bad: set[Offer] = set()
+    bad: set[ShardOffer] = set()
     while True:
         survey = take(engine, held.number, bad)
-        found = set[Offer]()
+        found = set[ShardOffer]()
         decision = choose(survey.offers)
         if calm and survey.calm:
-            assert isinstance(decision, Decision)
+            assert isinstance(decision, RestorePlan)
             return survey, replace(_origin(engine, decision, survey), calm=True), engine.state.truth
-        if isinstance(decision, Lost):
+        if isinstance(decision, LostState):
             origin = _begin(engine, held, decision, survey)
         else:
             align_buffers(engine.stage.layers, engine.member.world(), survey.given)
@@ -181,7 +180,7 @@ def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Or
         return survey, replace(origin, announced=unsigned(total)), tuple(map(unsigned, truth))
 
 
-def _begin(engine: "LayersEngine", held: Holding, lost: Lost, survey: Survey) -> Origin:
+def _begin(engine: "LayersEngine", held: Holding, lost: LostState, survey: Survey) -> Origin:
     """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
     if lost.layout_epoch is not None and engine.member.began:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
@@ -235,7 +234,7 @@ def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
-def _origin(engine: "LayersEngine", decision: Decision, survey: Survey) -> Origin:
+def _origin(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
     source = next((held for held in engine.state.holdings() if held.number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
     if source is None:

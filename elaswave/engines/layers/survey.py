@@ -27,8 +27,7 @@ from elaswave.state.numerics.digests import Digests, combine, first_difference
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.rng import Streams
 from elaswave.state.zero.layout import Bucket
-from elaswave.state.zero.ring import Decision
-from elaswave.state.zero.ring import Holding as Offer
+from elaswave.state.zero.ring import RestorePlan, ShardOffer
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
@@ -104,7 +103,7 @@ def _spread(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
 DENORMALS = "what becomes of denormals"
 
 
-def named(offer: Offer) -> str:
+def named(offer: ShardOffer) -> str:
     return f"{'own shard' if offer.owner else 'copy of shard'} {offer.shard} of step {offer.version}"
 
 
@@ -119,7 +118,7 @@ class Survey:
         calm: all members have the last step completely, with all copies, and have computed nothing of the next one.
     """
 
-    offers: Mapping[str, Sequence[Offer]]
+    offers: Mapping[str, Sequence[ShardOffer]]
     layouts: Mapping[int, tuple[Bucket, ...]]
     totals: Mapping[int, int]
     scalars: Mapping[int, Scalars]
@@ -133,7 +132,7 @@ class Survey:
         return any(offers and done.step < version for offers, done in zip(self.offers.values(), self.done, strict=True))
 
 
-def take(engine: "LayersEngine", layout: int, bad: set[Offer]) -> Survey:
+def take(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
     """Report what this worker holds, except known bad shards, and gather the same from all."""
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _row(engine, layout, bad))
     engine.member.began = engine.member.began or any(row["began"] for row in rows)
@@ -143,7 +142,7 @@ def take(engine: "LayersEngine", layout: int, bad: set[Offer]) -> Survey:
         choose_denormals(engine.member, Denormals(known))
     known = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
-        offers={row["worker_id"]: [Offer(**values) for values in row["offers"]] for row in rows},
+        offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
         layouts={
             int(number): tuple((tuple(units), tuple(members)) for units, members in buckets)
             for row in rows
@@ -200,7 +199,7 @@ def _short(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def _row(engine: "LayersEngine", layout: int, bad: set[Offer]) -> dict[str, Any]:
+def _row(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> dict[str, Any]:
     offers = [offer for held in engine.state.holdings() for offer in held.holdings() if offer not in bad]
     given = engine.stage.layers.listed
     return {
@@ -229,7 +228,7 @@ def _row(engine: "LayersEngine", layout: int, bad: set[Offer]) -> dict[str, Any]
     }
 
 
-def damaged_holdings(engine: "LayersEngine", decision: Decision, known: set[Offer]) -> set[Offer]:
+def damaged_holdings(engine: "LayersEngine", decision: RestorePlan, known: set[ShardOffer]) -> set[ShardOffer]:
     """This worker's shards and copies at the decided version whose digest is wrong, except those already `known`."""
     bad = set()
     for held in engine.state.holdings():

@@ -243,16 +243,16 @@ class CommittedRows:
         }
         return gather_json(workers.group, own_report)
 
-    def _choose_state(self, reports: Sequence[dict[str, Any]]) -> ring.Decision:
+    def _choose_state(self, reports: Sequence[dict[str, Any]]) -> ring.RestorePlan:
         decision = newest(self._loop.workers.ids, reports)
-        if isinstance(decision, ring.Lost):
+        if isinstance(decision, ring.LostState):
             if self._loop.workers.all_begin:
                 self._wait_for_rows()
             why = "a worker was lost together with all that had copies of its rows"
             raise Unrecoverable(f"{why}. {self._member.checkpoints.advice()}")
         return decision
 
-    def _fetch(self, decision: ring.Decision, reports: Sequence[dict[str, Any]]) -> tuple[Any, torch.Tensor]:
+    def _fetch(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> tuple[Any, torch.Tensor]:
         """The unsharded part of a state, and this worker's shard of it in the present grid."""
         workers = self._loop.workers
         group = workers.group

@@ -117,7 +117,7 @@ class Snapshot:
         return [*self.key, self.layout.num_shards, self.own_part, *self.shards]
 
 
-def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring.Decision | ring.Lost:
+def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring.RestorePlan | ring.LostState:
     """The newest state of which the members have all shards, and whose copies were complete on all.
 
     `rows`: by member, in `has` the states that it holds, in `agreed` the key of the one that it knows to be complete.
@@ -126,7 +126,7 @@ def newest(worker_ids: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> ring
     return ring.choose(
         {
             worker: [
-                ring.Holding(layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own_part)
+                ring.ShardOffer(layout_epoch=cut, num_shards=size, shard=shard, version=step, owner=shard == own_part)
                 for step, cut, size, own_part, *shards in report["has"]
                 if (step, cut) in agreed
                 for shard in shards

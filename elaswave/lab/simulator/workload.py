@@ -9,7 +9,7 @@ import numpy as np
 
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
-from elaswave.engines.layers.planner.dataflow import way_through
+from elaswave.engines.layers.planner.dataflow import path_through
 from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose
 from elaswave.engines.layers.planner.plan import PASSES, cut, fractions
 from elaswave.lab.policies import ROOM
@@ -52,7 +52,7 @@ class ScalePlan:
         """The legs of a micro-batch: (rank, start, stop), in order of layers."""
         position = self.cuts.position(micro_batch)
         members = self.members
-        way = way_through(self.cuts.of(position), len(members))
+        way = path_through(self.cuts.of(position), len(members))
         return tuple((int(members[stage][position % len(members[stage])]), start, stop) for stage, start, stop in way)
 
 

@@ -53,26 +53,28 @@ class Layout:
         units, members = self.buckets[bucket]
         offsets = _offsets(self.unit_sizes)
         begins = dict(zip(units, _offsets([self.unit_sizes[unit] for unit in units]), strict=False))
-        found = []
+        by_member = []
         for member in members:
             moved = []
             for start, stop in self.shards[member]:
                 unit = bisect_right(offsets, start) - 1
                 if unit in begins:
                     moved.append((start - offsets[unit] + begins[unit], stop - offsets[unit] + begins[unit]))
-            found.append(join(moved))
-        return tuple(found)
+            by_member.append(join(moved))
+        return tuple(by_member)
 
     def pieces(self, shard: int) -> tuple[tuple[int, Ranges], ...]:
         """By number of the bucket, where a member's spans of each of its buckets are in its shard."""
         offsets = _offsets(self.unit_sizes)
-        found = {number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members}
-        number_of = {unit: number for number in found for unit in self.buckets[number][0]}
+        ranges_by_bucket = {
+            number: list[Range]() for number, (_, members) in enumerate(self.buckets) if shard in members
+        }
+        number_of = {unit: number for number in ranges_by_bucket for unit in self.buckets[number][0]}
         local = 0
         for start, stop in self.shards[shard]:
-            found[number_of[bisect_right(offsets, start) - 1]].append((local, local + stop - start))
+            ranges_by_bucket[number_of[bisect_right(offsets, start) - 1]].append((local, local + stop - start))
             local += stop - start
-        return tuple((number, join(ranges)) for number, ranges in found.items())
+        return tuple((number, join(ranges)) for number, ranges in ranges_by_bucket.items())
 
 
 def _offsets(sizes: Iterable[int]) -> list[int]:
@@ -98,20 +100,23 @@ def cut(
     sizes = np.asarray(unit_sizes, np.int64)
     offsets = np.concatenate(([0], np.cumsum(sizes)))
     kind = ZeroLayout(kind)
-    chosen = _checked(buckets, len(sizes), num_shards)
+    chosen = _checked_buckets(buckets, len(sizes), num_shards)
     whole = {}
     if kind is ZeroLayout.INTERLEAVED:
-        whole = {ways: _interleaved(sizes, offsets, ways, chunk) for ways in {len(members) for _, members in chosen}}
+        whole = {
+            num_members: _interleaved(sizes, offsets, num_members, chunk)
+            for num_members in {len(members) for _, members in chosen}
+        }
     shards: list[list[Range]] = [[] for _ in range(num_shards)]
     for units, members in chosen:
         index = np.array(units, np.int64)
-        ways = len(members)
-        bounds = whole[ways][index] if whole else _contiguous(sizes[index], offsets[index], ways, chunk)
+        num_members = len(members)
+        bounds = whole[num_members][index] if whole else _contiguous(sizes[index], offsets[index], num_members, chunk)
         for place, member in enumerate(members):
             starts = bounds[:, place]
             stops = bounds[:, place + 1]
-            some = stops > starts
-            shards[member] += zip(starts[some].tolist(), stops[some].tolist(), strict=True)
+            is_filled = stops > starts
+            shards[member] += zip(starts[is_filled].tolist(), stops[is_filled].tolist(), strict=True)
     return Layout(
         unit_sizes=tuple(sizes.tolist()),
         num_shards=num_shards,
@@ -122,34 +127,38 @@ def cut(
     )
 
 
-def _checked(
+def _checked_buckets(
     buckets: Sequence[tuple[Sequence[int], Sequence[int]]] | None, num_units: int, num_shards: int
 ) -> tuple[Bucket, ...]:
     if buckets is None:
         return ((tuple(range(num_units)), tuple(range(num_shards))),)
-    found = tuple((tuple(units), tuple(members)) for units, members in buckets)
-    ascending = all(list(part) == sorted(set(part)) for bucket in found for part in bucket)
-    known = all(members and members[0] >= 0 and members[-1] < num_shards for _, members in found)
-    if not ascending or not known or sorted(unit for units, _ in found for unit in units) != list(range(num_units)):
+    checked = tuple((tuple(units), tuple(members)) for units, members in buckets)
+    ascending = all(list(part) == sorted(set(part)) for bucket in checked for part in bucket)
+    has_members = all(members and members[0] >= 0 and members[-1] < num_shards for _, members in checked)
+    if (
+        not ascending
+        or not has_members
+        or sorted(unit for units, _ in checked for unit in units) != list(range(num_units))
+    ):
         raise ValueError(
-            f"cannot cut {num_units} units over {num_shards} members by {found}: every unit must be in exactly one "
+            f"cannot cut {num_units} units over {num_shards} members by {checked}: every unit must be in exactly one "
             "bucket, every bucket must have members, and both must ascend"
         )
-    return found
+    return checked
 
 
-def _interleaved(sizes: np.ndarray, offsets: np.ndarray, ways: int, chunk: int) -> np.ndarray:
-    """Boundaries (units, ways + 1), global.
+def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
+    """Boundaries (units, num_members + 1), global.
 
     Rounding to chunks gives a shard too much or too little of one unit; this is corrected in the next unit, so the
     error of a whole shard does not grow with the number of units.
     """
-    bounds = np.empty((len(sizes), ways + 1), np.int64)
-    index = np.arange(ways + 1, dtype=np.int64)
-    before = np.zeros(ways + 1, np.int64)  # elements in front of each boundary, in the units done so far
+    bounds = np.empty((len(sizes), num_members + 1), np.int64)
+    index = np.arange(num_members + 1, dtype=np.int64)
+    before = np.zeros(num_members + 1, np.int64)  # elements in front of each boundary, in the units done so far
     for unit, size in enumerate(sizes.tolist()):
-        wanted = index * offsets[unit + 1] - ways * before  # in units of 1 / ways element
-        rounded = (2 * wanted + ways * chunk) // (2 * ways * chunk) * chunk
+        wanted = index * offsets[unit + 1] - num_members * before  # in units of 1 / num_members element
+        rounded = (2 * wanted + num_members * chunk) // (2 * num_members * chunk) * chunk
         rounded = np.maximum.accumulate(np.minimum(np.maximum(rounded, 0), size))  # clip takes twice as long
         rounded[0] = 0
         rounded[-1] = size
@@ -158,12 +167,12 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, ways: int, chunk: int) 
     return bounds
 
 
-def _contiguous(sizes: np.ndarray, begins: np.ndarray, ways: int, chunk: int) -> np.ndarray:
-    """Boundaries (units, ways + 1), global: equal parts of the whole, each boundary rounded to the nearest chunk."""
+def _contiguous(sizes: np.ndarray, begins: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
+    """Boundaries (units, num_members + 1), global: equal parts of the whole, each rounded to the nearest chunk."""
     if not len(sizes):
-        return np.empty((0, ways + 1), np.int64)
+        return np.empty((0, num_members + 1), np.int64)
     local = np.concatenate(([0], np.cumsum(sizes)))
-    wanted = np.arange(ways + 1, dtype=np.int64) * local[-1] // ways
+    wanted = np.arange(num_members + 1, dtype=np.int64) * local[-1] // num_members
     unit = np.clip(np.searchsorted(local, wanted, side="right") - 1, 0, len(sizes) - 1)
     inside = (2 * (wanted - local[unit]) + chunk) // (2 * chunk) * chunk
     points = local[unit] + np.minimum(inside, sizes[unit])
@@ -219,10 +228,10 @@ def _numbered(shards: Iterable[Ranges]) -> list[tuple[int, int, int]]:
 def _transfers(
     old: Layout, holders: Sequence[Sequence[str]], owners: Sequence[str], wanted: Sequence[tuple[int, int, int]]
 ) -> tuple[Transfer, ...]:
-    starts, stops, given, taken = _segments(old, wanted)
-    sources = _sources(stops - starts, given, taken, holders, owners)
+    starts, stops, old_shards, targets = _segments(old, wanted)
+    sources = _sources(stops - starts, old_shards, targets, holders, owners)
     merged: list[Transfer] = []
-    rows = zip(starts.tolist(), stops.tolist(), given.tolist(), taken.tolist(), strict=True)
+    rows = zip(starts.tolist(), stops.tolist(), old_shards.tolist(), targets.tolist(), strict=True)
     first = 0
     last = (-1, -1, -1)
     for start, stop, shard, target in rows:
@@ -259,10 +268,14 @@ def _distinct(values: np.ndarray) -> np.ndarray:
 
 
 def _sources(
-    sizes: np.ndarray, given: np.ndarray, taken: np.ndarray, holders: Sequence[Sequence[str]], owners: Sequence[str]
+    sizes: np.ndarray,
+    old_shards: np.ndarray,
+    targets: np.ndarray,
+    holders: Sequence[Sequence[str]],
+    owners: Sequence[str],
 ) -> Mapping[tuple[int, int], str]:
-    width = int(taken.max(initial=0)) + 1
-    codes = given * width + taken
+    width = int(targets.max(initial=0)) + 1
+    codes = old_shards * width + targets
     pairs = _distinct(codes)
     index = np.searchsorted(pairs, codes)
     weights = np.bincount(index, weights=sizes, minlength=len(pairs)).astype(np.int64)
@@ -270,13 +283,13 @@ def _sources(
     load: dict[str, int] = {}
     for i in np.lexsort((pairs, -weights)).tolist():
         shard, target = divmod(int(pairs[i]), width)
-        able = holders[shard]
-        if not able:
+        candidates = holders[shard]
+        if not candidates:
             raise ValueError(f"no worker has shard {shard}")
-        if owners[target] in able:
+        if owners[target] in candidates:
             sources[shard, target] = owners[target]
             continue
-        source = min(able, key=lambda worker: (load.get(worker, 0), able.index(worker)))
+        source = min(candidates, key=lambda worker: (load.get(worker, 0), candidates.index(worker)))
         load[source] = load.get(source, 0) + int(weights[i])
         sources[shard, target] = source
     return sources

@@ -22,7 +22,7 @@ from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
 from elaswave.links.spans import Messages, blocks
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
-from elaswave.state.zero.ring import Holding
+from elaswave.state.zero.ring import ShardOffer
 from elaswave.state.zero.schema import Rule
 
 DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
@@ -281,14 +281,14 @@ class Pool:
         else:
             copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
 
-    def holdings(self, shard_versions: Iterable[int]) -> tuple[Holding, ...]:
+    def holdings(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
         """Every complete shard here: the own one at these versions, and all copies."""
         versions_by_shard = {self._index: shard_versions} | {
             shard: copy.versions for shard, copy in self.copies.items()
         }
         layout = {"layout_epoch": self.layout_epoch, "num_shards": len(self.holders)}
         return tuple(
-            Holding(**layout, shard=shard, version=version, owner=shard == self._index)
+            ShardOffer(**layout, shard=shard, version=version, owner=shard == self._index)
             for shard, versions in versions_by_shard.items()
             for version in versions
         )

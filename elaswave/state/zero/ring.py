@@ -24,7 +24,7 @@ FLAW_WEIGHTS = np.array([27, 9, 3, 1])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Holding:
+class ShardOffer:
     """A complete shard of some layout and step (`version`) that a survivor has, as its owner or as a copy."""
 
     layout_epoch: int
@@ -35,7 +35,7 @@ class Holding:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Decision:
+class RestorePlan:
     """What to restore, from which workers: per shard all that have it, owners first; and the one that serves it."""
 
     layout_epoch: int
@@ -45,7 +45,7 @@ class Decision:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lost:
+class LostState:
     """No version is complete: describes the one with the fewest missing shards. None where there is no state at all."""
 
     layout_epoch: int | None
@@ -70,19 +70,19 @@ def _holders(domains: Sequence[str], copies: int, stages: Sequence[int] | None) 
     domain_of = _codes(domains)
     stage_of = _codes(range(size) if stages is None else stages)
     circle = np.argsort(domain_of, kind="stable")
-    arcs = domain_of[circle]
-    crossing = stage_of[circle]
+    circle_domains = domain_of[circle]
+    circle_stages = stage_of[circle]
     chosen: list[np.ndarray] = []
     for _ in range(min(copies, size - 1)):
-        there = _shift(arcs, crossing, chosen)
+        holder_of = _best_shift(circle_domains, circle_stages, chosen)
         if 2 * copies <= size:  # with more copies, an exchange would find no other holder
-            _exchange(arcs, crossing, chosen, there)
-        chosen.append(there)
-    found: list[tuple[int, ...]] = [()] * size
+            _exchange_holders(circle_domains, circle_stages, chosen, holder_of)
+        chosen.append(holder_of)
+    holders_by_owner: list[tuple[int, ...]] = [()] * size
     for index, member in enumerate(circle.tolist()):
-        found[member] = tuple(int(circle[there[index]]) for there in chosen)
-    _send_out(found, domain_of, copies)
-    return tuple(found)
+        holders_by_owner[member] = tuple(int(circle[holder_of[index]]) for holder_of in chosen)
+    _move_copies_out_of_domain(holders_by_owner, domain_of, copies)
+    return tuple(holders_by_owner)
 
 
 def most_copies(copies: int) -> int:
@@ -96,18 +96,18 @@ def at_risk(domains: Sequence[str], held: Sequence[Sequence[int]]) -> tuple[int,
     )
 
 
-def _send_out(found: list[tuple[int, ...]], domain_of: np.ndarray, copies: int) -> None:
+def _move_copies_out_of_domain(holders_by_owner: list[tuple[int, ...]], domain_of: np.ndarray, copies: int) -> None:
     """Move the last copy of each shard that exists only in its own domain to a member of another domain."""
-    kept = np.bincount([holder for row in found for holder in row], minlength=len(found))
+    kept = np.bincount([holder for row in holders_by_owner for holder in row], minlength=len(holders_by_owner))
     most = most_copies(copies)
-    for owner in at_risk(domain_of.tolist(), found):
+    for owner in at_risk(domain_of.tolist(), holders_by_owner):
         outside = np.flatnonzero((domain_of != domain_of[owner]) & (kept < most))
-        if not found[owner] or not len(outside):
+        if not holders_by_owner[owner] or not len(outside):
             continue
         holder = int(outside[kept[outside].argmin()])
-        kept[found[owner][-1]] -= 1
+        kept[holders_by_owner[owner][-1]] -= 1
         kept[holder] += 1
-        found[owner] = (*found[owner][:-1], holder)
+        holders_by_owner[owner] = (*holders_by_owner[owner][:-1], holder)
 
 
 def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
@@ -115,87 +115,89 @@ def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
     return np.array([codes[name] for name in names], np.int64)
 
 
-def _shift(arcs: np.ndarray, crossing: np.ndarray, chosen: Sequence[np.ndarray]) -> np.ndarray:
-    size = len(arcs)
-    places = np.arange(size)
+def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray]) -> np.ndarray:
+    size = len(domains)
+    positions = np.arange(size)
 
     def cost(shift: int) -> tuple[int, ...]:
-        flaws = _flaws(arcs, crossing, chosen, places, (places + shift) % size)
+        flaws = _flaws(domains, stages, chosen, positions, (positions + shift) % size)
         return (*flaws.sum(axis=1).tolist(), min(shift, size - shift), shift)
 
-    return (places + min(_shifts(arcs), key=cost)) % size
+    return (positions + min(_shifts(domains), key=cost)) % size
 
 
-def _shifts(arcs: np.ndarray) -> list[int]:
-    size = len(arcs)
-    longest = int(np.bincount(arcs).max())
+def _shifts(domains: np.ndarray) -> list[int]:
+    size = len(domains)
+    longest = int(np.bincount(domains).max())
     near = [shift for step in range(1, SHIFTS_MAX // 4 + 1) for shift in (step, size - step)]
     far = [step * longest + more for step in range(1, SHIFTS_MAX // 4 + 1) for more in (0, 1)]
     return [shift for shift in dict.fromkeys(near + far) if 0 < shift < size]
 
 
-def _exchange(arcs: np.ndarray, crossing: np.ndarray, chosen: Sequence[np.ndarray], there: np.ndarray) -> None:
-    """Let pairs of owners exchange holders in `there`, while that removes a useless copy or one in its own stage."""
-    places = np.arange(len(arcs))
+def _exchange_holders(
+    domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray], holder_of: np.ndarray
+) -> None:
+    """Let pairs of owners exchange their holders, while that removes a useless copy or one in its own stage."""
+    positions = np.arange(len(domains))
 
     def weights(owners: np.ndarray, held_by: np.ndarray) -> np.ndarray:
-        return FLAW_WEIGHTS @ _flaws(arcs, crossing, chosen, owners, held_by)
+        return FLAW_WEIGHTS @ _flaws(domains, stages, chosen, owners, held_by)
 
     improved = True
     while improved:
         improved = False
-        now = weights(places, there)
-        vain, _, inside, _ = _flaws(arcs, crossing, chosen, places, there)
-        for owner in np.flatnonzero(vain | inside).tolist():
-            gain = now[owner] + now - weights(np.full_like(places, owner), there)
-            gain -= weights(places, np.full_like(places, there[owner]))
+        now = weights(positions, holder_of)
+        is_useless, _, inside, _ = _flaws(domains, stages, chosen, positions, holder_of)
+        for owner in np.flatnonzero(is_useless | inside).tolist():
+            gain = now[owner] + now - weights(np.full_like(positions, owner), holder_of)
+            gain -= weights(positions, np.full_like(positions, holder_of[owner]))
             other = int(gain.argmax())
             if gain[other] > 0:
                 pair = [owner, other]
                 swapped = [other, owner]
-                there[pair] = there[swapped]
-                now[pair] = weights(np.array(pair), there[pair])
+                holder_of[pair] = holder_of[swapped]
+                now[pair] = weights(np.array(pair), holder_of[pair])
                 improved = True
 
 
 def _flaws(
-    arcs: np.ndarray, crossing: np.ndarray, chosen: Sequence[np.ndarray], owners: np.ndarray, there: np.ndarray
+    domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray], owners: np.ndarray, holder_of: np.ndarray
 ) -> np.ndarray:
-    """Flaws of a copy of each owner's shard at position `there`, the worst first, (4, owners) bool.
+    """Flaws of a copy of each owner's shard at position `holder_of`, the worst first, (4, owners) bool.
 
     In order: the copy is useless, as its owner or another copy is there; it is in its owner's domain; it is in its
     owner's stage; it is in the domain of an earlier copy.
     """
-    vain = there == owners
+    is_useless = holder_of == owners
     shared = np.zeros(len(owners), bool)
     for other in chosen:
-        vain = vain | (other[owners] == there)
-        shared |= arcs[other[owners]] == arcs[there]
-    return np.array([vain, arcs[there] == arcs[owners], crossing[there] == crossing[owners], shared])
+        is_useless = is_useless | (other[owners] == holder_of)
+        shared |= domains[other[owners]] == domains[holder_of]
+    return np.array([is_useless, domains[holder_of] == domains[owners], stages[holder_of] == stages[owners], shared])
 
 
-def choose(offers: Mapping[str, Sequence[Holding]]) -> Decision | Lost:
+def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostState:
     """The newest version, then the newest layout, of which the survivors have all shards; `offers`: by worker id."""
-    found: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
+    by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
     num_shards: dict[int, int] = {}
     for worker in sorted(offers):
         for holding in offers[worker]:
-            shards = found.setdefault((holding.version, holding.layout_epoch), {})
+            shards = by_state.setdefault((holding.version, holding.layout_epoch), {})
             shards.setdefault(holding.shard, []).append((not holding.owner, worker))
             if num_shards.setdefault(holding.layout_epoch, holding.num_shards) != holding.num_shards:
                 raise ValueError(f"offers disagree on the number of shards of layout {holding.layout_epoch}")
-    for version, epoch in sorted(found, reverse=True):
-        shards = found[version, epoch]
+    for version, epoch in sorted(by_state, reverse=True):
+        shards = by_state[version, epoch]
         if len(shards) == num_shards[epoch]:
             ordered = [[worker for _, worker in sorted(shards[i])] for i in range(num_shards[epoch])]
             owned = [any(not copy for copy, _ in shards[i]) for i in range(num_shards[epoch])]
-            return Decision(
+            return RestorePlan(
                 layout_epoch=epoch,
                 version=version,
                 holders=tuple(tuple(dict.fromkeys(workers)) for workers in ordered),
                 servers=_servers(ordered, owned),
             )
-    return _closest(found, num_shards)
+    return _most_complete(by_state, num_shards)
 
 
 def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[str, ...]:
@@ -211,9 +213,11 @@ def _servers(ordered: Sequence[Sequence[str]], owned: Sequence[bool]) -> tuple[s
     return tuple(servers[i] for i in range(len(ordered)))
 
 
-def _closest(found: Mapping[tuple[int, int], Mapping[int, object]], num_shards: Mapping[int, int]) -> Lost:
-    if not found:
-        return Lost(layout_epoch=None, version=None, shards=())
-    version, epoch = min(found, key=lambda key: (num_shards[key[1]] - len(found[key]), -key[0], -key[1]))
-    missing = set(range(num_shards[epoch])) - set(found[version, epoch])
-    return Lost(layout_epoch=epoch, version=version, shards=tuple(sorted(missing)))
+def _most_complete(
+    by_state: Mapping[tuple[int, int], Mapping[int, object]], num_shards: Mapping[int, int]
+) -> LostState:
+    if not by_state:
+        return LostState(layout_epoch=None, version=None, shards=())
+    version, epoch = min(by_state, key=lambda key: (num_shards[key[1]] - len(by_state[key]), -key[0], -key[1]))
+    missing = set(range(num_shards[epoch])) - set(by_state[version, epoch])
+    return LostState(layout_epoch=epoch, version=version, shards=tuple(sorted(missing)))

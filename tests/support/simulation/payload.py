@@ -21,7 +21,7 @@ from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, fin
 from elaswave.engines.layers.holding import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.run.events import Recorder
-from elaswave.state.zero.ring import Decision, choose
+from elaswave.state.zero.ring import RestorePlan, choose
 
 if TYPE_CHECKING:
     from support.simulation.worker import SimWorker
@@ -201,10 +201,10 @@ class Arithmetic(Engine):
         assert len({row[2] for row in rows.values()}) == 1, "members disagree about the number of the new layout"
         member.began = member.began or any(row[1] for row in rows.values()) or worker.world.began
         decision = choose({peer: row[0] for peer, row in rows.items()})
-        if not isinstance(decision, Decision) and member.began:
+        if not isinstance(decision, RestorePlan) and member.began:
             self._tell("lost")
             raise Unrecoverable(f"shards {decision.shards} of step {decision.version} are gone")
-        version = decision.version if isinstance(decision, Decision) else 0
+        version = decision.version if isinstance(decision, RestorePlan) else 0
         self._tell("truth", version)
         self._tell("weights")
         domains = tuple(member.node_id for member in view.members)
@@ -214,19 +214,19 @@ class Arithmetic(Engine):
             index=members.index(worker.worker_id),
             holders=placed(domains, worker.world.scenario.copies),
         )
-        sources = self._migrate(decision, new) if isinstance(decision, Decision) else []
+        sources = self._migrate(decision, new) if isinstance(decision, RestorePlan) else []
         self._tell("resume")
         worker.world.checker.restored(worker, view, version, {peer: row[3] for peer, row in rows.items()})
         if state.held is not None and state.held.whole:
             state.before = state.held
         state.held, state.pending, state.sources = new, True, sources
         member.step = version
-        if not isinstance(decision, Decision):
+        if not isinstance(decision, RestorePlan):
             new.own = [0]
             self._ship_copies(0)
         return {}
 
-    def _migrate(self, decision: Decision, new: Held) -> list[str]:
+    def _migrate(self, decision: RestorePlan, new: Held) -> list[str]:
         """Send what is served here; returns what is to come, each with its server's name at the end."""
         old, me = len(decision.servers), self._worker.worker_id
         for index, member in enumerate(self._mesh.members):

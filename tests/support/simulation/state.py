@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from functools import cache
 
-from elaswave.state.zero.ring import Holding, holders
+from elaswave.state.zero.ring import ShardOffer, holders
 
 
 @cache
@@ -32,13 +32,15 @@ class Held:
     coming: int | None = None
     whole: bool = False
 
-    def offers(self) -> list[Holding]:
+    def offers(self) -> list[ShardOffer]:
         """Everything that is here."""
         mine = [self._offer(self.index, version, owner=True) for version in self.own]
         return mine + [self._offer(s, v, owner=False) for s, versions in self.copies.items() for v in versions]
 
-    def _offer(self, shard: int, version: int, *, owner: bool) -> Holding:
-        return Holding(layout_epoch=self.number, num_shards=self.num_shards, shard=shard, version=version, owner=owner)
+    def _offer(self, shard: int, version: int, *, owner: bool) -> ShardOffer:
+        return ShardOffer(
+            layout_epoch=self.number, num_shards=self.num_shards, shard=shard, version=version, owner=owner
+        )
 
     def begin_copies(self, version: int) -> None:
         """The slot that is not in use is written to from now on."""

@@ -14,7 +14,7 @@ from elaswave.engines.layers.holding import Holding, collect
 from elaswave.links.spans import spread
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.layout import cut
-from elaswave.state.zero.ring import Holding as Offer
+from elaswave.state.zero.ring import ShardOffer
 
 SIZE = 20
 
@@ -79,10 +79,10 @@ def shard(index: int, factor: float = 1.0) -> torch.Tensor:
 def holding(*, whole: bool = True) -> Holding:
     """The second of two shards, and a copy of the first."""
 
-    def offers(own: Iterable[int]) -> tuple[Offer, ...]:
+    def offers(own: Iterable[int]) -> tuple[ShardOffer, ...]:
         found = [*((1, version) for version in own), (0, 4)]
         layout = {"layout_epoch": 7, "num_shards": 2}
-        return tuple(Offer(**layout, shard=shard, version=version, owner=shard == 1) for shard, version in found)
+        return tuple(ShardOffer(**layout, shard=shard, version=version, owner=shard == 1) for shard, version in found)
 
     pool: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, holdings=offers)
     optimizer: Any = States(v4=shard(1), v3=shard(1, 0.5))

@@ -10,7 +10,7 @@ from support.planning import jobs, plan_of
 from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import ends_of, plan_timetable, timetable
+from elaswave.engines.layers.planner.timetable import plan_timetable, step_time_function, timetable
 from elaswave.lab.simulator.pipeline import Overheads, step_time
 
 
@@ -25,7 +25,7 @@ def test_at_equal_speed_a_step_ends_as_simulated_and_never_earlier_at_a_lower_on
         if not tasks:
             continue
         table = timetable(tasks, plan.stages, profile.costs, parallel.schedule, size, parallel.virtual_stages)
-        ends = ends_of(table, tasks, profile.costs)
+        ends = step_time_function(table, tasks, profile.costs)
         assert ends([1.0] * size) == pytest.approx(table.finish, rel=1e-5)
         slowdowns = data.draw(st.lists(st.floats(1, 3), min_size=size, max_size=size))
         assert table.finish * (1 - 1e-5) <= ends(slowdowns) <= table.finish * max(slowdowns) * (1 + 1e-5)
@@ -39,7 +39,7 @@ def test_with_messages_a_step_takes_what_the_simulator_says(job, message):
     order = plan_timetable(
         plan, plan.tasks, profile.costs, config.parallelism.schedule, config.parallelism.virtual_stages
     )
-    ends = ends_of(order, plan.tasks, profile.costs, plan.message)
+    ends = step_time_function(order, plan.tasks, profile.costs, plan.message)
     simulated = step_time(plan, profile, config.parallelism, Overheads(message=message))
     assert ends([1.0] * len(view.members)) == pytest.approx(simulated)
 
@@ -47,5 +47,5 @@ def test_with_messages_a_step_takes_what_the_simulator_says(job, message):
 def test_only_who_is_on_the_longest_path_delays_the_step():
     plan = plan_of(range(4), [1.0, 1.0, 2.0], 8, stages=2)
     table = timetable(plan.tasks, plan.stages, [1.0, 1.0, 2.0], Schedule.SPLIT, 4)
-    ends = ends_of(table, plan.tasks, [1.0, 1.0, 2.0])
+    ends = step_time_function(table, plan.tasks, [1.0, 1.0, 2.0])
     assert ends([2.0, 1.0, 1.0, 1.0]) > ends([1.0] * 4)

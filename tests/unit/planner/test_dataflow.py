@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, plan_of
 
-from elaswave.engines.layers.planner.dataflow import passes, retask, route
+from elaswave.engines.layers.planner.dataflow import pass_costs, retask, route
 from elaswave.engines.layers.planner.scheduler import make_plan
 
 
@@ -58,10 +58,10 @@ def test_what_no_plan_contains_cannot_be_missing(missing: dict) -> None:
 
 def test_a_leg_costs_what_is_wanted_of_it() -> None:
     total = [0.0, 1.0, 3.0, 6.0, 10.0]
-    assert passes(0, 2, ((0, 4),), total) == (3, 3, 3)
-    assert passes(0, 2, ((2, 3),), total) == (3, 0, 0)
-    assert passes(1, 3, ((2, 3),), total) == (5, 3, 3)
-    assert passes(2, 4, ((0, 1), (3, 4)), total) == (7, 7, 4)
+    assert pass_costs(0, 2, ((0, 4),), total) == (3, 3, 3)
+    assert pass_costs(0, 2, ((2, 3),), total) == (3, 0, 0)
+    assert pass_costs(1, 3, ((2, 3),), total) == (5, 3, 3)
+    assert pass_costs(2, 4, ((0, 1), (3, 4)), total) == (7, 7, 4)
 
 
 def test_a_slow_member_of_a_stage_gets_less() -> None:

@@ -5,9 +5,9 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, settle
 
-from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose, recost
+from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose, choose_again
 from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import ends_of, timetable
+from elaswave.engines.layers.planner.timetable import step_time_function, timetable
 
 MANY = settings(max_examples=200, deadline=None)
 RANGE = tuple(range(500, 1201, 10))
@@ -113,7 +113,7 @@ def test_nobody_is_raised_further_than_even_shares_would_carry():
 
 def test_a_refused_boost_lets_the_others_go_lower():
     asked = choose([1.0, 1.25, 1.0], RANGE, DEVICE, boost=1.1)
-    given_back = recost(asked, [asked.mhz[0], 1000, asked.mhz[2]])
+    given_back = choose_again(asked, [asked.mhz[0], 1000, asked.mhz[2]])
     assert given_back.mhz[1] == 1000
     assert given_back.mhz[0] < asked.mhz[0]
     assert given_back.step_s == pytest.approx(1.25)
@@ -137,7 +137,7 @@ def test_the_fill_of_a_pipeline_is_not_slowed_either(job, boost):
     table = timetable(
         plan.tasks, plan.stages, profile.costs, parallel.schedule, len(view.members), parallel.virtual_stages
     )
-    ends = ends_of(table, plan.tasks, profile.costs)
+    ends = step_time_function(table, plan.tasks, profile.costs)
     nominal = [1.0] * len(view.members)
     assert ends(nominal) == pytest.approx(table.finish, rel=1e-5)
     assert ends([2.0] * len(view.members)) == pytest.approx(2 * table.finish, rel=1e-5)
@@ -157,8 +157,8 @@ def test_the_fill_of_a_pipeline_is_not_slowed_either(job, boost):
         lambda: choose([1.0], [], DEVICE),
         lambda: choose([1.0], RANGE, DEVICE, boost=0.9),
         lambda: choose([1.0], RANGE, DEVICE, tolerance=-0.1),
-        lambda: recost(choose([1.0], RANGE, DEVICE), [0]),
-        lambda: recost(choose([1.0], RANGE, DEVICE), [900, 900]),
+        lambda: choose_again(choose([1.0], RANGE, DEVICE), [0]),
+        lambda: choose_again(choose([1.0], RANGE, DEVICE), [900, 900]),
     ],
 )
 def test_senseless_numbers_are_refused(wrong):

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.lazy import Lazy
 
-from elaswave.engines.layers.planner.plan import cut, fluid
+from elaswave.engines.layers.planner.plan import cut, fluid_cuts
 from elaswave.errors import ConfigError
 
 optimize = Lazy("scipy.optimize")
@@ -73,7 +73,7 @@ def test_a_lost_stage_gets_no_layer():
 @settings(max_examples=60, deadline=None)
 @given(COSTS, CAPACITIES, st.integers(1, 20))
 def test_fluid_cuts_are_fractional_on_average(costs, capacities, num_micro_batches):
-    cuts = np.array(fluid(costs, capacities, num_micro_batches))
+    cuts = np.array(fluid_cuts(costs, capacities, num_micro_batches))
     share = np.cumsum([0, *capacities]) / sum(capacities) * sum(costs)
     ideal = np.interp(share, np.cumsum([0, *costs]), np.arange(len(costs) + 1))
     assert (np.diff(cuts, axis=1) >= 0).all()

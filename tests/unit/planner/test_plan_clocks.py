@@ -4,11 +4,11 @@ import pytest
 from support.planning import plan_of
 
 from elaswave.config import Dvfs, Parallelism
-from elaswave.engines.layers.planner.frequency import Offer, clocks_of, common
+from elaswave.engines.layers.planner.frequency import AvailableClocks, clocks_of, common_clocks
 from elaswave.engines.layers.planner.timetable import plan_timetable
 
 RANGE = tuple(range(500, 1201, 10))
-OFFER = Offer(nominal_mhz=1000, range_mhz=RANGE)
+OFFER = AvailableClocks(nominal_mhz=1000, range_mhz=RANGE)
 
 
 def test_the_stage_that_has_lost_a_worker_is_raised_and_the_other_lowered():
@@ -34,8 +34,8 @@ def test_a_timetable_that_is_known_changes_nothing():
     [(((900, 1000, 1100), (800, 900, 1000)), (900, 1000)), (((900, 1000), (1500,)), (900, 1000, 1500))],
 )
 def test_what_all_devices_can_be_set_to(ranges: tuple[tuple[int, ...], ...], expected: tuple[int, ...]):
-    found = common([Offer(nominal_mhz=row[-1], range_mhz=row) for row in ranges])
-    assert found == Offer(nominal_mhz=1000, range_mhz=expected)
+    found = common_clocks([AvailableClocks(nominal_mhz=row[-1], range_mhz=row) for row in ranges])
+    assert found == AvailableClocks(nominal_mhz=1000, range_mhz=expected)
 
 
 def test_a_slow_member_is_raised_and_its_peers_are_lowered():

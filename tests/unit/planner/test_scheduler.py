@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import config_of, jobs, model_of, plan_of, view_of
 
-from elaswave.engines.layers.planner.plan import BYTES, Task, cut, room_of
-from elaswave.engines.layers.planner.scheduler import changes, make_plan, step_time
+from elaswave.engines.layers.planner.plan import BYTES_PER_PARAMETER, Task, cut, memory_limit_of
+from elaswave.engines.layers.planner.scheduler import describe_changes, make_plan, step_time
 from elaswave.errors import ConfigError
 
 MANY = settings(max_examples=200, deadline=None)
@@ -58,7 +58,7 @@ def test_members_hold_what_their_stage_computes_in_their_team(job):
 @given(jobs(), st.floats(0.2, 1.0), st.booleans(), st.booleans())
 def test_nobody_holds_more_than_there_is_room_for(job, share, someone_is_slow, of_device):
     config, view, profile = job
-    room = room_of(profile, 1.0)
+    room = memory_limit_of(profile, 1.0)
     limit = share * sum(room.layer_bytes)
     planner = config.planner.model_copy(update={"layers_gib": limit / 2**30})
     if of_device:
@@ -78,7 +78,7 @@ def test_nobody_holds_more_than_there_is_room_for(job, share, someone_is_slow, o
         return
     for layers in plan.layers:
         units = [unit for unit, users in enumerate(profile.users) if set(users) & set(layers)]
-        assert sum(profile.unit_elements[unit] for unit in units) * BYTES <= limit * (1 + 1e-9)
+        assert sum(profile.unit_elements[unit] for unit in units) * BYTES_PER_PARAMETER <= limit * (1 + 1e-9)
 
 
 @MANY
@@ -251,6 +251,6 @@ def test_a_place_that_another_worker_takes_is_told_as_one_change():
     before = view_of(range(3), epoch=1)
     successor = dataclasses.replace(before.members[2], worker_id="w9")
     assert (
-        changes(before, dataclasses.replace(before, members=(*before.members[:2], successor)))
+        describe_changes(before, dataclasses.replace(before, members=(*before.members[:2], successor)))
         == "another worker as rank 2: "
     )

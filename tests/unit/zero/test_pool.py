@@ -13,7 +13,7 @@ from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer
 from elaswave.state.zero.pool import Copy, Pool
-from elaswave.state.zero.ring import Decision, Holding, choose, holders
+from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
 
 LAYOUT = cut([1000, 300, 2], 3, chunk=64)
 SIZE = LAYOUT.num_elements
@@ -96,7 +96,7 @@ class Members:
                 if copy.is_behind:
                     copy.catch_up()
 
-    def offer(self, member: int) -> list[Holding]:
+    def offer(self, member: int) -> list[ShardOffer]:
         """Everything whole that a member has."""
         return [*self.pools[member].holdings(self.optimizers[member].versions)]
 
@@ -151,7 +151,7 @@ def test_a_committed_step_survives_although_none_of_its_state_was_sent(rule: str
     members.check(1)
     for alive in range(3):
         decision = choose({"alone": members.offer(alive)})
-        assert isinstance(decision, Decision)
+        assert isinstance(decision, RestorePlan)
         assert decision.version == 2
 
 
@@ -210,7 +210,7 @@ def test_at_every_instant_the_last_committed_step_survives_the_loss_of_any_membe
             if lost in pool.copies and pool.copies[lost].is_behind:
                 pool.copies[lost].catch_up()
         decision = choose({f"w{member}": members.offer(member) for member in alive})
-        assert isinstance(decision, Decision)
+        assert isinstance(decision, RestorePlan)
         assert decision.version >= committed
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.state.zero.ring import Decision, Holding, Lost, at_risk, choose, holders, most_copies
+from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, at_risk, choose, holders, most_copies
 
 
 def check_shares(domains, copies, found):
@@ -53,7 +53,7 @@ def check_every_machine_may_die(domains, copies, stages):
             ]
             for member in left
         }
-        assert isinstance(choose(offers), Decision if left else Lost), (domains, copies, stages, dead)
+        assert isinstance(choose(offers), RestorePlan if left else LostState), (domains, copies, stages, dead)
 
 
 @pytest.mark.parametrize("copies", [1, 2, 3])
@@ -155,8 +155,8 @@ def test_thousands_of_members_in_stages():
         assert stages[owner] not in (stages[row[0]], stages[row[1]])
 
 
-def holding(shard, version, *, epoch=1, num_shards=3, owner=True) -> Holding:
-    return Holding(layout_epoch=epoch, num_shards=num_shards, shard=shard, version=version, owner=owner)
+def holding(shard, version, *, epoch=1, num_shards=3, owner=True) -> ShardOffer:
+    return ShardOffer(layout_epoch=epoch, num_shards=num_shards, shard=shard, version=version, owner=owner)
 
 
 def test_the_newest_complete_version_is_chosen_and_owners_serve():
@@ -164,7 +164,7 @@ def test_the_newest_complete_version_is_chosen_and_owners_serve():
         "a": [holding(0, 7), holding(0, 6), holding(1, 6, owner=False), holding(1, 5, owner=False)],
         "c": [holding(2, 7), holding(2, 6), holding(0, 6, owner=False)],
     }
-    assert choose(offers) == Decision(
+    assert choose(offers) == RestorePlan(
         layout_epoch=1, version=6, holders=(("a", "c"), ("a",), ("c",)), servers=("a", "a", "c")
     )
 
@@ -175,7 +175,7 @@ def test_a_copy_of_the_newest_version_saves_the_step():
         "c": [holding(2, 7), holding(2, 6)],
     }
     decision = choose(offers)
-    assert isinstance(decision, Decision)
+    assert isinstance(decision, RestorePlan)
     assert (decision.version, decision.servers) == (7, ("a", "a", "c"))
 
 
@@ -193,14 +193,14 @@ def test_orphans_are_spread_over_their_holders():
         "b": [holding(1, 1, num_shards=4), *(holding(i, 1, num_shards=4, owner=False) for i in (2, 3))],
     }
     decision = choose(offers)
-    assert isinstance(decision, Decision)
+    assert isinstance(decision, RestorePlan)
     assert sorted(decision.servers[2:]) == ["a", "b"]
 
 
 def test_what_nobody_has_is_named():
     offers = {"a": [holding(0, 7), holding(0, 6)], "b": [holding(1, 7), holding(1, 6)]}
-    assert choose(offers) == Lost(layout_epoch=1, version=7, shards=(2,))
-    assert choose({}) == Lost(layout_epoch=None, version=None, shards=())
+    assert choose(offers) == LostState(layout_epoch=1, version=7, shards=(2,))
+    assert choose({}) == LostState(layout_epoch=None, version=None, shards=())
 
 
 @given(domain_lists, st.integers(1, 3), st.data())
@@ -208,13 +208,13 @@ def test_as_many_members_as_there_are_copies_may_be_lost(domains, copies, data):
     size = len(domains)
     table = holders(domains, copies)
     lost = data.draw(st.sets(st.integers(0, size - 1), max_size=min(copies, size - 1)))
-    offers: dict[str, list[Holding]] = {f"w{i}": [] for i in range(size) if i not in lost}
+    offers: dict[str, list[ShardOffer]] = {f"w{i}": [] for i in range(size) if i not in lost}
     for shard in range(size):
         for member in (shard, *table[shard]):
             if member not in lost:
                 offers[f"w{member}"].append(holding(shard, 4, num_shards=size, owner=member == shard))
     decision = choose(offers)
-    assert isinstance(decision, Decision)
+    assert isinstance(decision, RestorePlan)
     for shard in range(size):
         assert {int(w[1:]) for w in decision.holders[shard]} == {shard, *table[shard]} - lost
         if shard not in lost:

@@ -14,7 +14,7 @@ from elaswave.engines.layers.planner.plan import Leg, Plan, Task
 
 Groups = tuple[tuple[int, ...], ...]  # per stage its members, or the layers they hold; ascending
 
-CROWDING = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
+CROWDING_MAX = 1.5  # limit for the layers of a member whose replica works alone, relative to its share of a full grid
 
 
 def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
@@ -23,7 +23,7 @@ def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
 
 def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
     """A team per replica, of P consecutive ranks; one whose members would have too many layers joins another."""
-    return _joined([_groups(row, num_stages) for row in _replicas(ranks, num_stages)])
+    return _merge_crowded([_as_team(row, num_stages) for row in _replicas(ranks, num_stages)])
 
 
 def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
@@ -32,19 +32,21 @@ def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, 
     many = whole + (rest > 0)
     even = [len(ranks) // many + (i < len(ranks) % many) for i in range(many)]
     return tuple(
-        _joined([_groups(row, num_stages) for row in _lent(_replicas(ranks, num_stages), num_stages, sizes)])
+        _merge_crowded(
+            [_as_team(row, num_stages) for row in _after_lending(_replicas(ranks, num_stages), num_stages, sizes)]
+        )
         for sizes in ([num_stages] * whole + [rest] * (rest > 0), even)
     )
 
 
 def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
-    found: dict[int, dict[int, int]] = {}
+    replicas: dict[int, dict[int, int]] = {}
     for member, rank in enumerate(ranks):
-        found.setdefault(rank // num_stages, {})[rank % num_stages] = member
-    return list(found.values())
+        replicas.setdefault(rank // num_stages, {})[rank % num_stages] = member
+    return list(replicas.values())
 
 
-def _lent(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
+def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
     """Replicas of the given sizes, largest to largest; members of those that are too large fill up the others."""
     order = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
     targets = dict(zip(order, [*sizes, *[0] * (len(order) - len(sizes))], strict=True))
@@ -61,46 +63,46 @@ def _lent(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int])
     return [row for row in replicas if row]
 
 
-def _groups(row: Mapping[int, int], num_stages: int) -> Groups:
+def _as_team(row: Mapping[int, int], num_stages: int) -> Groups:
     return tuple((row[stage],) if stage in row else () for stage in range(num_stages))
 
 
-def _joined(teams: list[Groups]) -> tuple[Groups, ...]:
+def _merge_crowded(teams: list[Groups]) -> tuple[Groups, ...]:
     """Merge teams whose members would have too many layers, each with the partner that gives the lowest crowding."""
     while len(teams) > 1:
         worst = max(range(len(teams)), key=lambda i: crowding(teams[i]))
-        if crowding(teams[worst]) <= CROWDING:
+        if crowding(teams[worst]) <= CROWDING_MAX:
             break
-        joined = {i: _join(teams[worst], teams[i]) for i in range(len(teams)) if i != worst}
+        joined = {i: _merge(teams[worst], teams[i]) for i in range(len(teams)) if i != worst}
         partner = min(joined, key=lambda i: crowding(joined[i]))
         teams[min(worst, partner)] = joined[partner]
         del teams[max(worst, partner)]
     return tuple(teams)
 
 
-def _join(one: Groups, other: Groups) -> Groups:
-    return tuple(tuple(sorted(a + b)) for a, b in zip(one, other, strict=True))
+def _merge(team: Groups, other: Groups) -> Groups:
+    return tuple(tuple(sorted(a + b)) for a, b in zip(team, other, strict=True))
 
 
 def crowding(team: Groups) -> float:
     """Layers of the busiest member, relative to its share of a full grid, if layers go to stages by their members."""
-    return len(team) * max(map(len, team)) / size(team)
+    return len(team) * max(map(len, team)) / team_size(team)
 
 
-def size(team: Groups) -> int:
+def team_size(team: Groups) -> int:
     return sum(map(len, team))
 
 
 def team_shares(num_micro_batches: int, paces: Sequence[float]) -> tuple[int, ...]:
     """Micro-batches of each team, so that the last team finishes as early as possible; lower indices first on ties."""
-    found = [0] * len(paces)
+    shares = [0] * len(paces)
     queue = [(pace, team) for team, pace in enumerate(paces)]
     heapq.heapify(queue)
     for _ in range(num_micro_batches):
         team = queue[0][1]
-        found[team] += 1
-        heapq.heapreplace(queue, (paces[team] * (found[team] + 1), team))
-    return tuple(found)
+        shares[team] += 1
+        heapq.heapreplace(queue, (paces[team] * (shares[team] + 1), team))
+    return tuple(shares)
 
 
 def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
@@ -119,13 +121,13 @@ def deal(works: Sequence[float], shares: Sequence[int]) -> list[int]:
 
 def deal_ids(shares: Sequence[int]) -> list[list[int]]:
     """Per team, the ids of its micro-batches, if all are alike."""
-    found: list[list[int]] = [[] for _ in shares]
+    ids: list[list[int]] = [[] for _ in shares]
     for micro_batch, team in enumerate(deal([1.0] * sum(shares), shares)):
-        found[team].append(micro_batch)
-    return found
+        ids[team].append(micro_batch)
+    return ids
 
 
-Way = tuple[tuple[int, int, int], ...]
+StagePath = tuple[tuple[int, int, int], ...]
 """The stages that compute a micro-batch, before workers are chosen: (stage, start, stop) in order of layers."""
 
 
@@ -140,7 +142,7 @@ def route(
     Among equal members this is round-robin, so on a full grid a micro-batch stays within one replica.
     """
     whole = ((0, len(costs)),)
-    rows = ((micro_batch, way_through(bounds, len(stages)), whole) for micro_batch, bounds in enumerate(cuts))
+    rows = ((micro_batch, path_through(bounds, len(stages)), whole) for micro_batch, bounds in enumerate(cuts))
     return assign(rows, stages, costs, speeds)
 
 
@@ -154,7 +156,7 @@ def retask(
     num_layers = plan.tasks[0].legs[-1].stop
     costs = costs or [1.0] * num_layers
     total = list(accumulate(costs, initial=0.0))
-    ways = _ways(plan)
+    paths = _paths_by_team(plan)
     wanted: dict[int, Ranges] = {}
     for micro_batch in sorted(missing):
         ranges = ranges_of(missing[micro_batch])
@@ -163,28 +165,28 @@ def retask(
         if not 0 <= micro_batch < len(plan.tasks) or ranges[0][0] < 0 or ranges[-1][1] > num_layers:
             raise ValueError(f"micro-batch {micro_batch}, layers {ranges}: not in a plan of {num_layers} layers")
         wanted[micro_batch] = ranges
-    works = [sum(passes(0, num_layers, ranges, total)) for ranges in wanted.values()]
-    turns = deal(works, [len(mine) for mine in ways])
-    rows: list[list[tuple[int, Way, Ranges]]] = [[] for _ in plan.teams]
-    for (micro_batch, ranges), turn in zip(wanted.items(), turns, strict=True):
-        rows[turn].append((micro_batch, ways[turn][len(rows[turn]) % len(ways[turn])], ranges))
+    works = [sum(pass_costs(0, num_layers, ranges, total)) for ranges in wanted.values()]
+    teams = deal(works, [len(team_paths) for team_paths in paths])
+    rows: list[list[tuple[int, StagePath, Ranges]]] = [[] for _ in plan.teams]
+    for (micro_batch, ranges), team in zip(wanted.items(), teams, strict=True):
+        rows[team].append((micro_batch, paths[team][len(rows[team]) % len(paths[team])], ranges))
     stages = plan.stages_by_team()
-    tasks = [task for team, mine in enumerate(rows) for task in assign(mine, stages[team], costs, speeds)]
+    tasks = [task for team, team_rows in enumerate(rows) for task in assign(team_rows, stages[team], costs, speeds)]
     return tuple(sorted(tasks, key=lambda task: task.micro_batch))
 
 
-def _ways(plan: Plan) -> list[list[Way]]:
+def _paths_by_team(plan: Plan) -> list[list[StagePath]]:
     stage_of = plan.stage_of()
     team_of = plan.team_of()
-    ways: list[list[Way]] = [[] for _ in plan.teams]
+    paths: list[list[StagePath]] = [[] for _ in plan.teams]
     for task in plan.tasks:
-        way = tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs)
-        ways[team_of[task.legs[0].member]].append(way)
-    return ways
+        path = tuple((stage_of[leg.member], leg.start, leg.stop) for leg in task.legs)
+        paths[team_of[task.legs[0].member]].append(path)
+    return paths
 
 
-def way_through(bounds: Sequence[int], num_stages: int) -> Way:
-    """The way through chunks with these bounds; empty chunks are skipped, and adjacent ones of a stage merged."""
+def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
+    """The path through chunks with these bounds; empty chunks are skipped, and adjacent ones of a stage merged."""
     legs: list[tuple[int, int, int]] = []
     for chunk, (start, stop) in enumerate(pairwise(bounds)):
         stage = chunk % num_stages
@@ -197,7 +199,7 @@ def way_through(bounds: Sequence[int], num_stages: int) -> Way:
     return tuple(legs)
 
 
-def passes(start: int, stop: int, missing: Ranges, total: Sequence[float]) -> tuple[float, float, float]:
+def pass_costs(start: int, stop: int, missing: Ranges, total: Sequence[float]) -> tuple[float, float, float]:
     """Cost of a leg of layers [start, stop) by pass; `total` is the cost of all layers below each bound.
 
     Gradients of inputs are needed down to the lowest layer whose gradient is missing.
@@ -208,38 +210,38 @@ def passes(start: int, stop: int, missing: Ranges, total: Sequence[float]) -> tu
 
 
 def assign(
-    rows: Iterable[tuple[int, Way, Ranges]],
+    rows: Iterable[tuple[int, StagePath, Ranges]],
     stages: Sequence[Sequence[int]],
     costs: Sequence[float],
     speeds: Sequence[float] | None = None,
 ) -> tuple[Task, ...]:
-    """Assign micro-batches (id, way, missing layers), in order, to the member of each stage that finishes first."""
+    """Assign micro-batches (id, path, missing layers), in order, to the member of each stage that finishes first."""
     total = list(accumulate(costs, initial=0.0))
     speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
-    queues = [_Queue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
+    queues = [_StageQueue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
     alone = all(len(members) < 2 for members in stages)
-    same: dict[Way, tuple[Leg, ...]] = {}
-    works: dict[tuple[Way, Ranges], dict[int, float]] = {}
+    legs_by_path: dict[StagePath, tuple[Leg, ...]] = {}
+    works: dict[tuple[StagePath, Ranges], dict[int, float]] = {}
     tasks = []
-    for micro_batch, way, missing in rows:
-        legs = same.get(way) if alone else None
+    for micro_batch, path, missing in rows:
+        legs = legs_by_path.get(path) if alone else None
         if legs is None:
-            work = works.get((way, missing))
+            work = works.get((path, missing))
             if work is None:
-                work = works[way, missing] = _work(way, missing, total)
+                work = works[path, missing] = _work_by_stage(path, missing, total)
             chosen: dict[int, int] = {}
             for stage, amount in work.items():
                 if not queues[stage]:
                     why = "but no member to compute them"
                     raise ValueError(f"stage {stage} has layers of micro-batch {micro_batch}, {why}")
                 chosen[stage] = queues[stage].take(amount)
-            legs = tuple(_leg(chosen[stage], start, stop) for stage, start, stop in way)
-            same[way] = legs
+            legs = tuple(_leg(chosen[stage], start, stop) for stage, start, stop in path)
+            legs_by_path[path] = legs
         tasks.append(Task(micro_batch=micro_batch, legs=legs, missing=missing))
     return tuple(tasks)
 
 
-class _Queue:
+class _StageQueue:
     """Members of a stage; those of equal speed share a heap, ordered by their load."""
 
     def __init__(self, speeds: Mapping[int, float]) -> None:
@@ -256,7 +258,7 @@ class _Queue:
     def take(self, amount: float) -> int:
         speed = self._order[0]
         if len(self._order) > 1:
-            speed = min(self._order, key=lambda one: self._heaps[one][0][0] + amount / one)
+            speed = min(self._order, key=lambda candidate: self._heaps[candidate][0][0] + amount / candidate)
         load, member = self._heaps[speed][0]
         heapq.heapreplace(self._heaps[speed], (load + amount / speed, member))
         return member
@@ -268,8 +270,8 @@ def _leg(member: int, start: int, stop: int) -> Leg:
     return Leg(member=member, start=start, stop=stop)
 
 
-def _work(way: Way, missing: Ranges, total: Sequence[float]) -> dict[int, float]:
+def _work_by_stage(path: StagePath, missing: Ranges, total: Sequence[float]) -> dict[int, float]:
     work: dict[int, float] = {}
-    for stage, start, stop in way:
-        work[stage] = work.get(stage, 0.0) + sum(passes(start, stop, missing, total))
+    for stage, start, stop in path:
+        work[stage] = work.get(stage, 0.0) + sum(pass_costs(start, stop, missing, total))
     return work

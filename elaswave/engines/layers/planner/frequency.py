@@ -12,7 +12,7 @@ from functools import reduce
 from elaswave.base.formatting import min_to_max
 from elaswave.config import Dvfs, Parallelism
 from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.planner.timetable import Timetable, ends_of, plan_timetable
+from elaswave.engines.layers.planner.timetable import Timetable, plan_timetable, step_time_function
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -133,26 +133,26 @@ def choose(
     return _solve(request)
 
 
-def recost(plan: Clocks, applied: Sequence[int]) -> Clocks:
+def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
     """Choose again after some members applied another clock than requested; each round fixes at least one member."""
     if len(applied) != len(plan.mhz) or min(applied) <= 0:
         raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
     rows = zip(plan.request.applied, plan.mhz, applied, strict=True)
-    settled = tuple(have if known is not None or have != asked else None for known, asked, have in rows)
-    return _solve(replace(plan.request, applied=settled))
+    fixed = tuple(actual if was_fixed is not None or actual != asked else None for was_fixed, asked, actual in rows)
+    return _solve(replace(plan.request, applied=fixed))
 
 
 def _solve(request: Request) -> Clocks:
-    nominal = [request.at_most(request.profile.nominal_mhz) if own is None else own for own in request.applied]
+    nominal = [request.at_most(request.profile.nominal_mhz) if fixed is None else fixed for fixed in request.applied]
     untouched = [request.at_most(request.profile.nominal_mhz)] * len(nominal)
     without_s = request.step_of(untouched)
     before = (without_s, request.energy_of(untouched, without_s))
-    raised, pace_s = _raise(request, nominal)
+    raised, pace_s = _raise_clocks(request, nominal)
     if raised != nominal and request.step_of(raised) > request.step_of(nominal) * (1 - EPSILON):
         raised = nominal
         pace_s = max(_times(request, nominal))
     # available clocks are discrete, so raised members may finish earlier than requested
-    mhz = _lower(request, raised, min(pace_s, max(_times(request, raised))))
+    mhz = _lower_clocks(request, raised, min(pace_s, max(_times(request, raised))))
     step_s = request.step_of(mhz)
     energy_j = request.energy_of(mhz, step_s)
     return Clocks(
@@ -169,50 +169,50 @@ def _times(request: Request, clocks: Sequence[int]) -> list[float]:
     return [load * request.profile.slowdown(mhz) for load, mhz in zip(request.loads_s, clocks, strict=True)]
 
 
-def _raise(request: Request, nominal: Sequence[int]) -> tuple[list[int], float]:
+def _raise_clocks(request: Request, nominal: Sequence[int]) -> tuple[list[int], float]:
     """Clocks after raising those that limit the step, and the seconds in which every member then finishes."""
     top = request.at_most(request.profile.nominal_mhz * request.boost)
-    fastest = [top if own is None else own for own in request.applied]
+    fastest = [top if fixed is None else fixed for fixed in request.applied]
     times = _times(request, nominal)
     mean_s = sum(time * count for time, count in zip(times, request.counts, strict=True)) / max(sum(request.counts), 1)
     pace_s = max(mean_s, *_times(request, fastest))
     rows = zip(request.loads_s, nominal, times, request.applied, strict=True)
     return [
-        mhz if time <= pace_s or own is not None else max(mhz, _lowest(request, load, pace_s, top))
-        for load, mhz, time, own in rows
+        mhz if time <= pace_s or fixed is not None else max(mhz, _lowest_clock(request, load, pace_s, top))
+        for load, mhz, time, fixed in rows
     ], pace_s
 
 
-def _lower(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
+def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
     """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
     goal_s = request.step_of(clocks) * (1 + EPSILON + request.tolerance)
     rows = list(zip(request.loads_s, clocks, request.applied, strict=True))
-    lowest = [mhz if own is not None else _lowest(request, load, pace_s, mhz) for load, mhz, own in rows]
+    lowest = [mhz if fixed is not None else _lowest_clock(request, load, pace_s, mhz) for load, mhz, fixed in rows]
     if request.step_of(lowest) <= goal_s:
         return lowest
     alike: dict[tuple[float, int], list[int]] = {}
     for member, (load, mhz, _) in enumerate(rows):
         if lowest[member] < mhz:
             alike.setdefault((load * (mhz - lowest[member]), mhz), []).append(member)
-    found = list(clocks)
+    best = list(clocks)
     trials = 0
     groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
     while groups and trials < TRIALS_MAX:
         group = groups.pop(0)
         for share in LOWERED:
             trials += 1
-            tried = list(found)
+            tried = list(best)
             for member in group:
                 tried[member] = request.at_most(share * lowest[member] + (1 - share) * clocks[member])
             if request.step_of(tried) <= goal_s:
-                found = tried
+                best = tried
                 break
         else:
             groups += [[member] for member in group] if len(group) > 1 else []
-    return found
+    return best
 
 
-def _lowest(request: Request, load_s: float, deadline_s: float, top: int) -> int:
+def _lowest_clock(request: Request, load_s: float, deadline_s: float, top: int) -> int:
     """The lowest clock at which the work is done in time, which always saves energy; `top` if there is none."""
     limit = deadline_s * (1 + EPSILON)
     allowed = request.range_mhz[: bisect_right(request.range_mhz, top)]
@@ -225,11 +225,11 @@ def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], a
     rows = [(clock, count) for clock, count in zip(mhz, request.counts, strict=True) if count]
     moved = {"raised": [row for row in rows if row[0] > usual], "lowered": [row for row in rows if row[0] < usual]}
     parts = [
-        f"{sum(count for _, count in some)} {word} to {min_to_max([clock for clock, _ in some])} MHz"
-        for word, some in moved.items()
-        if some
+        f"{sum(count for _, count in moved_rows)} {word} to {min_to_max([clock for clock, _ in moved_rows])} MHz"
+        for word, moved_rows in moved.items()
+        if moved_rows
     ]
-    if other := sum(own is not None for own in request.applied):
+    if other := sum(fixed is not None for fixed in request.applied):
         parts.append(f"{other} at clocks of their own")
     if not parts:
         return f"all stay at {usual} MHz"
@@ -238,16 +238,16 @@ def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], a
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Offer:
+class AvailableClocks:
     nominal_mhz: int
     range_mhz: tuple[int, ...]
 
 
-def common(offers: Sequence[Offer]) -> Offer:
+def common_clocks(offers: Sequence[AvailableClocks]) -> AvailableClocks:
     """Clocks that all devices can be set to; if there are none, those of any, as they are chosen again if refused."""
     ranges = [frozenset(offer.range_mhz) for offer in offers]
     shared = reduce(frozenset.intersection, ranges) or reduce(frozenset.union, ranges)
-    return Offer(nominal_mhz=min(offer.nominal_mhz for offer in offers), range_mhz=tuple(sorted(shared)))
+    return AvailableClocks(nominal_mhz=min(offer.nominal_mhz for offer in offers), range_mhz=tuple(sorted(shared)))
 
 
 def clocks_of(
@@ -255,19 +255,19 @@ def clocks_of(
     costs: Sequence[float],
     parallelism: Parallelism,
     settings: Dvfs,
-    offer: Offer,
+    offer: AvailableClocks,
     table: Timetable | None = None,
     slowdowns: Sequence[float] | None = None,
 ) -> Clocks:
     """A clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
-    known = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
-    slow = slowdowns or [1.0] * len(known.busy)
-    ends = ends_of(known, plan.tasks, costs, plan.message)
+    table = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
+    slow = slowdowns or [1.0] * len(table.busy)
+    ends = step_time_function(table, plan.tasks, costs, plan.message)
     return choose(
-        [busy * times for busy, times in zip(known.busy, slow, strict=True)],
+        [busy * times for busy, times in zip(table.busy, slow, strict=True)],
         offer.range_mhz,
         profile_of(settings, offer.nominal_mhz),
         boost=settings.boost,
         tolerance=settings.tolerance,
-        step_s=lambda clocks: ends([own * times for own, times in zip(clocks, slow, strict=True)]),
+        step_s=lambda clocks: ends([by_clock * times for by_clock, times in zip(clocks, slow, strict=True)]),
     )

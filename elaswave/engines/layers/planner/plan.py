@@ -11,11 +11,11 @@ import numpy as np
 from elaswave.core.profile import Profile
 from elaswave.errors import ConfigError
 
-BYTES = 16  # bytes per parameter on each worker that holds its layer: two versions of the weight, and the gradient sum
+BYTES_PER_PARAMETER = 16  # on each worker that holds its layer: two versions of the weight, and the gradient sum
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Room:
+class MemoryLimit:
     """Memory that layers need, and the limit per worker; shared weights count for every layer that uses them."""
 
     layer_bytes: tuple[int, ...] = ()
@@ -27,23 +27,23 @@ class Room:
         )
 
 
-BOUNDLESS = Room()
+NO_MEMORY_LIMIT = MemoryLimit()
 
 
-def room_of(profile: Profile, limit_gib: float) -> Room:
+def memory_limit_of(profile: Profile, limit_gib: float) -> MemoryLimit:
     """Limits for workers with `limit_gib` for their layers; 0 for no limit."""
     if not limit_gib:
-        return BOUNDLESS
+        return NO_MEMORY_LIMIT
     sizes = [0] * profile.num_layers
     for elements, users in zip(profile.unit_elements, profile.users, strict=True):
         for layer in users:
-            sizes[layer] += elements * BYTES
-    return Room(layer_bytes=tuple(sizes), limit_bytes=limit_gib * 2**30)
+            sizes[layer] += elements * BYTES_PER_PARAMETER
+    return MemoryLimit(layer_bytes=tuple(sizes), limit_bytes=limit_gib * 2**30)
 
 
-def limit_of(memory_bytes: int, bytes_each: int) -> float:
+def layers_gib_of(memory_bytes: int, bytes_each: int) -> float:
     """The `planner.layers_gib` that would fill a device, 0 if its size is unknown; a parameter needs `bytes_each`."""
-    return memory_bytes / bytes_each * BYTES / 2**30
+    return memory_bytes / bytes_each * BYTES_PER_PARAMETER / 2**30
 
 
 FORWARD, INPUT, WEIGHTS = range(3)  # passes through a layer: forward, backward for its inputs, backward for its weights
@@ -97,11 +97,11 @@ class Plan:
 
     def stages_by_team(self) -> tuple[tuple[tuple[int, ...], ...], ...]:
         team_of = self.team_of()
-        found: list[list[list[int]]] = [[[] for _ in self.stages] for _ in self.teams]
+        members_by_team: list[list[list[int]]] = [[[] for _ in self.stages] for _ in self.teams]
         for stage, members in enumerate(self.stages):
             for member in members:
-                found[team_of[member]][stage].append(member)
-        return tuple(tuple(map(tuple, stages)) for stages in found)
+                members_by_team[team_of[member]][stage].append(member)
+        return tuple(tuple(map(tuple, stages)) for stages in members_by_team)
 
     def team_of(self) -> dict[int, int]:
         return {member: team for team, members in enumerate(self.teams) for member in members}
@@ -114,13 +114,13 @@ class Plan:
 
 
 def by_team(tasks: Sequence[Task], teams: int, team_of: Mapping[int, int]) -> list[list[Task]]:
-    found: list[list[Task]] = [[] for _ in range(teams)]
+    tasks_by_team: list[list[Task]] = [[] for _ in range(teams)]
     for task in tasks:
-        found[team_of[task.legs[0].member]].append(task)
-    return found
+        tasks_by_team[team_of[task.legs[0].member]].append(task)
+    return tasks_by_team
 
 
-NOBODY = Plan(
+EMPTY_PLAN = Plan(
     epoch=0, worker_ids=(), domains=(), stages=(), teams=(), layers=(), buckets=(), tasks=(), reason="no members"
 )
 """The plan before the first view."""
@@ -132,7 +132,7 @@ def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int,
     for task in tasks:
         for member in sorted({leg.member for leg in task.legs}):
             ids[member].append(task.micro_batch)
-    return tuple(tuple(mine) for mine in ids)
+    return tuple(tuple(member_ids) for member_ids in ids)
 
 
 def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
@@ -149,8 +149,11 @@ def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket
         units.setdefault(tuple(sorted(set().union(*(holders[layer] for layer in users)))), []).append(unit)
     members = list(groups.values())
     return tuple(
-        Bucket(units=tuple(mine), members=tuple(sorted(member for group in where for member in members[group])))
-        for where, mine in units.items()
+        Bucket(
+            units=tuple(bucket_units),
+            members=tuple(sorted(member for group in holder_groups for member in members[group])),
+        )
+        for holder_groups, bucket_units in units.items()
     )
 
 
@@ -171,11 +174,11 @@ def cut(
     stage without capacity gets no layer. `limit` is how much of `memory`, the bytes of each layer, a stage may have;
     `delays` has, per layer, that of a stage which begins with it.
     """
-    _check(costs, capacities)
+    _check_costs_and_capacities(costs, capacities)
     num_layers = len(costs)
     bounds = np.arange(len(costs) + 1)
-    total = _prefix(costs)
-    held = _prefix(memory or [0.0] * num_layers)
+    total = _prefix_sums(costs)
+    held = _prefix_sums(memory or [0.0] * num_layers)
     may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
     width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
     cost = total[:, None] - total
@@ -205,7 +208,9 @@ def cut(
     return tuple(reversed(cuts))
 
 
-def fluid(costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int) -> tuple[tuple[int, ...], ...]:
+def fluid_cuts(
+    costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
+) -> tuple[tuple[int, ...], ...]:
     """Cuts of each micro-batch whose mean is the ideal fractional cut, within 1 / micro-batches.
 
     Each bound is the floor or the ceiling of its ideal. The micro-batches that get the ceiling are spread evenly (bit
@@ -215,13 +220,13 @@ def fluid(costs: Sequence[float], capacities: Sequence[float], num_micro_batches
     bounds = list(zip(low.tolist(), num_high.tolist(), strict=True))
     known: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
     steps = sorted(set(num_high.tolist()))
-    found = []
+    cuts = []
     for rank in _bit_reversed(num_micro_batches):
         step = bisect_right(steps, rank)
         if step not in known:
             known[step] = tuple(floor + (rank < high) for floor, high in bounds)
-        found.append(known[step])
-    return tuple(found)
+        cuts.append(known[step])
+    return tuple(cuts)
 
 
 @lru_cache(maxsize=64)
@@ -238,25 +243,22 @@ def fractions(
     costs: Sequence[float], capacities: Sequence[float], num_micro_batches: int
 ) -> tuple[np.ndarray, np.ndarray]:
     """Per bound the floor of its ideal, and the number of micro-batches that get the ceiling; (P + 1,) int64 each."""
-    _check(costs, capacities)
+    _check_costs_and_capacities(costs, capacities)
     if min(costs) <= 0:
         raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
-    total = _prefix(costs)
-    cumulated = _prefix(capacities)
+    total = _prefix_sums(costs)
+    cumulated = _prefix_sums(capacities)
     ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total), dtype=np.float64))
     low = np.floor(ideal).astype(np.int64)
     return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)
 
 
-def _prefix(values: Sequence[float]) -> np.ndarray:
+def _prefix_sums(values: Sequence[float]) -> np.ndarray:
     return np.concatenate([[0.0], np.cumsum(np.asarray(values, dtype=np.float64))])
 
 
-def _check(costs: Sequence[float], capacities: Sequence[float]) -> None:
+def _check_costs_and_capacities(costs: Sequence[float], capacities: Sequence[float]) -> None:
     if not len(costs) or min(costs) < 0:
         raise ConfigError("costs", tuple(costs), "give one cost that is not negative for each layer")
     if not len(capacities) or min(capacities) < 0 or max(capacities) <= 0:
         raise ConfigError("capacities", tuple(capacities), "at least one stage needs a capacity, and none a negative")
-
-
-# What to do about a lost or slow member while a spare is on its way: that with which the run ends first.

@@ -14,20 +14,20 @@ from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
 from elaswave.core.profile import WHOLE, Profile
 from elaswave.engines.layers.planner import dataflow
-from elaswave.engines.layers.planner.dataflow import Groups, assign, passes, route
+from elaswave.engines.layers.planner.dataflow import Groups, assign, pass_costs, route
 from elaswave.engines.layers.planner.plan import (
-    BOUNDLESS,
+    NO_MEMORY_LIMIT,
     PASSES,
+    MemoryLimit,
     Plan,
-    Room,
     Task,
     buckets,
     by_team,
     cut,
-    fluid,
-    room_of,
+    fluid_cuts,
+    memory_limit_of,
 )
-from elaswave.engines.layers.planner.timetable import end_of, ends_of, timetable
+from elaswave.engines.layers.planner.timetable import end_of, step_time_function, timetable
 from elaswave.errors import ConfigError
 
 LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only tried if smaller teams have no room
@@ -38,7 +38,7 @@ SHAPES_KEPT = 256
 Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
 
 
-class Kind(IntEnum):
+class CutKind(IntEnum):
     """How a team cuts its layers."""
 
     WHOLE = 0  # whole layers, in proportion to the members of each stage
@@ -61,46 +61,48 @@ def cuts_of(
     count: int,
     parallel: Parallelism,
     costs: tuple[float, ...],
-    kind: Kind,
-    room: Room = BOUNDLESS,
+    kind: CutKind,
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Cuts:
     """The cuts of each of a team's micro-batches; at least one. Memory is not checked for fractional cuts."""
     chunks = capacities * parallel.virtual_stages
     count = max(count, 1)
-    if kind is Kind.FLUID:
-        return fluid(costs, chunks, count)
+    if kind is CutKind.FLUID:
+        return fluid_cuts(costs, chunks, count)
     turns = 1 if parallel.schedule is Schedule.SPLIT else 2
     delays = [turns * cost / (PASSES * count) for cost in accumulate(costs[:-1], initial=0.0)]
-    limit = room.limit_bytes / parallel.virtual_stages
-    found = cut(costs, chunks, memory=room.layer_bytes, limit=limit, delays=delays if kind is Kind.EARLY else ())
-    return (found,) * count
+    limit = memory_limit.limit_bytes / parallel.virtual_stages
+    bounds = cut(
+        costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
+    )
+    return (bounds,) * count
 
 
-def _held(cuts: Cuts, num_stages: int) -> Groups:
-    found: list[set[int]] = [set() for _ in range(num_stages)]
+def _layers_by_stage(cuts: Cuts, num_stages: int) -> Groups:
+    layers_by_stage: list[set[int]] = [set() for _ in range(num_stages)]
     for bounds in set(cuts):
         for chunk, (start, stop) in enumerate(pairwise(bounds)):
-            found[chunk % num_stages].update(range(start, stop))
-    return tuple(tuple(sorted(layers)) for layers in found)
+            layers_by_stage[chunk % num_stages].update(range(start, stop))
+    return tuple(tuple(sorted(layers)) for layers in layers_by_stage)
 
 
 @lru_cache(maxsize=SHAPES_KEPT)
 def _best_cut(
-    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], room: Room
-) -> tuple[float, Kind]:
+    sizes: tuple[int, ...], count: int, parallel: Parallelism, costs: tuple[float, ...], memory_limit: MemoryLimit
+) -> tuple[float, CutKind]:
     """When a team with so many members at its stages is done with its micro-batches, and how it cuts its layers."""
-    found = [(math.inf, Kind.WHOLE)]
+    candidates = [(math.inf, CutKind.WHOLE)]
     stages = [range(start, stop) for start, stop in pairwise(accumulate(sizes, initial=0))]
-    for kind in Kind if count else ():
+    for kind in CutKind if count else ():
         try:
-            cuts = cuts_of(sizes, count, parallel, costs, kind, room)
+            cuts = cuts_of(sizes, count, parallel, costs, kind, memory_limit)
         except ConfigError:
             continue
-        layers = _held(cuts, len(sizes))
-        if all(layers) and room.holds(layers):  # a share below one layer may leave a stage without any
+        layers = _layers_by_stage(cuts, len(sizes))
+        if all(layers) and memory_limit.holds(layers):  # a share below one layer may leave a stage without any
             tasks = route(cuts, stages, costs)
-            found.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
-    return min(found) if count else (0.0, Kind.WHOLE)
+            candidates.append((end_of(tasks, stages, costs, parallel.schedule, parallel.virtual_stages), kind))
+    return min(candidates) if count else (0.0, CutKind.WHOLE)
 
 
 def divide(
@@ -108,14 +110,14 @@ def divide(
     costs: tuple[float, ...],
     ranks: Sequence[int],
     num_micro_batches: int,
-    room: Room = BOUNDLESS,
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
     whole = dataflow.one_team(ranks, parallel.stages)
     if not parallel.fluid:
-        return _division(parallel, costs, whole, (num_micro_batches,), (Kind.WHOLE,), room)
+        return _make_division(parallel, costs, whole, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
 
-    def best(team: Groups, count: int) -> tuple[float, Kind]:
-        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, room)
+    def best(team: Groups, count: int) -> tuple[float, CutKind]:
+        return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
 
     chosen = (whole, (num_micro_batches,))
     end = math.inf
@@ -129,37 +131,37 @@ def divide(
             chosen = (teams, shares)
             end = last
     if math.isinf(end):
-        raise ConfigError("limits", room.limit_bytes, "the layers fit in no cut")
+        raise ConfigError("limits", memory_limit.limit_bytes, "the layers fit in no cut")
     kinds = [best(team, count)[1] for team, count in zip(*chosen, strict=True)]
-    return _division(parallel, costs, *chosen, kinds, room)
+    return _make_division(parallel, costs, *chosen, kinds, memory_limit)
 
 
 def _shares(
     teams: Sequence[Groups], num_micro_batches: int, time: Callable[[Groups, int], float]
 ) -> tuple[tuple[int, ...], float]:
     """Micro-batches of each team, and when the last team finishes."""
-    shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.size(team) for team in teams]))
+    shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.team_size(team) for team in teams]))
     ends = [time(team, count) for team, count in zip(teams, shares, strict=True)]
     for _ in range(EXCHANGES_MAX):
         last = ends.index(max(ends))
         first = ends.index(min(ends))
         changed = {last: shares[last] - 1, first: shares[first] + 1}
-        found = {team: time(teams[team], count) for team, count in changed.items()}
-        if last == first or max(found.values()) >= ends[last]:
+        new_ends = {team: time(teams[team], count) for team, count in changed.items()}
+        if last == first or max(new_ends.values()) >= ends[last]:
             break
         for team, count in changed.items():
             shares[team] = count
-            ends[team] = found[team]
+            ends[team] = new_ends[team]
     return tuple(shares), max(ends)
 
 
-def _division(
+def _make_division(
     parallel: Parallelism,
     costs: tuple[float, ...],
     teams: tuple[Groups, ...],
     shares: Sequence[int],
-    kinds: Sequence[Kind],
-    room: Room = BOUNDLESS,
+    kinds: Sequence[CutKind],
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
     weights: Sequence[float] | None = None,
     speeds: Sequence[float] | None = None,
 ) -> Division:
@@ -169,10 +171,10 @@ def _division(
     layers = list[Groups]()
     for team, ids, kind in zip(teams, dataflow.deal_ids(shares), kinds, strict=True):
         capacities = tuple(sum(weights[member] for member in stage) if weights else len(stage) for stage in team)
-        cuts = cuts_of(capacities, len(ids), parallel, costs, kind, room)
-        layers.append(_held(cuts, len(team)))
-        ways = [dataflow.way_through(bounds, len(team)) for bounds in cuts]
-        tasks += assign(zip(ids, ways, repeat(whole)), team, costs, speeds)
+        cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
+        layers.append(_layers_by_stage(cuts, len(team)))
+        paths = [dataflow.path_through(bounds, len(team)) for bounds in cuts]
+        tasks += assign(zip(ids, paths, repeat(whole)), team, costs, speeds)
     tasks.sort(key=lambda task: task.micro_batch)
     return Division(teams=teams, held=tuple(layers), tasks=tuple(tasks))
 
@@ -190,33 +192,37 @@ def divide_unevenly(
     num_micro_batches: int,
     speeds: Sequence[float],
     message: float = 0.0,
-    room: Room = BOUNDLESS,
+    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
     """Of several divisions, the one with the shortest step; considering speeds never makes a step longer."""
-    found = [divide(parallel, costs, ranks, num_micro_batches, room)]
-    grounds = [dataflow.one_team(ranks, parallel.stages)]
-    ways = [(None, Kind.WHOLE), (speeds, Kind.WHOLE)]
+    candidates = [divide(parallel, costs, ranks, num_micro_batches, memory_limit)]
+    team_choices = [dataflow.one_team(ranks, parallel.stages)]
+    variants = [(None, CutKind.WHOLE), (speeds, CutKind.WHOLE)]
     if parallel.fluid:
-        grounds.insert(0, dataflow.replica_teams(ranks, parallel.stages))
-        ways.append((speeds, Kind.FLUID))
-    for teams in grounds:
+        team_choices.insert(0, dataflow.replica_teams(ranks, parallel.stages))
+        variants.append((speeds, CutKind.FLUID))
+    for teams in team_choices:
         paces = [1 / sum(speeds[member] for stage in team for member in stage) for team in teams]
         shares = dataflow.team_shares(num_micro_batches, paces)
-        for weights, kind in ways:
-            one = _division(parallel, costs, teams, shares, [kind] * len(teams), BOUNDLESS, weights, speeds)
-            fits = [list(map(bool, team)) for team in teams] == [list(map(bool, layers)) for layers in one.held]
-            if fits and all(map(room.holds, one.held)) and one not in found:
-                found.append(one)
-    return min(found, key=lambda one: _ends(parallel, costs, one.teams, one.tasks, speeds, message))
+        for weights, kind in variants:
+            division = _make_division(
+                parallel, costs, teams, shares, [kind] * len(teams), NO_MEMORY_LIMIT, weights, speeds
+            )
+            fits = [list(map(bool, team)) for team in teams] == [list(map(bool, layers)) for layers in division.held]
+            if fits and all(map(memory_limit.holds, division.held)) and division not in candidates:
+                candidates.append(division)
+    return min(
+        candidates, key=lambda candidate: _step_end(parallel, costs, candidate.teams, candidate.tasks, speeds, message)
+    )
 
 
 def step_time(plan: Plan, parallel: Parallelism, costs: Sequence[float], slowdowns: Mapping[str, float]) -> float:
     """When a step of a plan ends, in units of the costs, if workers with these ids are slower than others."""
     speeds = [1 / slowdowns.get(worker_id, 1.0) for worker_id in plan.worker_ids]
-    return _ends(parallel, costs, plan.stages_by_team(), plan.tasks, speeds, plan.message)
+    return _step_end(parallel, costs, plan.stages_by_team(), plan.tasks, speeds, plan.message)
 
 
-def _ends(
+def _step_end(
     parallel: Parallelism,
     costs: Sequence[float],
     teams: Sequence[Groups],
@@ -226,22 +232,22 @@ def _ends(
 ) -> float:
     """When the last team finishes; for a step too large to simulate, the work of the busiest member."""
     if sum(len(task.legs) for task in tasks) > UNEVEN_LEGS_SIMULATED_MAX:
-        return _busiest(tasks, costs, speeds)
+        return _work_of_busiest(tasks, costs, speeds)
     team_of = {member: number for number, team in enumerate(teams) for stage in team for member in stage}
     slowdowns = [1 / speed for speed in speeds]
     ends = [0.0]
-    for stages, own in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
-        order = timetable(own, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
-        ends.append(ends_of(order, own, costs, message)(slowdowns))
+    for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
+        order = timetable(team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
+        ends.append(step_time_function(order, team_tasks, costs, message)(slowdowns))
     return max(ends)
 
 
-def _busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
+def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
     total = list(accumulate(costs, initial=0.0))
     loads = [0.0] * len(speeds)
     for task in tasks:
         for leg in task.legs:
-            loads[leg.member] += sum(passes(leg.start, leg.stop, task.missing, total))
+            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, total))
     return max(load / speed for load, speed in zip(loads, speeds, strict=True))
 
 
@@ -268,9 +274,9 @@ def make_plan(
     )
     layers: list[tuple[int, ...]] = [()] * len(ranks)
     for team, layers_of in zip(division.teams, division.held, strict=True):
-        for members, mine in zip(team, layers_of, strict=True):
+        for members, stage_layers in zip(team, layers_of, strict=True):
             for member in members:
-                layers[member] = mine
+                layers[member] = stage_layers
     return Plan(
         epoch=view.epoch,
         worker_ids=view.worker_ids(),
@@ -280,7 +286,7 @@ def make_plan(
         layers=tuple(layers),
         buckets=buckets(profile, layers),
         tasks=division.tasks,
-        reason=changes(previous, view) + _work(division, stages, layers) + _slow(view, slow),
+        reason=describe_changes(previous, view) + _describe_work(division, stages, layers) + _describe_slow(view, slow),
         message=profile.message,
     )
 
@@ -288,15 +294,19 @@ def make_plan(
 def _divide(config: Config, profile: Profile, ranks: Sequence[int], speeds: Sequence[float]) -> Division:
     limits = (config.planner.layers_gib, profile.limit_gib)
     limit_gib = min(filter(None, limits), default=0.0)
-    room = room_of(profile, limit_gib)
-    what = (config.parallelism, profile.costs, ranks, config.micro_batches)
+    memory_limit = memory_limit_of(profile, limit_gib)
+    arguments = (config.parallelism, profile.costs, ranks, config.micro_batches)
     try:
-        return divide_unevenly(*what, speeds, profile.message, room) if speeds else divide(*what, room)
+        return (
+            divide_unevenly(*arguments, speeds, profile.message, memory_limit)
+            if speeds
+            else divide(*arguments, memory_limit)
+        )
     except ConfigError as error:
         if not limit_gib:
             raise
         who = f"{len(ranks)} workers in {config.parallelism.stages} stages"
-        why = f"layers of {sum(room.layer_bytes) / 2**30:.3g} GiB do not fit {who}; use more of them, and"
+        why = f"layers of {sum(memory_limit.layer_bytes) / 2**30:.3g} GiB do not fit {who}; use more of them, and"
         why += " let the job wait for so many by elasticity.min_workers"
         if limit_gib != config.planner.layers_gib:
             why += f"; a device has room for {limit_gib:.3g} GiB of layers at most"
@@ -313,7 +323,7 @@ def check_stages(parallel: Parallelism, num_layers: int) -> None:
         raise ConfigError("parallelism.stages", parallel.stages, why)
 
 
-def changes(previous: View | None, view: View) -> str:
+def describe_changes(previous: View | None, view: View) -> str:
     if previous is None:
         return ""
     gone = [member.rank for member in absent_from(previous, view)]
@@ -324,9 +334,9 @@ def changes(previous: View | None, view: View) -> str:
     return f"{', '.join(changes) or 'same members'}: "
 
 
-def _work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
+def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
     tasks = division.tasks
-    counts = _counts(division.tasks, len(layers))
+    counts = _micro_batch_counts(division.tasks, len(layers))
     each = f"{min(counts)} each" if min(counts) == max(counts) else f"{min(counts)}-{max(counts)} each"
     if len(stages) == 1:
         return f"{len(tasks)} micro-batches over {len(layers)} workers ({each})"
@@ -335,12 +345,12 @@ def _work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]])
     cuts = " | ".join(
         "; ".join(map(number_ranges, each)) or "none" if len(each) < 4 else f"{len(each)} ways" for each in spans
     )
-    sizes = sorted((dataflow.size(team) for team in division.teams), reverse=True)
+    sizes = sorted((dataflow.team_size(team) for team in division.teams), reverse=True)
     teams = f" in teams of {'+'.join(map(str, sizes))}" if len(set(sizes)) > 1 and len(sizes) < 9 else ""
     return f"stages of {workers} workers{teams}, layers {cuts}, {len(tasks)} micro-batches ({each})"
 
 
-def _slow(view: View, slowdowns: Mapping[str, float]) -> str:
+def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
     slow = [
         f"; rank {member.rank} computes {slowdowns[member.worker_id]:.3g}x slower than its peers"
         for member in view.members
@@ -349,7 +359,7 @@ def _slow(view: View, slowdowns: Mapping[str, float]) -> str:
     return "".join(slow[:3]) + (f"; and {len(slow) - 3} more" if len(slow) > 3 else "")
 
 
-def _counts(tasks: Sequence[Task], num_members: int) -> list[int]:
+def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
     """Number of micro-batches of each member; counted by shared legs, as a large plan has few different ones."""
     counts = [0] * num_members
     same = {id(task.legs): task.legs for task in tasks}

@@ -19,7 +19,7 @@ from typing import Literal
 from elaswave.base.kernels import library
 from elaswave.base.ranges import Ranges
 from elaswave.config import Schedule
-from elaswave.engines.layers.planner.dataflow import passes
+from elaswave.engines.layers.planner.dataflow import pass_costs
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team
 
 # The inner loop of every plan; `elaswave/base/kernels/scheduling.c`, if compiled, does the same in a third of the time.
@@ -53,11 +53,11 @@ class Rules:
 def simulate(legs: Legs, num_members: int, rules: Rules) -> tuple[float, list[int]]:
     """The end in ticks, and the operations in order of their start."""
     columns = (legs.member, legs.times, legs.is_first, legs.forward, legs.backward)
-    found = library.simulate(columns, num_members, (rules.waiting, rules.held), rules.split, rules.in_order)
-    return found or Pipeline(legs, num_members, rules).run()
+    compiled_result = library.simulate(columns, num_members, (rules.waiting, rules.held), rules.split, rules.in_order)
+    return compiled_result or PipelineSimulation(legs, num_members, rules).run()
 
 
-class Pipeline:
+class PipelineSimulation:
     """State of the simulation; every list has one entry per member, unless it says otherwise."""
 
     def __init__(self, legs: Legs, num_members: int, rules: Rules) -> None:
@@ -68,10 +68,10 @@ class Pipeline:
         self._held = [0] * num_members
         self._running = [IDLE] * num_members
         self._forwards: list[list[int]] = [[] for _ in range(num_members)]  # positions of those not started, last first
-        for member, place in zip(legs.member, legs.forward, strict=True):
-            self._forwards[member].append(place)
-        for places in self._forwards:
-            places.sort(reverse=True)
+        for member, position in zip(legs.member, legs.forward, strict=True):
+            self._forwards[member].append(position)
+        for positions in self._forwards:
+            positions.sort(reverse=True)
         for leg, first in enumerate(legs.is_first):
             if first:
                 self._ready[legs.member[leg]][FORWARD].append((legs.forward[leg], leg))
@@ -133,31 +133,31 @@ class Pipeline:
         self._running[member] = IDLE
         if kind == FORWARD:
             if not self._is_last[leg]:
-                return [self._hand_over(leg + 1, FORWARD)]
+                return [self._mark_ready(leg + 1, FORWARD)]
             if self._legs.times[leg][INPUT]:
-                self._hand_over(leg, INPUT)
+                self._mark_ready(leg, INPUT)
             return []
         if kind == WEIGHTS:
             self._held[member] -= 1
             self._waiting[member] -= not self._rules.split
             return []
         wanted = not self._legs.is_first[leg] and self._legs.times[leg - 1][INPUT] > 0
-        woken = [self._hand_over(leg - 1, INPUT)] if wanted else []
+        woken = [self._mark_ready(leg - 1, INPUT)] if wanted else []
         if not self._legs.times[leg][WEIGHTS]:
             self._waiting[member] -= 1
             self._held[member] -= 1
         elif self._rules.split:
             self._waiting[member] -= 1
-            self._hand_over(leg, WEIGHTS)
+            self._mark_ready(leg, WEIGHTS)
         else:
             self._begin(member, PASSES * leg + WEIGHTS, now)
         return woken
 
-    def _hand_over(self, leg: int, kind: int) -> int:
+    def _mark_ready(self, leg: int, kind: int) -> int:
         """Mark an operation of a leg as ready; returns its member."""
         member = self._legs.member[leg]
-        place = self._legs.forward[leg] if kind == FORWARD else self._legs.backward[leg]
-        heappush(self._ready[member][kind], (place, leg))
+        position = self._legs.forward[leg] if kind == FORWARD else self._legs.backward[leg]
+        heappush(self._ready[member][kind], (position, leg))
         return member
 
 
@@ -191,10 +191,10 @@ class Timetable:
 
     @property
     def ops(self) -> tuple[tuple[Op, ...], ...]:
-        found: list[list[Op]] = [[] for _ in self.busy]
+        ops_by_member: list[list[Op]] = [[] for _ in self.busy]
         for member, op in self.order:
-            found[member].append(op)
-        return tuple(map(tuple, found))
+            ops_by_member[member].append(op)
+        return tuple(map(tuple, ops_by_member))
 
 
 def timetable(
@@ -214,10 +214,10 @@ def timetable(
     (end, began), legs, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
     order = list[tuple[int, Op]]()
     busy = [0] * num_members
-    places = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
+    positions = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
     for operation in began:
         number, kind = divmod(operation, PASSES)
-        micro_batch, index, leg = places[number]
+        micro_batch, index, leg = positions[number]
         op = Op(kind=KINDS[kind], micro_batch=micro_batch, leg=index, start=leg.start, stop=leg.stop)
         order.append((leg.member, op))
         busy[leg.member] += legs.times[number][kind]
@@ -259,33 +259,37 @@ def plan_timetable(
 ) -> Timetable:
     """The timetable for some tasks of a plan, or only for the team of a member. No team ever waits for another one."""
     team_of = plan.team_of()
-    mine = by_team(tasks, len(plan.teams), team_of)
+    tasks_by_team = by_team(tasks, len(plan.teams), team_of)
     order = list[tuple[int, Op]]()
     busy = [0.0] * len(plan.worker_ids)
     finish = 0.0
-    wanted = range(len(plan.teams)) if member is None else [team_of[member]] if member in team_of else []
+    wanted = [team for team, members in enumerate(plan.teams) if member is None or member in members]
     stages = plan.stages_by_team()
     for team in wanted:
-        found = timetable(mine[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
-        order += found.order
-        finish = max(finish, found.finish)
-        busy = list(map(add, busy, found.busy))
+        team_table = timetable(tasks_by_team[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
+        order += team_table.order
+        finish = max(finish, team_table.finish)
+        busy = list(map(add, busy, team_table.busy))
     return Timetable(order=tuple(order), finish=finish, busy=tuple(busy))
 
 
-def ends_of(
+def step_time_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
     """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
     total = list(accumulate(costs, initial=0.0))
     missing = {task.micro_batch: task.missing for task in tasks}
-    place: dict[tuple[OpKind, int, int], int] = {}
+    position: dict[tuple[OpKind, int, int], int] = {}
     rows: list[tuple[int, float, tuple[tuple[int, float], ...]]] = []
     for member, op in table.order:
-        amount = passes(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
-        waits = [place[kind, op.micro_batch, leg] for kind, leg in _before(op) if (kind, op.micro_batch, leg) in place]
+        amount = pass_costs(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
+        waits = [
+            position[kind, op.micro_batch, leg]
+            for kind, leg in _dependencies(op)
+            if (kind, op.micro_batch, leg) in position
+        ]
         rows.append((member, amount, tuple((other, message * (rows[other][0] != member)) for other in waits)))
-        place[op.kind, op.micro_batch, op.leg] = len(place)
+        position[op.kind, op.micro_batch, op.leg] = len(position)
 
     def ends(slowdowns: Sequence[float]) -> float:
         free = [0.0] * len(table.busy)
@@ -298,7 +302,7 @@ def ends_of(
     return ends
 
 
-def _before(op: Op) -> list[tuple[OpKind, int]]:
+def _dependencies(op: Op) -> list[tuple[OpKind, int]]:
     """Kinds and legs that an operation may depend on; gradients of inputs don't depend on those of weights."""
     if op.kind == "F":
         return [("F", op.leg - 1)]
@@ -312,16 +316,16 @@ def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
 
 
 def rules_of(
-    schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "Early", virtual_stages: int
+    schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "EarlyLegs", virtual_stages: int
 ) -> Rules:
     """The limits that a schedule sets for each of these members."""
     if schedule is Schedule.GPIPE:
         return Rules(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
-    waiting, held = _caps(early, stages, members, virtual_stages)
+    waiting, held = _leg_limits(early, stages, members, virtual_stages)
     return Rules(waiting=waiting, held=held, split=schedule is Schedule.SPLIT, in_order=virtual_stages > 1)
 
 
-Early = Mapping[tuple[int, int], int]
+EarlyLegs = Mapping[tuple[int, int], int]
 """By member and group of micro-batches, the number of legs before the last round of the group."""
 
 
@@ -331,11 +335,11 @@ def legs_of(
     members: Sequence[int],
     ticks: Sequence[int],
     virtual_stages: int,
-) -> tuple[Legs, Early]:
+) -> tuple[Legs, EarlyLegs]:
     """All legs, those of a task adjacent, with members numbered by their position in `members`."""
-    place_of = {member: place for place, member in enumerate(members)}
+    position_of = {member: position for position, member in enumerate(members)}
     total = list(accumulate(ticks, initial=0))
-    known: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
+    times_by_leg: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
     member: list[int] = []
     times: list[tuple[int, int, int]] = []
     is_first: list[bool] = []
@@ -343,24 +347,24 @@ def legs_of(
         missing = task.missing
         for index, leg in enumerate(task.legs):
             key = (leg.start, leg.stop, missing)
-            if (found := known.get(key)) is None:
-                forward, inputs, weights = passes(leg.start, leg.stop, missing, total)
-                found = known[key] = (int(forward), int(inputs), int(weights))
-            member.append(place_of[leg.member])
-            times.append(found)
+            if (leg_times := times_by_leg.get(key)) is None:
+                forward, inputs, weights = pass_costs(leg.start, leg.stop, missing, total)
+                leg_times = times_by_leg[key] = (int(forward), int(inputs), int(weights))
+            member.append(position_of[leg.member])
+            times.append(leg_times)
             is_first.append(not index)
     if virtual_stages == 1:
         in_order = range(len(member))
         return Legs(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
-    forward_keys, backward_keys, early = _rounds(tasks, stages, place_of)
+    forward_keys, backward_keys, early = _rounds(tasks, stages, position_of)
     forward = _ranked(forward_keys)
     backward = _ranked(backward_keys)
     return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
 
 
 def _rounds(
-    tasks: Sequence[Task], stages: Sequence[Sequence[int]], place_of: Mapping[int, int]
-) -> tuple[list[int], list[int], Early]:
+    tasks: Sequence[Task], stages: Sequence[Sequence[int]], position_of: Mapping[int, int]
+) -> tuple[list[int], list[int], EarlyLegs]:
     """Urgency of each leg's forward and backward, if micro-batches come to each stage several times.
 
     They go through these rounds in groups, just large enough to keep all stages busy; backwards do so in reverse.
@@ -372,38 +376,38 @@ def _rounds(
     for task in tasks:
         lap = 0
         before = -1
-        mine = []
+        task_laps = []
         for leg in task.legs:
             stage = stage_of[leg.member]
             lap = lap + (stage <= before)
             before = stage
-            mine.append(lap)
-        laps.append(mine)
-    most = 1 + max((mine[-1] for mine in laps), default=0)
-    last = [max(mine[-1] for mine in laps[at : at + group_size]) for at in range(0, len(laps), group_size)]
+            task_laps.append(lap)
+        laps.append(task_laps)
+    most = 1 + max((task_laps[-1] for task_laps in laps), default=0)
+    last = [max(task_laps[-1] for task_laps in laps[at : at + group_size]) for at in range(0, len(laps), group_size)]
     forward: list[int] = []
     backward: list[int] = []
     early: Counter[tuple[int, int]] = Counter()
-    for place, (task, mine) in enumerate(zip(tasks, laps, strict=True)):
-        group = place // group_size
-        for leg, lap in zip(task.legs, mine, strict=True):
-            forward.append((group * most + lap) * count + place)
-            backward.append((group * most + most - 1 - lap) * count + place)
+    for position, (task, task_laps) in enumerate(zip(tasks, laps, strict=True)):
+        group = position // group_size
+        for leg, lap in zip(task.legs, task_laps, strict=True):
+            forward.append((group * most + lap) * count + position)
+            backward.append((group * most + most - 1 - lap) * count + position)
             if lap < last[group]:
-                early[place_of[leg.member], group] += 1
+                early[position_of[leg.member], group] += 1
     return forward, backward, early
 
 
 def _ranked(keys: Sequence[int]) -> list[int]:
     """The position of each key in sorted order; equal keys keep their order."""
-    places = [0] * len(keys)
-    for place, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__)):
-        places[index] = place
-    return places
+    positions = [0] * len(keys)
+    for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__)):
+        positions[index] = position
+    return positions
 
 
-def _caps(
-    early: Early, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
+def _leg_limits(
+    early: EarlyLegs, stages: Sequence[Sequence[int]], members: Sequence[int], virtual_stages: int
 ) -> tuple[list[int], list[int]]:
     """How many legs of each member may wait for their `I`, and how many it may hold until their `W`.
 
@@ -417,10 +421,15 @@ def _caps(
     for (member, _), count in early.items():
         least[member] = max(least[member], count + 1)
 
-    def room(stage: int, members: int) -> int:
+    def limit(stage: int, stage_size: int) -> int:
         warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
-        return max(1, math.ceil(warmup * largest / members))
+        return max(1, math.ceil(warmup * largest / stage_size))
 
-    place = {member: (stage, len(group)) for stage, group in enumerate(live) for member in group}
-    rows = [(*place[member], mine) for member, mine in zip(members, least, strict=True)]
-    return [max(room(stage, size), mine) for stage, size, mine in rows], [max(room(0, size), m) for _, size, m in rows]
+    stage_of = {member: stage for stage, group in enumerate(live) for member in group}
+    waiting = list[int]()
+    held = list[int]()
+    for member, minimum in zip(members, least, strict=True):
+        stage = stage_of[member]
+        waiting.append(max(limit(stage, len(live[stage])), minimum))
+        held.append(max(limit(0, len(live[stage])), minimum))
+    return waiting, held

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.engines.layers.planner.frequency import ClockProfile
-from elaswave.engines.layers.planner.plan import fluid
+from elaswave.engines.layers.planner.plan import fluid_cuts as planned_cuts
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.workload import (
@@ -73,7 +73,7 @@ def test_fluid_cuts_are_those_of_the_graph_planner(grid):
     stages, virtual, ranks, costs, _, micro_batches = grid
     counts = [sum(rank % stages == stage for rank in ranks) for stage in range(stages)]
     cuts = fluid_cuts(costs, counts * virtual, micro_batches)
-    assert tuple(cuts.of(reversed_position(i, micro_batches)) for i in range(micro_batches)) == fluid(
+    assert tuple(cuts.of(reversed_position(i, micro_batches)) for i in range(micro_batches)) == planned_cuts(
         costs, counts * virtual, micro_batches
     )
     assert len({tuple(row) for row in cuts.bounds.tolist()}) == len(cuts.bounds)
