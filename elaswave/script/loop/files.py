@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
+from elaswave.script.loop.saved_scales import with_scales
 from elaswave.script.replay.replay import Kind
 from elaswave.state.checkpoint import folders, kept_file
 
@@ -92,13 +93,19 @@ class Files:
             if not self._loop.step_is_abandoned:
                 self._missed = path
                 self._missed_saves += 1
-        elif used := self._write(path, lambda at: kept_file.save(at, value)):
+        elif used := self._write(path, lambda at: self._save_value(at, value)):
             self._written = [*(other for other in self._written if other != str(used)), str(used)][-WRITTEN_MAX:]
             self._saves += 1
             self._run = str(self._loop.member.run_folder)
             self._unlink_deleted()
             if used != path and not self._link(used, path):
-                kept_file.save(path, value)
+                self._save_value(path, value)
+
+    def _save_value(self, path: Path, value: Any) -> None:
+        if self._loop.index >= 0:
+            position = self._loop.position_for_script()
+            value = with_scales(value, position["step"] - position["before"], position["exponents"])
+        kept_file.save(path, value)
 
     def state(self) -> dict[str, Any]:
         return {"written": self._written, "saves": self._saves, "run": self._run}
@@ -120,9 +127,12 @@ class Files:
         if folders.is_remote(missed) or missed == last or missed.name != last.name:
             return
         if not last.is_file():
+            with suppress(OSError):
+                missed.unlink()  # job.save would have replaced it; the script must not load it for the newer one
             seal.print_line(
-                f"{missed} may be missing, or an older file: job.save has written it to {last.parent}, the folder of "
-                "another process, where it can't be found. Give what the script loads again one path in all processes"
+                f"{missed} is missing until the script saves it again: job.save has written it to {last.parent}, the "
+                "folder of another process, where it can't be found. Give what the script loads again one path in all "
+                "processes"
             )
             return
         own_folder, other = _differing_folders(missed, last)

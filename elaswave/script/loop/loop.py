@@ -41,6 +41,7 @@ from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.reports import Reports
+from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.loop.workers import ActiveWorkers, Standing
@@ -59,7 +60,7 @@ if TYPE_CHECKING:
 COMPARED_EVERY = 16  # with fast sums, workers compare their weights after so many steps; with exact sums after each
 OTHER_DIGITS = (
     "goes on after a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
-    "for the same bits, save job.position with it, and give that as job.steps(..., after=)"
+    "for the same bits, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
 )
 Position = Mapping[str, Any]  # see `Job.position`
 
@@ -97,6 +98,7 @@ class Loop:
     buffers: Buffers
     epochs: Epochs
     _first_epoch_size: int | None
+    _loaded_scales: list[int] | None
 
     def __init__(self, member: Member, engine: "LoopEngine", kept: Kept) -> None:
         script_state = member.config.elasticity.script_state
@@ -315,6 +317,7 @@ class Loop:
         if self.member.done:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
+        self._loaded_scales = take_scales(self.kept.optimizers, request.after)
         self.script.begin(loader)
         by_end = request.steps is None
         self.batches = Batches(loader, self.data_seed, self._coming_batches, request.batches_per_step, by_end=by_end)
@@ -412,9 +415,10 @@ class Loop:
             self.seed = position.get("seed", self.seed)
             self.batches.reseed(self.data_seed)
             self.batches.resume(position)
-            if len(position.get("exponents", ())) == len(self.kept.parameters()):
-                self.gradients.resume(position["exponents"])
-        if self.request.after and self.is_founder:
+        exponents = position.get("exponents") if position is not None else self._loaded_scales
+        if exponents is not None and len(exponents) == len(self.kept.parameters()):
+            self.gradients.resume(exponents)
+        elif self.request.after and self.is_founder:
             self.hints.tell("after", OTHER_DIGITS)
         member.step += self.request.after
 

@@ -2,6 +2,8 @@
 
 from contextlib import contextmanager, nullcontext
 from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import pytest
 import torch
@@ -9,6 +11,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave
+import elaswave as ew
 from elaswave.errors import ConfigError
 
 
@@ -132,12 +135,12 @@ def test_weights_that_become_nan_are_told(guards, capsys):
 
 
 def test_a_checkpoint_of_the_script_goes_on_with_the_same_bits_from_its_position(tmp_path, capsys):
-    def part(after=None):
+    def part(after=None, file="by_torch"):
         torch.manual_seed(0)
         data = torch.randn(64, 8) * 10.0 ** -torch.arange(8)
         model = nn.Linear(8, 1)
         optimizer = torch.optim.AdamW(model.parameters(), eps=1e-12)
-        saved = torch.load(tmp_path / "own.pt") if after else {}
+        saved = torch.load(tmp_path / f"{file}.pt") if after else {}
         if after:
             model.load_state_dict(saved["model"])
             optimizer.load_state_dict(saved["optimizer"])
@@ -150,12 +153,15 @@ def test_a_checkpoint_of_the_script_goes_on_with_the_same_bits_from_its_position
                 optimizer.step()
                 if step.number == 4 and not after:
                     states = {"model": model.state_dict(), "optimizer": optimizer.state_dict()}
-                    job.save(tmp_path / "own.pt", {**states, "position": job.position, "step": 4})
+                    job.save(tmp_path / "by_job.pt", {**states, "step": 4})
+                    torch.save({**states, "position": job.position, "step": 4}, tmp_path / "by_torch.pt")
+        assert "elaswave_scales" not in optimizer.param_groups[0]
         return [optimizer.state[model.weight]["exp_avg"].tolist(), model.weight.tolist()], sorted({*numbers})
 
     expected, numbers = part()
     assert numbers[12:17] == [(5, 12), (5, 13), (5, 14), (6, 15), (7, 0)]
     assert part("position") == (expected, numbers[12:])
+    assert part("step", "by_job") == (expected, numbers[12:])
     assert not capsys.readouterr().err
     assert part("step")[1] == numbers[12:]
     assert "save job.position" in capsys.readouterr().err
@@ -172,3 +178,24 @@ def test_a_step_that_is_computed_again_counts_once_for_the_script():
                 next(computed)
     assert next(computed) == 10
     assert seen == len(losses) == 6
+
+
+def test_a_resumed_run_never_loads_an_older_file_in_place_of_one_that_is_gone(tmp_path, capfd):
+    def part(steps):
+        model = nn.Linear(1, 1)
+        words = ["--checkpoint.every_steps=2", f"--checkpoint.folder={tmp_path}", "--checkpoint.resume=auto"]
+        with ew.join(ew.load_config(None, [*words, "--run.progress=false"])) as job, TemporaryDirectory() as folder:
+            job.keep(model)
+            best = Path(folder, "best.pt")
+            torch.save("untrained", best)
+            for step in job.steps(DataLoader(torch.ones(8, 1)), steps=steps):
+                for x in step:
+                    model(x).sum().backward()
+                if step.number == 1:
+                    job.save(best, "trained")
+            return torch.load(best)
+
+    assert part(2) == "trained"
+    with pytest.raises(FileNotFoundError):
+        part(4)
+    assert "one path in all processes" in capfd.readouterr().err

@@ -1,0 +1,30 @@
+"""The scales of the gradient sums travel in the optimizer states that `job.save` writes.
+
+The last digits of a step depend on them. So a script that loads such a file, and only says how many steps are done,
+goes on with the bits of a run without a stop.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+from torch.optim import Optimizer
+
+KEY = "elaswave_scales"  # in the first parameter group, whose options `load_state_dict` takes as they come
+
+
+def with_scales(value: Any, steps_done: int, exponents: Sequence[int]) -> Any:
+    """A value of the script, with the scales in each state of an optimizer; the script's own stays as it is."""
+    if type(value) in (list, tuple):
+        return type(value)(with_scales(part, steps_done, exponents) for part in value)
+    if type(value) is not dict:
+        return value
+    if value.keys() == {"state", "param_groups"} and type(value["param_groups"]) is list and value["param_groups"]:
+        first_group, *other_groups = value["param_groups"]
+        return value | {"param_groups": [{**first_group, KEY: [steps_done, *exponents]}, *other_groups]}
+    return {key: with_scales(part, steps_done, exponents) for key, part in value.items()}
+
+
+def take_scales(optimizers: Iterable[Optimizer], steps_done: int) -> list[int] | None:
+    """Remove the scales from optimizers that have loaded some; returns those that were saved after so many steps."""
+    marks = [group.pop(KEY) for optimizer in optimizers for group in optimizer.param_groups if KEY in group]
+    return next((exponents for saved_after, *exponents in marks if saved_after == steps_done), None)
