@@ -3,6 +3,6 @@
 `elaswave run` and torchrun do the same for scripts that don't import elaswave.
 """
 
-from importlib import import_module
+from elaswave.launch.unedited import frameworks
 
-import_module("elaswave.launch.unedited.frameworks").follow()
+frameworks.follow()

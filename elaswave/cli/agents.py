@@ -1,4 +1,4 @@
-"""Starts the torchrun agents of one `elaswave launch`, forwards signals to them, and returns their exit status."""
+"""Starts the torchrun agents of `elaswave run` and `launch`, forwards signals to them, and waits for their end."""
 
 import os
 import select
@@ -19,10 +19,14 @@ from elaswave.faults.hosts import Hosts, address
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.scenario import load
 from elaswave.launch import bootstrap, notices
+from elaswave.launch.restarts import shell_status
+from elaswave.launch.unedited import marks
+from elaswave.run import run_folder
 from elaswave.run.event_fields import Ended
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.console import Console
+from elaswave.state.checkpoint import folders
 
 _OF_ONE_PROCESS = (
     "ELASWAVE_NODE_SOCKET",
@@ -32,6 +36,7 @@ _OF_ONE_PROCESS = (
     "ELASWAVE_SPARE",
     "ELASWAVE_OWN_PROCESSES",
     "ELASWAVE_RANKS_PENDING",
+    marks.OWN_MARK,
     bootstrap.SUPERVISE,
     bootstrap.SUPERVISED,
     "TORCHELASTIC_RUN_ID",
@@ -40,6 +45,8 @@ _OF_ONE_PROCESS = (
 """Variables that belong to a single process; a job that is started inside another one must not inherit them."""
 
 
+TICK_S = 0.1
+STOP_MARGIN_S = 10.0  # time for the processes to exit after a planned leave
 SEEDS_MAX = 3
 MAX_RESTARTS = 100_000  # restarts of one rank. Crash loops have their own back-off and limit.
 MONITOR_INTERVAL_S = 0.05
@@ -62,6 +69,47 @@ class JobSpec:
         if self.hosts is None:
             return f"127.0.0.1:{self.port}"
         return ",".join(f"{address(host)}:{self.port}" for host in range(min(SEEDS_MAX, self.hosts.router.hosts)))
+
+
+def run_to_end(
+    config: Config,
+    job: JobSpec,
+    folder: Path,
+    faults: str | None,
+    *,
+    brief: bool,
+    has_steps: Callable[[], bool] = lambda: True,
+) -> int:
+    """Start the agents, and wait for their end; returns the exit status. `brief` omits table and hints."""
+    observer = RunObserver(config, folder, faults)
+    status = None
+    agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, has_steps)
+    try:
+        status = agents.wait(observer.tick, TICK_S)
+    finally:
+        agents.kill()
+        observer.finish(status, table=not brief)
+    if status > 128:
+        saved = observer.newest_checkpoint and short_path(folders.parse_path(observer.newest_checkpoint))
+        if any(folder.parent.glob(f"{folder.name}{run_folder.LATER}*")):
+            saved = folders.AUTO  # each training of the script finds its own
+        hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""
+        say(f"stopped by a signal, see: elaswave report {os.path.relpath(folder)}{hint}")
+    elif not status and not brief:  # an error has printed its own message
+        say_finished(folder)
+    return status
+
+
+def say_finished(folder: Path) -> None:
+    say(f"finished; see: elaswave report {os.path.relpath(folder)}")
+
+
+def short_path(path: Path) -> str:
+    return str(path) if folders.is_remote(path) else os.path.relpath(path)
+
+
+def say(line: str) -> None:
+    print(f"elaswave: {line}", flush=True)
 
 
 def workers_per_agent(workers: int, agents: int) -> tuple[int, ...]:
@@ -87,11 +135,8 @@ def agent_command(job: JobSpec, index: int) -> list[str]:
 class Agents:
     """The running agents; they are killed when a planned leave takes longer than `leave_s`."""
 
-    def __init__(
-        self, job: JobSpec, leave_s: float, say: Callable[[str], None], has_steps: Callable[[], bool] = lambda: True
-    ) -> None:
+    def __init__(self, job: JobSpec, leave_s: float, has_steps: Callable[[], bool] = lambda: True) -> None:
         self._leave_s = leave_s
-        self._say = say
         self._has_steps = has_steps
         self._notice = notices.Notice()
         notices.outlast_terminal()
@@ -130,7 +175,7 @@ class Agents:
                 tick()
         if self._notice.signal is not None:
             return 128 + self._notice.signal
-        return status if status >= 0 else 128 - status
+        return shell_status(status)
 
     def kill(self) -> None:
         """SIGKILL all remaining agents; the kernel kills their workers with them."""
@@ -163,7 +208,7 @@ class Agents:
         if is_first:
             self._kill_at_s = SYSTEM.monotonic() + self._leave_s
             when = " after the current step" if self._has_steps() else ""
-            self._say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
+            say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
             self._send(notices.forwarded_signal(number))
 
     def _send(self, number: int) -> None:

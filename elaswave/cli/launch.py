@@ -6,14 +6,14 @@ import json
 import os
 import shutil
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
-from elaswave.cli.agents import Agents, JobSpec, RunObserver, workers_per_agent
+from elaswave.cli.agents import JobSpec, run_to_end, say, short_path, workers_per_agent
 from elaswave.cli.arguments import Parser, whole_from
 from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, check_file, load
@@ -35,8 +35,6 @@ OTHER_KINDS = {
 """Remedies for other kinds of files that are passed as a config, by suffix."""
 CONFIG_COPY = "started.toml"  # in the run folder
 SCENARIO_COPY = "scenario.toml"
-TICK_S = 0.1
-STOP_MARGIN_S = 10.0  # time for the processes to exit after a planned leave
 
 EPILOG = """\
 Every setting of the config can be given on the command line:
@@ -75,7 +73,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
     if arguments.faults is not None:
         preflight.check_faults(arguments.faults, config, arguments.workers, agents, arguments.hosts)
     port = preflight.usable_port(arguments.port)
-    rehearse(config, _say)
+    rehearse(config, say)
     with contextlib.ExitStack() as stack:
         hosts = stack.enter_context(Hosts(arguments.hosts)) if arguments.hosts else None
         folder = run_folder.create(Path(config.run.folder), config.run.name, space_bytes=space_needed(config))
@@ -92,42 +90,10 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
             environment=_environment(config, folder, faults, alone=hosts is None),
             hosts=hosts,
         )
-        _say(f"run folder {os.path.relpath(folder)}; starting {arguments.workers} workers")
+        say(f"run folder {os.path.relpath(folder)}; starting {arguments.workers} workers")
         if arguments.workers < config.elasticity.min_workers:
-            _say(_describe_shortage(config, job, arguments.workers))
+            say(_describe_shortage(config, job, arguments.workers))
         return Outcome(status=run_to_end(config, job, folder, faults, brief=brief), folder=folder)
-
-
-def run_to_end(
-    config: Config,
-    job: JobSpec,
-    folder: Path,
-    faults: str | None,
-    *,
-    brief: bool,
-    has_steps: Callable[[], bool] = lambda: True,
-) -> int:
-    observer = RunObserver(config, folder, faults)
-    status = None
-    agents = Agents(job, config.elasticity.leave_timeout_s + STOP_MARGIN_S, _say, has_steps)
-    try:
-        status = agents.wait(observer.tick, TICK_S)
-    finally:
-        agents.kill()
-        observer.finish(status, table=not brief)
-    if status > 128:
-        saved = observer.newest_checkpoint and _short_path(folders.parse_path(observer.newest_checkpoint))
-        if any(folder.parent.glob(f"{folder.name}{run_folder.LATER}*")):
-            saved = folders.AUTO  # each training of the script finds its own
-        hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""
-        _say(f"stopped by a signal, see: elaswave report {os.path.relpath(folder)}{hint}")
-    elif not status and not brief:  # an error has printed its own message
-        say_finished(folder)
-    return status
-
-
-def say_finished(folder: Path) -> None:
-    _say(f"finished; see: elaswave report {os.path.relpath(folder)}")
 
 
 def _check_files(arguments: argparse.Namespace) -> None:
@@ -172,14 +138,10 @@ def _resume_override(config: Config) -> tuple[str, ...]:
     folder = folders.resolve(config.checkpoint.resume, damage=report_damage)
     manifest = folders.read_manifest(folder)
     changed = folders.check_manifest(manifest, config, folder)
-    _say(f"resuming after step {manifest.step} of {config.training.steps}, from {_short_path(folder)}")
+    say(f"resuming after step {manifest.step} of {config.training.steps}, from {short_path(folder)}")
     for text in changed:
-        _say(f"a setting differs from the checkpoint's, so the bits will differ: {text}")
+        say(f"a setting differs from the checkpoint's, so the bits will differ: {text}")
     return (f"--checkpoint.resume={folder}",)
-
-
-def _short_path(path: Path) -> str:
-    return str(path) if folders.is_remote(path) else os.path.relpath(path)
 
 
 def space_needed(config: Config) -> int:
@@ -215,7 +177,3 @@ def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:
         f"--rdzv-backend=elaswave --rdzv-endpoint={job.endpoint} --rdzv-id={job.run_id} --max-restarts=1000 "
         f"{' '.join(job.command)}"
     )
-
-
-def _say(line: str) -> None:
-    print(f"elaswave: {line}", flush=True)

@@ -11,13 +11,13 @@ from pathlib import Path
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.cli import preflight
-from elaswave.cli.agents import JobSpec
+from elaswave.cli.agents import JobSpec, run_to_end, say, say_finished
 from elaswave.cli.arguments import Parser
-from elaswave.cli.launch import run_to_end, say_finished
 from elaswave.config import check_file, from_mapping
 from elaswave.errors import ConfigError
 from elaswave.faults import scenario
 from elaswave.launch import launch_settings
+from elaswave.launch.unedited import marks
 from elaswave.run import run_folder
 from elaswave.run.run_folder import EVENTS_FOLDER
 
@@ -25,7 +25,6 @@ DEFAULT_WORKERS = 2  # default number of workers without accelerators: the job c
 ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
 SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
-UNEDITED_SCRIPTS = "elaswave.launch.unedited.frameworks"
 UNKNOWN = 10**9  # stands for numbers of steps and batches, which only the script knows
 CHECKPOINT_OPTIONS = {
     "every_steps": ("N", "steps between checkpoints"),
@@ -68,14 +67,15 @@ def run(argv: Sequence[str]) -> int:
         command=command,
         environment=_environment(folder, arguments.spares, faults) | checkpoints,
     )
-    print(f"elaswave: run folder {os.path.relpath(folder)}; starting {workers} workers", flush=True)
-    unedited = importlib.import_module(UNEDITED_SCRIPTS)
-    status = run_to_end(SILENT, job, folder, faults, brief=True, has_steps=lambda: not unedited.keeps_processes(folder))
+    say(f"run folder {os.path.relpath(folder)}; starting {workers} workers")
+    status = run_to_end(
+        SILENT, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
+    )
     if not status:
         if any((folder / EVENTS_FOLDER).glob("rank-*")):
             say_finished(folder)
-        elif told := unedited.told(folder):
-            print(f"elaswave: {told}{'; faults are only for jobs: none came' if faults else ''}", flush=True)
+        elif outcome := marks.describe_end(folder):
+            say(outcome + ("; faults are only for jobs: none came" if faults else ""))
         else:
             problem = f"has ended without elaswave.join(): if it trains, each of {workers} workers did so on its own"
             raise ConfigError("SCRIPT", arguments.script, f"{problem}; see docs/loop.md")

@@ -23,7 +23,7 @@ from elaswave.base.device import choose
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
 from elaswave.launch.launch_settings import TRAINER
-from elaswave.launch.launcher.started_script import SCRIPT_TEXT
+from elaswave.launch.launcher.started_script import original_of
 from elaswave.links.torch_group import resolve
 from elaswave.state.numerics.threads import can_flush
 
@@ -55,7 +55,7 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     if path is None or (spec is not None and spec.name == TRAINER):
         return {}
     excused = {_plain(name) for name in environ.get(MAY_DIFFER, "").split(",")}
-    argument_values = {SCRIPT: _meaning(Path(environ.get(SCRIPT_TEXT) or path))} | argument_identity(sys.argv[1:])
+    argument_values = {SCRIPT: _meaning(original_of(path, environ))} | argument_identity(sys.argv[1:])
     return {
         name: value
         for name, value in argument_values.items()

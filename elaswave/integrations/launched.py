@@ -13,7 +13,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch import arrival, exit_report
-from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES
+from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
 
 LAUNCHER_VARIABLES = (
@@ -62,9 +62,7 @@ def hide() -> None:
     idle = False
     if not in_job() or is_hidden():
         return
-    if mark := os.environ.pop(OWN_PROCESSES, ""):
-        with suppress(OSError):
-            Path(mark).rename(mark + ELASTIC)
+    marks.note_elastic()
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and not arrival.is_on_host() and LOCAL_RANK not in os.environ:
         take_place()

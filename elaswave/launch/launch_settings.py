@@ -25,9 +25,8 @@ CHECKPOINT = "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in ca
 GRACE = "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
 TRAINER = "elaswave.train"  # the module that trains what a config says
 OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
-"""For a worker whose script doesn't import elaswave: a file that exists while it keeps its processes. Before the script
-begins: set if it must keep them, as an elastic class has refused it."""
-ELASTIC = ".elastic"  # is added to the file's name when it doesn't keep them any more
+"""Set for a script that doesn't import elaswave, and must keep its processes: an elastic class may have refused it."""
+COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
 """For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
 JOURNAL = "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed

@@ -63,8 +63,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         log.setLevel(logging.ERROR)
     if (message := torch_contract.too_old()) is not None:
         raise LaunchError(message)
-    command = _command_of_workers()
-    settings = settings_of(params.config, os.environ, command[1:] if command[:1] == ["-m"] else [])
+    settings = settings_of(params.config, os.environ, _module_of_workers())
     handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
     if params.max_nodes == 1 or are_loopback(handler.seeds):
         os.environ.update(variables_on_one_machine())
@@ -73,13 +72,12 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         log.warning("elaswave: the job needs %d nodes, and %s: %s", params.min_nodes, LOOPBACK_ONLY, remedy)
     problems = torch_contract.problems()
     if not problems:
-        from elaswave.launch.launcher import fork_server, local_agent
+        from elaswave.launch.launcher import local_agent
 
         os.environ.pop(bootstrap.SUPERVISE, None)
         if params.max_nodes > 1 and not handler.has_parent_launcher:  # `elaswave run` has one node, whatever it allows
             os.environ[RANKS_PENDING] = "1"
         local_agent.install()
-        fork_server.start(command)
         gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster
         return handler
     handler.supervised = True
@@ -111,6 +109,7 @@ class ElasticRendezvous(RendezvousHandler):
         self.leaving = False
         self.supervised = False
         self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
+        self.max_nodes = params.max_nodes
         self._params = params
         self._service: NodeService | None = None
         self._events = JsonlSink()
@@ -163,7 +162,7 @@ class ElasticRendezvous(RendezvousHandler):
         """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
         from elaswave.launch.launch_settings import for_workers
 
-        self._stop_service()  # the fork server stays, for the workers that are started next
+        self._stop_service()
         former_peers = [] if self._service is None else self._service.peers
         service = self._service = self._make_service(former_peers)
         service.start()
@@ -189,9 +188,6 @@ class ElasticRendezvous(RendezvousHandler):
         return True
 
     def shutdown(self) -> bool:
-        from elaswave.launch.launcher import fork_server
-
-        fork_server.stop()  # it may still import for workers that this agent has never started
         self._stop_service()
         return True
 
@@ -219,7 +215,7 @@ class ElasticRendezvous(RendezvousHandler):
         from elaswave.run.events import Recorder
 
         timeouts = Timeouts.from_settings(self.settings)
-        if os.environ.get(GRACE) or self._params.max_nodes == 1:  # a single-node job has no other primary
+        if os.environ.get(GRACE) or self.max_nodes == 1:  # a single-node job has no other primary
             timeouts = dataclasses.replace(timeouts, grace_s=float(os.environ.get(GRACE) or SINGLE_NODE_GRACE_S))
         run_id = self.get_run_id()
         # all nodes must derive the same path before they have agreed on anything
@@ -231,7 +227,7 @@ class ElasticRendezvous(RendezvousHandler):
             bind=self._bind_address(),
             expected_workers=self.local_world_size or _workers_per_node(),
             min_nodes=self._params.min_nodes,
-            max_nodes=self._params.max_nodes,
+            max_nodes=self.max_nodes,
             folder_of=self._folder_of,
             min_workers=self.settings.min_workers,
             run_folder=witness_folder,
@@ -284,15 +280,15 @@ def _workers_per_node() -> int:
         raise LaunchError(f"cannot determine the number of workers of this node; set {WORKERS_PER_NODE}") from error
 
 
-def _command_of_workers() -> list[str]:
-    """What the running torchrun starts its workers with, behind `python -u`; empty when that is not Python."""
+def _module_of_workers() -> list[str]:
+    """The module that the running torchrun starts with `-m`, and its arguments; empty for any other program."""
     from torch.distributed import run
 
     try:
         arguments = run.parse_args(sys.argv[1:])
-        if arguments.no_python or "PYTHON_EXEC" in os.environ:
+        if not arguments.module or "PYTHON_EXEC" in os.environ:
             return []
-        return [*["-m"] * arguments.module, arguments.training_script, *arguments.training_script_args]
+        return [arguments.training_script, *arguments.training_script_args]
     except (SystemExit, AttributeError):
         return []
 

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 from support.launch_job import ToyJob
@@ -18,7 +17,7 @@ from support.launch_job import ToyJob
 from elaswave.launch import bootstrap
 from elaswave.launch.launcher import fork_server
 from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, Server
-from elaswave.launch.launcher.started_script import PYTHON
+from elaswave.launch.launcher.started_script import PYTHON, StartedScript
 
 WAIT_S = 150
 SHOW = """\
@@ -68,7 +67,7 @@ def server(folder: Path) -> Iterator[ForkServer]:
     with pytest.MonkeyPatch.context() as patch:
         patch.chdir(folder)
         patch.setenv("OMP_NUM_THREADS", "1")
-        server = ForkServer(["show.py", "a long argument"])
+        server = ForkServer(StartedScript(["show.py", "a long argument"]))
         yield server
         server.stop()
 
@@ -107,6 +106,7 @@ def agent(folder: Path, text: str, **options: object) -> subprocess.Popen[str]:
     head = (
         "import os, signal, sys, torch\n"
         "from elaswave.launch.launcher import fork_server\n"
+        "from elaswave.launch.launcher.started_script import StartedScript\n"
         "assert fork_server._can_serve(os.environ)\n"
         "environment = {**os.environ, 'RANK': '3', 'ELASWAVE_PARENT_PID': str(os.getpid())}\n"
     )
@@ -132,7 +132,7 @@ def test_a_missing_script_is_reported_as_by_python(server: ForkServer, folder: P
 def test_a_worker_forked_from_the_agent_itself_sees_the_same(folder: Path):
     status, seen, errors = started(folder, "show.py", "fail")
     text = (
-        "server = fork_server.ForkServer(['show.py'])\n"
+        "server = fork_server.ForkServer(StartedScript(['show.py']))\n"
         "worker = server.fork(['show.py', 'fail'], environment, 1, 2)\n"
         "status = worker.wait(60)\n"
         "server.stop()\n"
@@ -172,13 +172,13 @@ def test_an_import_that_copies_the_environment_has_read_no_variable(monkeypatch:
     monkeypatch.setattr(fork_server, "TRAINING", ())
     monkeypatch.setattr(fork_server, "_import_name", imported)
     monkeypatch.setenv(fork_server.COUNTS_WITH_NVML, "1")
-    assert fork_server.import_early(SimpleNamespace(modules=["library"])) == {"ASKED"}
+    assert fork_server.import_early(["library"]) == {"ASKED"}
 
 
 def test_no_fork_for_a_script_that_sets_such_a_variable(tmp_path: Path):
     script = tmp_path / "train.py"
     script.write_text("import os\nos.environ['OMP_NUM_THREADS'] = '7'\nimport torch\n")
-    server = ForkServer([str(script)])
+    server = ForkServer(StartedScript([str(script)]))
     assert server.fork([str(script)], environment(), 1, 2) is None
     server.stop()
 
@@ -218,7 +218,7 @@ def test_nothing_outlives_the_agent(folder: Path):
     starts = "import signal, subprocess; print(subprocess.Popen(['sleep', '999']).pid, flush=True); signal.pause()"
     (folder / "starts.py").write_text(starts)
     text = (
-        "server = fork_server.ForkServer(['starts.py'])\n"
+        "server = fork_server.ForkServer(StartedScript(['starts.py']))\n"
         "worker = server.fork(['starts.py'], environment, 1, 2)\n"
         "print(worker.pid, server._process.pid, flush=True)\n"
         "signal.pause()\n"

@@ -15,7 +15,7 @@ from support.slurm import Slurm
 from elaswave.cli.serve import address_of
 from elaswave.config import load
 from elaswave.launch.launch_settings import seeds_of, settings_of
-from elaswave.launch.unedited import frameworks
+from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import EVENTS_FOLDER
 
 ROOT = Path(__file__).parents[2]
@@ -97,8 +97,8 @@ def test_one_pod_alone_tells_the_metrics():
     pod = monitor["spec"]["template"]
     check_monitor(pod["spec"]["containers"][0]["command"])
     (job,) = workers["spec"]["replicatedJobs"]
-    marks = [one["metadata"].get("annotations", {}) for one in (pod, job["template"]["spec"]["template"])]
-    assert ["prometheus.io/scrape" in one for one in marks] == [True, False]
+    annotations = [one["metadata"].get("annotations", {}) for one in (pod, job["template"]["spec"]["template"])]
+    assert ["prometheus.io/scrape" in one for one in annotations] == [True, False]
 
 
 def check_command(words: list[str], hosts: list[str]) -> dict[str, str]:
@@ -143,9 +143,9 @@ def test_the_slurm_script_tells_how_the_job_has_ended(agents, more, status, requ
         events.mkdir(parents=True)
         (events / "rank-0-a.jsonl").write_text('{"t":1,"kind":"checkpoint","step":3}\n')
     if more.get("unedited"):
-        marks = tmp_path / "runs/20260101-000000-slurm-7" / frameworks.FOLDER
-        marks.mkdir(parents=True)
-        (marks / "a").write_text(frameworks.GROUP)
+        marks_folder = tmp_path / "runs/20260101-000000-slurm-7" / marks.FOLDER
+        marks_folder.mkdir(parents=True)
+        (marks_folder / "a").write_text(marks.GROUP)
     environment = slurm.environment(list(agents), more.get("restarts", 0), old=more.get("old", False))
     if "JOIN" in more:
         environment["JOIN"] = more["JOIN"]

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from elaswave.launch import bootstrap
 from elaswave.launch.launcher.fork_server import READ_EARLY, AdoptedProcess, ForkServer, first_environment
+from elaswave.launch.launcher.started_script import StartedScript
 
 TESTS = Path(__file__).parents[1]
 TORCHRUN = str(TESTS / "support" / "torchrun.py")
@@ -29,7 +30,7 @@ Process = subprocess.Popen[bytes] | AdoptedProcess
 @cache
 def _server(path: str) -> ForkServer:
     """`path`: PYTHONPATH of its programs, by which torch finds a pretended device."""
-    server = ForkServer([TORCHRUN], environment={**FIRST, **ENVIRONMENT, "PYTHONPATH": path})
+    server = ForkServer(StartedScript([TORCHRUN]), environment={**FIRST, **ENVIRONMENT, "PYTHONPATH": path})
     atexit.register(server.stop)
     return server
 

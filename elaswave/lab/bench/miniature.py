@@ -22,6 +22,7 @@ from elaswave.lab.bench.forked import FORK, Child
 from elaswave.launch import bootstrap
 from elaswave.launch.launch_settings import TRAINER
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
+from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.history import History
@@ -45,7 +46,7 @@ class Starter:
     def __init__(self, *modules: str, **variables: str) -> None:
         of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
-        self._server = ForkServer(["-m", TRAINER], [STACKS, *modules], self._environment)
+        self._server = ForkServer(StartedScript(["-m", TRAINER]), [STACKS, *modules], self._environment)
 
     def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
         """Run `python WORDS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""

@@ -34,8 +34,9 @@ from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.base.processes import kill_session, open_process, parent_pid
 from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.exit_report import NODE_SOCKET
+from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 from elaswave.launch.launcher import started_script
-from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, ScriptImports
+from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, StartedScript
 
 TRAINING = (
     "torch",
@@ -54,7 +55,6 @@ READ_LATE = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
 """Prefixes of variables that are read later, although `READ_EARLY` matches them."""
 AGENT_ENDS_S = 1.0  # within this time a killed agent is gone, after its workers
 PID_BYTES = 4
-COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 SIGNAL_HANDLERS = {
     signal.SIGINT: signal.default_int_handler,
     signal.SIGTERM: signal.SIG_DFL,
@@ -64,7 +64,6 @@ SIGNAL_HANDLERS = {
 """Python's defaults."""
 _ARG_START = 45  # indices of fields of /proc/self/stat, counted from the state
 _ARG_END = 46
-SWITCH = "ELASWAVE_FORK_SERVER"  # 0 disables the fork server
 STARTS_MAX = 3
 IMPORT_TIMEOUT_S = 120.0
 FORK_TIMEOUT_S = 15.0
@@ -90,7 +89,7 @@ class _WatchedEnvironment(type(os.environ)):  # type: ignore[misc]
         return super().__getitem__(key)
 
 
-def import_early(imports: ScriptImports) -> frozenset[str]:
+def import_early(script_modules: Sequence[str]) -> frozenset[str]:
     """Import what the workers need. Returns the names of the environment variables that this has read."""
     plain_class = type(os.environ)
     os.environ.__class__ = _WatchedEnvironment
@@ -99,7 +98,7 @@ def import_early(imports: ScriptImports) -> frozenset[str]:
         with bootstrap.without_collections():
             for name in TRAINING:
                 importlib.import_module(name)
-            for name in imports.modules:
+            for name in script_modules:
                 _import_name(name)
     finally:
         os.environ.__class__ = plain_class
@@ -227,17 +226,16 @@ class Server:
         words = setup["words"]
         is_script = words[0].lower().endswith(".py")
         sys.path[0] = os.path.dirname(os.path.realpath(words[0])) if is_script else os.getcwd()
-        imports = started_script.read(words, sys.path)
         keep_unions_as_written()
-        self._variables_read = import_early(imports)
+        self._variables_read = import_early(setup["script_modules"])
         self._is_usable = (
             (is_script or words[0] == "-m")
             and not sys.flags.safe_path
             and threading.active_count() == 1
             and not has_used_accelerator()
-            and not any(affects_imports(name, self._variables_read) for name in imports.variables)
+            and not any(affects_imports(name, self._variables_read) for name in setup["script_variables"])
         )
-        for name in setup["modules"]:
+        for name in setup["extra_modules"]:
             _import_name(name)
         for finalizer in [*weakref.finalize._registry]:  # type: ignore[attr-defined]
             if (registration := finalizer.peek()) and registration[1].__module__ == "torch.library":
@@ -368,15 +366,20 @@ class ForkServer:
     """Starts the fork server, which imports in the background, and restarts it when it has died.
 
     Args:
-        words: the workers' command, without `python -u`.
-        modules: to import besides those of the script, whatever variables they read or threads they start.
+        script: what the workers run.
+        extra_modules: to import besides those of the script, whatever variables they read or threads they start.
         environment: of the workers, as far as it is known yet.
     """
 
     def __init__(
-        self, words: Sequence[str], modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
+        self, script: StartedScript, extra_modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ
     ) -> None:
-        self._setup = {"words": list(words), "modules": list(modules)}
+        self._setup = {
+            "words": list(script.words),
+            "script_modules": list(script.imports.modules),
+            "script_variables": sorted(script.imports.variables),
+            "extra_modules": list(extra_modules),
+        }
         self._environment = environment
         self._folder = os.getcwd()
         self._starts = 0
@@ -457,29 +460,6 @@ def adopting() -> Iterator[None]:
         yield
     finally:
         libc.prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
-
-
-_server: ForkServer | None = None
-
-
-def start(words: Sequence[str]) -> None:
-    global _server
-    if _server is None and words and os.environ.get(SWITCH) != "0":
-        _server = ForkServer(words)
-
-
-def stop() -> None:
-    global _server
-    if _server is not None:
-        _server.stop()
-        _server = None
-
-
-def fork(command: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
-    """Start a worker with this agent's fork server. Returns None if the agent has to start it itself."""
-    if _server is None or tuple(command[: len(PYTHON)]) != PYTHON:
-        return None
-    return _server.fork(command[len(PYTHON) :], environment, stdout, stderr)
 
 
 if __name__ == "__main__":

@@ -5,12 +5,12 @@ torch kills all local workers when one fails; `PerRankContext` overrides the met
 """
 
 import contextlib
-import importlib
 import logging
 import os
 import signal
 import threading
 from collections.abc import Iterator
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
@@ -23,16 +23,13 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.errors import Fenced, LaunchError
 from elaswave.launch import notices, spot
-from elaswave.launch.launcher.local_workers import LocalWorkers, WorkerHandler, wait_end
+from elaswave.launch.launcher.local_workers import LocalWorkers
 from elaswave.launch.launcher.output import WaitNotice
+from elaswave.launch.launcher.worker_process import Program, WorkerProcess
 
 if TYPE_CHECKING:
     from elaswave.launch.rendezvous import ElasticRendezvous
 
-ANY_WORKERS = "elaswave.launch.launcher.round_runner"
-"""`LocalWorkers` that also serve scripts without elaswave. Found by name, as it stands above this package."""
-SPARE_DELAY = "ELASWAVE_SPARE_DELAY_S"
-DEFAULT_SPARE_DELAY_S = 3.0
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
 OTHERS_S = 2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
 TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
@@ -49,14 +46,14 @@ class PerRankContext(SubprocessContext):
         return self.workers.poll()
 
     def _close(self, death_sig: signal.Signals, timeout: int = 30) -> None:
-        self.workers.end_all()  # with SIGKILL, as SIGTERM would only make them leave after the step
-        self.workers.stop()
+        self.workers.close()
         super()._close(death_sig, timeout)
 
 
 class ElasticAgent(LocalElasticAgent):
     def __init__(self, spec: WorkerSpec, *args: Any, **kwargs: Any) -> None:
         super().__init__(spec, *args, **kwargs)
+        self._program = Program([str(word) for word in (spec.entrypoint, *spec.args)])
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
@@ -65,31 +62,47 @@ class ElasticAgent(LocalElasticAgent):
         self._why_leaving = ""  # if not for a signal
         notices.outlast_terminal()
 
+    def run(self, *args: Any, **kwargs: Any) -> RunResult:
+        with contextlib.closing(self._program):  # its fork server may still import, for workers that never start
+            return super().run(*args, **kwargs)
+
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
-        processes.get_subprocess_handler = WorkerHandler  # type: ignore[assignment]  # the context starts workers with it
+        # torch's context starts each worker with this function
+        processes.get_subprocess_handler = partial(WorkerProcess, self._program)  # type: ignore[assignment]
         with _hangups_as_before():
             pids = super()._start_workers(worker_group)
-        context = self._pcontext
-        if type(context) is SubprocessContext:  # a function entry point keeps torch's own behaviour
-            context.__class__ = PerRankContext
-            settings = self._handler.settings
-            max_nodes = self._handler._params.max_nodes
-            wait_s = settings.wait_for_workers_s
-            start_s = settings.start_timeout_s
-            context.workers = importlib.import_module(ANY_WORKERS).Workers(  # type: ignore[attr-defined]
-                context,
-                self._handler.node(),
-                worker_group.spec.max_restarts,
-                spares=settings.spares,
-                spare_delay_s=float(os.environ.get(SPARE_DELAY, DEFAULT_SPARE_DELAY_S)),
-                notice=WaitNotice(SYSTEM.monotonic(), settings.min_workers, wait_s, max_nodes, start_s),
-            )
-            if settings.spot_cloud:
-                self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
-            if threading.current_thread() is threading.main_thread():
-                for number in self._notices:
-                    signal.signal(number, self._on_notice)
+        if type(self._pcontext) is SubprocessContext:  # a function entry point keeps torch's own behaviour
+            self._supervise(self._pcontext, worker_group.spec.max_restarts)
+            self._listen_for_notices()
         return pids
+
+    def _supervise(self, context: SubprocessContext, max_restarts: int) -> None:
+        settings = self._handler.settings
+        wait_notice = WaitNotice(
+            started_s=SYSTEM.monotonic(),
+            min_workers=settings.min_workers,
+            wait_s=settings.wait_for_workers_s,
+            max_nodes=self._handler.max_nodes,
+            start_timeout_s=settings.start_timeout_s,
+        )
+        context.__class__ = PerRankContext
+        assert isinstance(context, PerRankContext)
+        context.workers = LocalWorkers(
+            context,
+            self._program,
+            self._handler.node(),
+            max_restarts=max_restarts,
+            spares=settings.spares,
+            wait_notice=wait_notice,
+        )
+
+    def _listen_for_notices(self) -> None:
+        settings = self._handler.settings
+        if settings.spot_cloud:
+            self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
+        if threading.current_thread() is threading.main_thread():
+            for number in self._notices:
+                signal.signal(number, self._on_notice)
 
     def _on_notice(self, number: int, _frame: FrameType | None) -> None:
         """Leave at the next check; a second signal kills all workers of this node at once."""
@@ -97,7 +110,7 @@ class ElasticAgent(LocalElasticAgent):
             self._handler.leaving = True
             return
         if isinstance(self._pcontext, PerRankContext):
-            self._pcontext.workers.end_all()
+            self._pcontext.workers.kill_all()
         os._exit(128 + number)
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
@@ -120,8 +133,8 @@ class ElasticAgent(LocalElasticAgent):
         if result.state is WorkerState.HEALTHY:
             self._update_pids(context, worker_group)
         elif result.state is WorkerState.FAILED:
-            context.workers.end_all()
-            raise LaunchError(context.workers.reason)  # every rank has used up its own restarts
+            context.workers.kill_all()
+            raise LaunchError(context.workers.first_failure)  # every rank has used up its own restarts
         return result
 
     def _check_other_notices(self) -> None:
@@ -145,18 +158,22 @@ class ElasticAgent(LocalElasticAgent):
         """If this node was fenced, rejoin as a new node with new workers; raise any other error of the service."""
         service = self._handler.node()
         error = service.error
-        if error is None or (service.view is not None and service.view.finished) or not context.workers.needs_job:
+        if (
+            error is None
+            or (service.view is not None and service.view.finished)
+            or not context.workers.rounds.needs_job
+        ):
             return
         if not isinstance(error, Fenced):
             context.workers.let_end(Deadline(self._handler.settings.leave_timeout_s))
-            if not context.workers.needs_job:  # known only when the worker that has failed has told why
+            if not context.workers.rounds.needs_job:  # known only when the worker that has failed has told why
                 return
             raise error
         log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
-        context.workers.end_all()
+        context.workers.kill_all()
         service = self._handler.enter()
         if not self._handler.leaving:
-            context.workers.start_all(service)
+            context.workers.restart_all(service)
 
     def _update_pids(self, context: PerRankContext, worker_group: WorkerGroup) -> None:
         """Copy the pids of replaced workers to the worker group: the base class checks that both lists are equal."""
@@ -167,23 +184,24 @@ class ElasticAgent(LocalElasticAgent):
         timeout_s = self._handler.settings.leave_timeout_s
         name = (self._notice.signal or signal.SIGTERM).name
         if not self._handler.has_parent_launcher:
-            when = "" if context.workers.own_processes else " after the current step"
+            when = "" if context.workers.rounds.keeps_processes else " after the current step"
             hint = "" if self._why_leaving else "; repeat it to end at once"
             log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", self._why_leaving or name, when, timeout_s, hint)
         if self._handler.settings.stop_together:
             self._handler.node().stop_job()
-        context.workers.ask_to_end(notices.forwarded_signal(self._notice.signal or signal.SIGTERM), Deadline(timeout_s))
-        context.workers.end_newcomers()
+        context.workers.rounds.ask_to_end(
+            notices.forwarded_signal(self._notice.signal or signal.SIGTERM), Deadline(timeout_s)
+        )
+        context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()
         self._handler.node().leave(Deadline(timeout_s), is_interrupt=is_interrupt)
         if is_interrupt and is_at_rest:  # behind its training, a script reads no messages
-            for handler in context.subprocess_handlers.values():
-                if handler.proc.returncode is None:
-                    os.kill(handler.proc.pid, signal.SIGINT)
+            for rank in context.workers.ranks:
+                rank.process.send_signal(signal.SIGINT)
         deadline = Deadline(timeout_s if is_interrupt else EXIT_AFTER_LEAVE_S)  # scripts save at Ctrl-C
-        for handler in context.subprocess_handlers.values():
-            wait_end(handler, deadline)
+        for rank in context.workers.ranks:
+            rank.process.wait(deadline)
         context.close(signal.SIGTERM)
 
     def _status_after_leave(self, context: PerRankContext) -> int:
@@ -193,7 +211,7 @@ class ElasticAgent(LocalElasticAgent):
         view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else OTHERS_S))
         if view is not None and view.finished:
             return 0
-        if view is not None and context.workers.others_go_on(view) and not settings.stop_together:
+        if view is not None and context.workers.rounds.others_go_on(view) and not settings.stop_together:
             return settings.leave_status
         return 128 + (self._notice.signal or signal.SIGTERM)
 
@@ -212,8 +230,8 @@ def _hangups_as_before() -> Iterator[None]:
 
 def make_agent(spec: WorkerSpec, *args: Any, **kwargs: Any) -> LocalElasticAgent:
     """Our agent for our rendezvous, torch's for any other."""
-    ours = spec.rdzv_handler.get_backend() == "elaswave"
-    return (ElasticAgent if ours else LocalElasticAgent)(spec, *args, **kwargs)
+    agent_class = ElasticAgent if spec.rdzv_handler.get_backend() == "elaswave" else LocalElasticAgent
+    return agent_class(spec, *args, **kwargs)
 
 
 def install() -> None:

@@ -3,7 +3,6 @@
 import contextlib
 import math
 import os
-import re
 import subprocess
 import sys
 from collections import Counter
@@ -17,8 +16,10 @@ from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
 from elaswave.base.topology import View
 from elaswave.launch.exit_report import ExitReport
+from elaswave.launch.restarts import kind_of
 
 TERMINAL = ""  # torch's value for "not redirected"
+LINE_BYTES_MAX = 4096
 KINDS_MAX = 50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
 FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
 PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
@@ -122,13 +123,24 @@ def _log_of_spare(paths: dict[int, str], path: Path) -> str:
     return os.devnull if set(paths.values()) == {os.devnull} else TERMINAL
 
 
-def kind_of(error: str) -> str:
-    """The error without its numbers, such as sample indices or addresses, by which equal errors are recognized."""
-    return re.sub(r"0x[0-9a-f]+|\d+", "0", error)
+def last_line(path: str) -> str:
+    """Of a worker's log file; empty if it has none."""
+    if path in (TERMINAL, os.devnull):
+        return ""
+    try:
+        with open(path, "rb") as file:
+            size = file.seek(0, os.SEEK_END)
+            file.seek(max(0, size - LINE_BYTES_MAX))
+            lines = file.read().decode(errors="replace").strip().splitlines()
+    except OSError:
+        return ""
+    return lines[-1] if lines else ""
 
 
 @dataclass(slots=True)
 class ErrorPrinter:
+    """Shows each kind of error once in full, and counts its repetitions."""
+
     _counts: Counter[str] = field(default_factory=Counter)
 
     def line(self, who: str, report: ExitReport) -> str:

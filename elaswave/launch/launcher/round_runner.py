@@ -1,36 +1,29 @@
-"""The agent's side: when a process of a script that keeps its processes is lost, all of them begin again, on all nodes.
+"""When a process of a script that keeps its processes is lost, all of them begin again, on all nodes.
 
 They get a new port for their process group. The script continues from its own snapshot, as it does under torchrun.
-`rounds` has the decisions.
+`rounds` has the decisions. For a script that joins the job, nothing happens here.
 """
 
-import contextlib
 import logging
 import os
 import signal
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
-
-from torch.distributed.elastic.multiprocessing.api import RunProcsResult
+from typing import NoReturn
 
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.topology import View
 from elaswave.errors import LaunchError
-from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ExitReport
-from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING, free_port
+from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, free_port
 from elaswave.launch.launcher import rounds
-from elaswave.launch.launcher.local_workers import LocalWorkers, end, wait_end
+from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.peers import NoPeers, Peers, announcements_in
-from elaswave.launch.launcher.rounds import Announcement, Loss, Nodes, Past, Phase
-from elaswave.launch.supervise import Action, describe_exit
-from elaswave.launch.unedited import progress
-from elaswave.launch.unedited.frameworks import GROUP, mark_of
-
-if TYPE_CHECKING:
-    from elaswave.control.service.node import NodeService
+from elaswave.launch.launcher.rounds import Announcement, Loss, Nodes, Phase
+from elaswave.launch.launcher.spares import Spares
+from elaswave.launch.restarts import Action, History, decide, describe_exit, shell_status
+from elaswave.launch.unedited import marks, progress
 
 STOP_S = 30.0  # as with torchrun: how long a process that handles SIGTERM may take, perhaps to save a snapshot
 ERROR_MAX = 300  # characters of an error that other nodes learn
@@ -39,311 +32,329 @@ EXIT_TOO_FEW_NODES = os.EX_UNAVAILABLE  # the same command can go on when the ma
 log = logging.getLogger("elaswave.launch")
 
 
-class Workers(LocalWorkers):
-    """The workers of any script: those that join the job are replaced one by one, all others begin again together."""
+class RoundRunner:
+    """Stops and starts the processes of this node together; the first round runs already."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
-        super().__init__(*arguments, **options)
+    def __init__(self, ranks: LocalRanks, spares: Spares, max_restarts: int) -> None:
+        self._ranks = ranks
+        self._spares = spares
+        self._max_restarts = max_restarts
+        self._history = History()
+        self._has_restarted = False
+        self._was_refused = False  # by an elastic class, so that the script has begun again as it is
+        self._expected_at_s = SYSTEM.monotonic()
+
         self._peers: NoPeers | Peers = NoPeers()
         self._announce(self._first_announcement())
         self._round_nodes = self._peers.nodes()  # of the round that runs, or ran last
-        self._announce(rounds.aligned(self._own, self._round_nodes))
-        self._is_running = True  # false between two rounds
-        self._has_restarted = self._was_refused = self._has_looked = False
-        self._ended: dict[int, int] = {}  # exit codes by local rank
-        self._words: ExitReport | None = None  # of the loss that this node has announced
-        self._patience = Deadline(0.0)  # with processes that stop
-        self._shortage: Deadline | None = None  # while there are too few nodes
-        self._news = ""  # what to tell as soon as all have begun again
-        self._past = Past()
-        self._snapshots = set[str]()  # that the round before has read
+        self._announce(rounds.aligned(self._announcement, self._round_nodes))
+        self._shortage_deadline: Deadline | None = None  # while there are too few nodes
+
+        self._is_round_running = True
+        self._began_s = SYSTEM.monotonic()
         self._began_wall_s = SYSTEM.wall()
-        self._began_s = self._renewed_s = self._stopped_s = self._now()
+        self._stopped_s = self._began_s
+        self._stop_deadline = Deadline(0.0)  # for processes that have got a signal
+        self._has_seen_error = False  # in the last poll, and has waited for a kill that may have caused it
+        self._loss_report: ExitReport | None = None  # of the loss that this node has announced
+        self._snapshots_read = set[str]()  # by the round before
+        self._restart_message = ""  # to show as soon as all have begun again
 
     def _first_announcement(self) -> Announcement:
-        return Announcement(host=self._service.address[0], port=free_port(), processes=len(self._ranks))
+        return Announcement(host=self._ranks.service.address[0], port=free_port(), processes=len(self._ranks))
 
     def _announce(self, announcement: Announcement) -> None:
-        self._own = announcement
+        self._announcement = announcement
         self._peers.announce(announcement)
 
     # -- which kind of script it is ----------------------------------------------------------------------------
 
     @property
-    def own_processes(self) -> bool:
-        service = self._service
-        if self._has_peers or self._was_refused:
+    def keeps_processes(self) -> bool:
+        """Whether the script keeps its own processes, and joins no job."""
+        if self.has_peers or self._was_refused:
             return True
-        if self._no_worker_has_joined and (self._has_restarted or any(map(self._keeps, self._ranks))):
+        if self._no_worker_has_joined and (self._has_restarted or any(map(_has_begun_as_it_is, self._ranks))):
             return True
-        return service.error is not None and any(map(self._refusal, self._ranks))
+        return self._ranks.service.error is not None and any(map(self._refusal_of, self._ranks))
 
     @property
-    def needs_job(self) -> bool:
-        return self._has_peers or not self.own_processes
-
-    @property
-    def _has_peers(self) -> bool:
+    def has_peers(self) -> bool:
+        """Whether these processes have a process group with those of other nodes."""
         return isinstance(self._peers, Peers)
 
     @property
+    def needs_job(self) -> bool:
+        """Whether this node's processes depend on the job: they join it, or they need those of other nodes."""
+        return self.has_peers or not self.keeps_processes
+
+    def ends_with(self, rank: Rank) -> bool:
+        """Whether the end of this rank's process is that of a round, and not only the loss of a worker."""
+        is_between_rounds = not self._is_round_running
+        return is_between_rounds or self.keeps_processes or self._needs_peers(rank) or bool(self._refusal_of(rank))
+
+    @property
     def _no_worker_has_joined(self) -> bool:
-        return self._service.view is None or bool(announcements_in(self._service.view))
+        view = self._ranks.service.view
+        return view is None or bool(announcements_in(view))
 
-    @property
-    def _is_elastic(self) -> bool:
-        marks = (mark_of(rank.worker_id).with_suffix(ELASTIC) for rank in self._ranks.values())
-        return super()._is_elastic or all(mark.exists() for mark in marks)
-
-    def _keeps(self, local_rank: int) -> bool:
-        return mark_of(self._ranks[local_rank].worker_id).exists()
-
-    def _refusal(self, local_rank: int) -> str:
+    def _refusal_of(self, rank: Rank) -> str:
         """Why an elastic class, which the script has not asked for, can't do what it wants; empty if it can."""
-        rank = self._ranks[local_rank]
-        words = exit_report.read(self._context.error_files[local_rank])
-        if words is None or not words.refused or not mark_of(rank.worker_id).with_suffix(ELASTIC).exists():
+        report = self._ranks.exit_report(rank)
+        if report is None or not report.refused or not marks.has_become_elastic(rank.process.worker_id):
             return ""
-        has_joined = rank.joined or words.epoch >= 0  # perhaps too briefly for this agent to see it
-        return words.error if has_joined or self._no_worker_has_joined else ""  # otherwise the others go on
+        has_joined = rank.has_joined or report.epoch >= 0  # perhaps too briefly for this agent to see it
+        return report.error if has_joined or self._no_worker_has_joined else ""  # otherwise the others go on
 
-    @property
-    def _waits_for_ranks(self) -> bool:
-        """Whether a process is about to create a process group, for which the nodes have not agreed on ranks yet."""
-        if self._has_peers or os.environ.get(RANKS_PENDING) != "1":
-            return False
-        for rank in self._ranks.values():
-            with contextlib.suppress(OSError):
-                if not rank.joined and mark_of(rank.worker_id).read_text() == GROUP:
-                    return True
-        return False
+    def _needs_peers(self, rank: Rank) -> bool:
+        """Whether a process wants a process group, for which the nodes have not agreed on ranks yet."""
+        are_ranks_pending = not self.has_peers and os.environ.get(RANKS_PENDING) == "1"
+        return are_ranks_pending and not rank.has_joined and marks.creates_group(rank.process.worker_id)
 
-    # -- rounds ------------------------------------------------------------------------------------------------
+    # -- a round that runs -------------------------------------------------------------------------------------
 
-    def poll(self) -> RunProcsResult | None:
-        if self._news and all(map(self._keeps, self._ranks)):
-            log.warning("elaswave: %s after %.1f s", self._news, self._now() - self._stopped_s)
-            self._news = ""
-        self._ended = {}
-        if (result := super().poll()) is not None:
-            self._peers.finish()  # the others wait for that, also if the job has ended in the midst of this call
-            return result
-        if self._waits_for_ranks:
+    def poll(self) -> None:
+        """Call this after the processes have been polled."""
+        if self._restart_message and all(map(_has_begun_as_it_is, self._ranks)):
+            log.warning("elaswave: %s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
+            self._restart_message = ""
+        if any(map(self._needs_peers, self._ranks)):
             self._meet_peers()
         if self._peers.is_finished:
             self._finish()
-        elif self._is_running and (self._ended or self._has_peers):
+            return
+        if self._is_round_running and (self._exit_codes or self.has_peers):
             self._watch_round()
-        if not self._is_running:
+        if not self._is_round_running:
             self._prepare_round()
         self._renew_expectations()
-        return None
 
-    def _handle_exit(self, local_rank: int, rank: Any, exit_code: int) -> None:
-        if not self._is_running or self.own_processes or self._refusal(local_rank):
-            self._service.forget(rank.worker_id)
-            self._ended[local_rank] = exit_code
-        else:
-            super()._handle_exit(local_rank, rank, exit_code)
+    @property
+    def _exit_codes(self) -> dict[Rank, int]:
+        """Of the processes of this round that have ended."""
+        started = (rank for rank in self._ranks.active if rank.restart_at_s is None)
+        return {rank: rank.process.exit_code for rank in started if rank.process.exit_code is not None}
+
+    @property
+    def _living_ranks(self) -> list[Rank]:
+        exit_codes = self._exit_codes
+        return [rank for rank in self._ranks.active if rank not in exit_codes]
 
     def _renew_expectations(self) -> None:
         """These processes never join the job, and don't come late."""
-        if self._now() - self._renewed_s >= self._service.timeouts.start_timeout_s / 2 and self.own_processes:
-            self._renewed_s = self._now()
-            for local_rank in self._alive:
-                pid = self._context.subprocess_handlers[local_rank].proc.pid
-                self._service.expect(self._ranks[local_rank].worker_id, pid)
-
-    @property
-    def _alive(self) -> set[int]:
-        return self._context._running_local_ranks - self._ended.keys()
-
-    def _meet_peers(self) -> None:
-        """End the processes that have begun with provisional ranks, and announce this node to the others."""
-        self.end_all()
-        if self._service.error is not None and self._was_refused:
-            remedy = f"to run it as under torchrun on several nodes, set {OWN_PROCESSES}=1 on each"
-            raise LaunchError(f"{self._service.error}; {remedy}")
-        self._own = self._first_announcement()
-        self._round_nodes = {}
-        self._wait_with(self._service)
-
-    def _wait_with(self, service: "NodeService") -> None:
-        self._service = service
-        self._peers = Peers(service)
-        self._is_running = False
-        self._announce(self._own)
+        renew_after_s = self._ranks.service.timeouts.start_timeout_s / 2
+        if SYSTEM.monotonic() - self._expected_at_s >= renew_after_s and self.keeps_processes:
+            self._expected_at_s = SYSTEM.monotonic()
+            for rank in self._living_ranks:
+                self._ranks.expect(rank.process)
 
     def _watch_round(self) -> None:
         nodes = self._peers.nodes()
-        if any(self._ended.values()):
-            is_killed = any(exit_code < 0 for exit_code in self._ended.values())
-            self._has_looked = not (is_killed or self._has_looked)
-            if not self._has_looked:  # the kernel may report a killed process later than those that miss it
-                self._stop_round(self._first_loss())
-        elif rounds.is_over(self._own, nodes):
+        failures = {rank: exit_code for rank, exit_code in self._exit_codes.items() if exit_code}
+        if failures:
+            # The kernel may report a killed process later than those that fail as they miss it: look once more.
+            is_cause_known = self._has_seen_error or any(exit_code < 0 for exit_code in failures.values())
+            self._has_seen_error = not is_cause_known
+            if is_cause_known:
+                self._stop_round(self._first_loss(failures))
+        elif rounds.is_over(self._announcement, nodes):
             self._stop_round(None)
-        elif not self._alive:
-            self._announce(replace(self._own, phase=Phase.DONE))
+        elif not self._living_ranks:
+            self._announce(replace(self._announcement, phase=Phase.DONE))
             if nodes and rounds.all_done(nodes):
                 self._finish()
 
-    def _first_loss(self) -> Loss:
-        losses = {local_rank: self._loss_of(local_rank) for local_rank, code in self._ended.items() if code}
-        first = min(losses, key=lambda local_rank: losses[local_rank].order)
-        self._words = exit_report.read(self._context.error_files[first])
-        return losses[first]
+    def _first_loss(self, failures: dict[Rank, int]) -> Loss:
+        losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
+        first_rank = min(losses, key=lambda rank: losses[rank].order)
+        self._loss_report = self._ranks.exit_report(first_rank)
+        return losses[first_rank]
 
-    def _loss_of(self, local_rank: int) -> Loss:
-        file = self._context.error_files[local_rank]
-        words = exit_report.read(file)
-        return Loss(
-            rank=int(self._context.envs[local_rank]["RANK"]),
-            pid=self._context.subprocess_handlers[local_rank].proc.pid,
-            exit_code=self._ended[local_rank],
-            error="" if words is None else words.error[:ERROR_MAX],
-            failed_at=None if words is None else Path(file).stat().st_mtime,
-        )
+    def _loss_of(self, rank: Rank, exit_code: int) -> Loss:
+        loss = Loss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
+        if (report := self._ranks.exit_report(rank)) is None:
+            return loss
+        failed_at = Path(self._ranks.error_file(rank)).stat().st_mtime
+        return replace(loss, error=report.error[:ERROR_MAX], failed_at=failed_at)
 
     def _stop_round(self, loss: Loss | None) -> None:
-        snapshots = progress.snapshots_read(rank.worker_id for rank in self._ranks.values())
-        news = {"loss": loss, "has_progressed": bool(snapshots - self._snapshots), "port": free_port()}
-        self._announce(replace(self._own, round=self._own.round + 1, phase=Phase.STOPPING, **news))
-        self._snapshots = snapshots
-        self._is_running = False
-        self._stopped_s = self._now()
-        self._patience = Deadline(STOP_S)
-        self._signal(signal.SIGTERM)
+        snapshots_read = progress.snapshots_read(rank.process.worker_id for rank in self._ranks)
+        stopping = replace(
+            self._announcement,
+            round=self._announcement.round + 1,
+            phase=Phase.STOPPING,
+            port=free_port(),
+            loss=loss,
+            has_progressed=bool(snapshots_read - self._snapshots_read),
+        )
+        self._announce(stopping)
+        self._snapshots_read = snapshots_read
+        self._is_round_running = False
+        self._stopped_s = SYSTEM.monotonic()
+        self._stop_deadline = Deadline(STOP_S)
+        self._signal_processes(signal.SIGTERM)
 
-    def _signal(self, number: int) -> None:
+    def _signal_processes(self, number: int) -> None:
         """Pass a signal on to scripts that have begun, and kill processes that have not, which might miss it."""
-        for local_rank in self._alive:
-            handler = self._context.subprocess_handlers[local_rank]
-            self._ranks[local_rank].start_s = None
-            if not self._keeps(local_rank):
-                end(handler)
-            elif handler.proc.returncode is None:
-                os.kill(handler.proc.pid, number)
+        for rank in self._living_ranks:
+            rank.restart_at_s = None
+            if _has_begun_as_it_is(rank):
+                rank.process.send_signal(number)
+            else:
+                rank.process.kill()
+
+    def _kill_processes(self) -> None:
+        self._ranks.kill_all()
+        self._spares.kill_all()
+
+    # -- between two rounds ------------------------------------------------------------------------------------
+
+    def _meet_peers(self) -> None:
+        """End the processes that have begun with provisional ranks, and announce this node to the others."""
+        self._kill_processes()
+        error = self._ranks.service.error
+        if error is not None and self._was_refused:
+            raise LaunchError(f"{error}; to run it as under torchrun on several nodes, set {OWN_PROCESSES}=1 on each")
+        self._wait_for_peers(self._first_announcement())
+
+    def rejoin_peers(self) -> None:
+        """The node has joined the job anew, and its processes have been killed."""
+        self._wait_for_peers(replace(self._announcement, port=free_port(), phase=Phase.READY, loss=None, nodes_seen=""))
+
+    def _wait_for_peers(self, announcement: Announcement) -> None:
+        self._peers = Peers(self._ranks.service)
+        self._round_nodes = {}
+        self._is_round_running = False
+        self._announce(announcement)
 
     def _prepare_round(self) -> None:
-        if self._own.phase is Phase.STOPPING and self._alive and not self._patience.passed():
+        is_stopping = self._announcement.phase is Phase.STOPPING and bool(self._living_ranks)
+        if is_stopping and not self._stop_deadline.passed():
             return
-        self.end_all()
-        self._announce(rounds.aligned(replace(self._own, phase=Phase.READY), self._peers.nodes()))
+        self._kill_processes()
+        self._announce(rounds.aligned(replace(self._announcement, phase=Phase.READY), self._peers.nodes()))
         nodes = self._peers.nodes()
-        if nodes and self._has_enough(nodes) and rounds.all_ready(self._own, nodes):
-            self._begin_round(nodes, self._judge_round(nodes))
+        if nodes and self._has_enough(nodes) and rounds.all_ready(self._announcement, nodes):
+            self._begin_round(nodes, delay_s=self._judge_last_round(nodes))
 
     def _has_enough(self, nodes: Nodes) -> bool:
         """Ends the job if there have been too few nodes for too long."""
         if len(nodes) >= self._peers.min_nodes:
-            self._shortage = None
+            self._shortage_deadline = None
             return True
         lack = f"{len(nodes)} of the {self._peers.min_nodes} nodes that --nnodes asks for are left"
-        if self._shortage is None:
-            self._shortage = Deadline(self._service.timeouts.wait_for_workers_s)
+        if self._shortage_deadline is None:
+            wait_s = self._ranks.service.timeouts.wait_for_workers_s
+            self._shortage_deadline = Deadline(wait_s)
             change = rounds.describe_change(self._round_nodes, nodes)
-            log.warning("elaswave: %s: %s; waiting %g s for another", change, lack, self._shortage.timeout_s)
-        elif self._shortage.passed():
+            log.warning("elaswave: %s: %s; waiting %g s for another", change, lack, wait_s)
+        elif self._shortage_deadline.passed():
             remedy = "if the script can go on with fewer processes, say so with --nnodes=MIN:MAX"
             _exit(f"{lack}, and no other has come within elasticity.wait_for_workers_s; {remedy}", EXIT_TOO_FEW_NODES)
         return False
 
-    def _judge_round(self, nodes: Nodes) -> float:
+    def _judge_last_round(self, nodes: Nodes) -> float:
         """Tell why the last round has ended; returns the delay before the next one, or ends the job."""
-        if why := next(filter(None, map(self._refusal, self._ranks)), ""):
-            log.warning("elaswave: %s. The script begins again as under torchrun", why)
+        if refusal := next(filter(None, map(self._refusal_of, self._ranks)), ""):
+            log.warning("elaswave: %s. The script begins again as under torchrun", refusal)
             self._was_refused = True
-            self._announce(replace(self._own, round=0))  # the first one of the script as it is
+            self._announce(replace(self._announcement, round=0))  # the first one of the script as it is
             return 0.0
-        where = f" on {len(nodes)} node{'s' * (len(nodes) > 1)}" if self._has_peers else ""
+        where = f" on {len(nodes)} node{'s' * (len(nodes) > 1)}" if self.has_peers else ""
         loss = rounds.cause_of(self._round_nodes, nodes)
         if loss is None:
             if self._round_nodes:
-                self._news = f"{rounds.describe_change(self._round_nodes, nodes)}; all processes began again{where}"
+                change = rounds.describe_change(self._round_nodes, nodes)
+                self._restart_message = f"{change}; all processes began again{where}"
             return 0.0
-        if loss == self._own.loss:
+        if loss == self._announcement.loss:
             self._show_traceback(loss)
-        lived_s = self._stopped_s - self._began_s
         has_progressed = any(node.has_progressed for node in nodes.values())
-        self._past, verdict = rounds.judge(self._past, loss, lived_s, self._max_restarts, has_progressed=has_progressed)
+        death = rounds.death_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
+        verdict = decide(death, self._history, self._max_restarts)
+        self._history = verdict.history
         if verdict.action is not Action.RESTART:
             self._fail(loss, verdict.why)
         how = f"{'died' if loss.exit_code < 0 else 'ended'}: {describe_exit(loss.exit_code)}"
-        self._news = f"rank {loss.rank} (pid {loss.pid}) {how}; all processes began again{where}"
+        self._restart_message = f"rank {loss.rank} (pid {loss.pid}) {how}; all processes began again{where}"
         return verdict.delay_s
 
     def _show_traceback(self, loss: Loss) -> None:
-        if self._words is not None and self._words.trace:
-            self._errors.show(f"rank {loss.rank} (pid {loss.pid})", self._words)
+        if self._loss_report is not None and self._loss_report.trace:
+            self._ranks.errors.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
 
     def _begin_round(self, nodes: Nodes, delay_s: float) -> None:
-        shared = {progress.ROUND_BEFORE: ""}
-        if self._past.error:
-            shared |= progress.variables(self._began_wall_s, SYSTEM.wall())
-        if self._was_refused or self._has_peers:
-            shared[OWN_PROCESSES] = "1"
-        if self._has_peers:
-            shared[RANKS_PENDING] = "0"
+        variables = self._variables_of_round()
         self._round_nodes = nodes
-        self._is_running = self._has_restarted = True
+        self._is_round_running = True
+        self._has_restarted = True
         self._began_wall_s = SYSTEM.wall()
-        self._began_s = self._now() + delay_s
-        self._ended = {}
-        for local_rank, rank in self._ranks.items():
-            self._service.forget(rank.worker_id)
-            self._context._running_local_ranks.add(local_rank)
-            self._context.envs[local_rank] |= shared | self._peers.variables(nodes, local_rank)
-            rank.processes = self._own.round - 1  # its start counts one more
-            rank.start_s = self._began_s
-            self._check_rank(local_rank)
+        self._began_s = SYSTEM.monotonic() + delay_s
+        for rank in self._ranks:
+            self._ranks.service.forget(rank.process.worker_id)
+            self._ranks.reactivate(rank)
+            rank.environment |= variables | self._peers.variables(nodes, rank.local_rank)
+            rank.restart_count = self._announcement.round - 1  # its start counts one more
+            rank.restart_at_s = self._began_s
+            if not delay_s:
+                self._ranks.restart(rank)
+
+    def _variables_of_round(self) -> dict[str, str]:
+        variables = {progress.ROUND_BEFORE: ""}
+        if self._history.error_kind:
+            variables |= progress.variables(self._began_wall_s, SYSTEM.wall())
+        if self._was_refused or self.has_peers:
+            variables[OWN_PROCESSES] = "1"
+        if self.has_peers:
+            variables[RANKS_PENDING] = "0"
+        return variables
 
     # -- the end -----------------------------------------------------------------------------------------------
 
+    def tell_peers_of_finish(self) -> None:
+        self._peers.finish()
+
     def _finish(self) -> None:
         self._peers.finish()
-        self.end_all()
-        self._context._running_local_ranks.clear()
+        self._kill_processes()
+        for rank in self._ranks:
+            self._ranks.retire(rank)
 
     def _fail(self, loss: Loss, why: str) -> NoReturn:
         """End the job, and this agent with the script's own exit status."""
         error = loss.error or f"{describe_exit(loss.exit_code)}: {why}"
         self._peers.end_job(error)
-        if loss == self._own.loss and self._words is not None:
-            error = self._words.error  # in full
-        _exit(error, 1 if loss.error else loss.exit_code if loss.exit_code > 0 else 128 - loss.exit_code)
-
-    def start_all(self, service: "NodeService") -> None:
-        if not self._has_peers:
-            super().start_all(service)
-            return
-        self._own = replace(self._own, port=free_port(), phase=Phase.READY, loss=None, nodes_seen="")
-        self._round_nodes = {}
-        self._wait_with(service)
+        if loss == self._announcement.loss and self._loss_report is not None:
+            error = self._loss_report.error  # in full
+        _exit(error, 1 if loss.error else shell_status(loss.exit_code))
 
     def let_end(self, deadline: Deadline) -> None:
-        if not self._has_peers:
-            super().let_end(deadline)
-            return
-        loss = self._own.loss
-        if not self._is_running and loss is not None and loss.error == str(self._service.error):
+        """Another node has ended the job."""
+        loss = self._announcement.loss
+        if not self._is_round_running and loss is not None and loss.error == str(self._ranks.service.error):
             self._show_traceback(loss)  # another node was the first to judge it
         self.ask_to_end(signal.SIGTERM, deadline)
-        self.end_all()
 
     def ask_to_end(self, number: int, deadline: Deadline) -> None:
-        if not self.own_processes:
+        """Pass a signal on to processes that the script keeps, and wait for their end; members leave with the node."""
+        if not self.keeps_processes:
             return
-        self._announce(replace(self._own, phase=Phase.LEAVING))
-        if self._is_running:  # otherwise they have got a signal
-            self._signal(number)
-        for local_rank in self._context._running_local_ranks:
-            wait_end(self._context.subprocess_handlers[local_rank], deadline)
+        self._announce(replace(self._announcement, phase=Phase.LEAVING))
+        if self._is_round_running:  # otherwise they have got a signal
+            self._signal_processes(number)
+        for rank in self._ranks.active:
+            rank.process.wait(deadline)
 
     def others_go_on(self, view: View) -> bool:
-        if not self._has_peers:
-            return super().others_go_on(view)
+        """Whether the job continues after this node has left it."""
+        if not self.has_peers:
+            return bool(view.members)
         return any(node.phase is not Phase.LEAVING for node in announcements_in(view).values())
+
+
+def _has_begun_as_it_is(rank: Rank) -> bool:
+    """Whether the script of a rank's process has begun, and uses nothing elastic so far."""
+    return marks.keeps_processes(rank.process.worker_id)
 
 
 def _exit(error: str, status: int) -> NoReturn:

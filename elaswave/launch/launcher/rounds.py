@@ -12,13 +12,11 @@ Processes that miss another one fail, too. So the cause is chosen only then, fro
 import hashlib
 import signal
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from elaswave.launch.launcher.output import kind_of
-from elaswave.launch.supervise import JOINED_S, Action, Death, History, Verdict, decide, describe_exit
+from elaswave.launch.restarts import JOINED_S, Death, describe_exit, kind_of
 
-SAME_ERRORS_MAX = 3  # the job ends after the same error this many times in a row, without progress in between
 WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
 OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # signals that say nothing about the script
 
@@ -127,27 +125,13 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
-@dataclass(frozen=True, slots=True)
-class Past:
-    """How the script has ended so far: the launcher's own count, the last error, and how often in a row it was that."""
-
-    history: History = field(default_factory=History)
-    error: str = ""
-    times: int = 0
-
-
-def judge(past: Past, loss: Loss, lived_s: float, max_restarts: int, *, has_progressed: bool) -> tuple[Past, Verdict]:
-    """Whether all processes begin again after one has ended: not if the script itself is wrong."""
-    error = "" if -loss.exit_code in OUTSIDE else kind_of(loss.error) or describe_exit(loss.exit_code)
-    is_repeated = bool(error) and error == past.error and not has_progressed
-    times = past.times + 1 if is_repeated else 1
-    death = Death(exit_code=loss.exit_code, joined=has_progressed or lived_s >= JOINED_S)
-    verdict = decide(death, past.history, max_restarts)
-    why = ""
-    if not loss.error and loss.exit_code == WRONG_USE:
-        why = "wrong use"
-    elif times >= SAME_ERRORS_MAX:
-        why = f"it has ended in this way {times} times in a row"
-    if why:
-        verdict = Verdict(action=Action.GIVE_UP, history=verdict.history, why=why)
-    return Past(verdict.history, error, times), verdict
+def death_of(loss: Loss, *, lived_s: float, has_progressed: bool) -> Death:
+    """The end of a round, as `restarts` judges it: all begin again, unless the script itself is wrong."""
+    is_from_outside = -loss.exit_code in OUTSIDE
+    return Death(
+        exit_code=loss.exit_code,
+        has_joined=has_progressed or lived_s >= JOINED_S,
+        error_kind="" if is_from_outside else kind_of(loss.error) or describe_exit(loss.exit_code),
+        has_progressed=has_progressed,
+        is_wrong_use=not loss.error and loss.exit_code == WRONG_USE,
+    )

@@ -1,23 +1,25 @@
-"""A worker's script: what it imports at its top, its text at the start of the job, and running that as Python would.
+"""A worker's script: its agent reads it once, when the job starts, and workers run that text as Python would.
 
-`python -u -m elaswave.launch.launcher.started_script WORDS...` does what `python -u WORDS...` does, with the
-script's original text, even if the user has edited the file since: a replacement must compute the same as the others.
+The agent learns what the script imports at its top, for the fork server, and whether it will join the job. Workers get
+these facts and a copy of the text, so that a replacement computes the same even if the user has edited the file since.
+
+`python -u -m elaswave.launch.launcher.started_script WORDS...` does what `python -u WORDS...` does, in that way.
 """
 
 import ast
 import builtins
 import contextlib
-import importlib
+import json
 import linecache
 import logging
 import os
 import re
 import runpy
 import sys
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
 from importlib.machinery import PathFinder, SourceFileLoader
+from importlib.util import decode_source
 from pathlib import Path
 from types import ModuleType
 
@@ -26,7 +28,9 @@ from elaswave.errors import ConfigError
 from elaswave.launch import arrival
 from elaswave.launch.late_compiler import COMPILER
 from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.unedited import frameworks
 
+FACTS = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
@@ -41,7 +45,7 @@ _USES_COMPILER = re.compile(
 """torch imports its compiler when something is compiled, but also when activations are recomputed, and for these."""
 _OF_GROUPS = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
-IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
+_IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
 _IMPORTS_ACCELERATE = re.compile(
     rb"^[ \t]*(?:from[ \t]+accelerate\b(?!\.(?:logging|utils)\b)|import\b.*\baccelerate\b)", re.MULTILINE
 )
@@ -55,26 +59,100 @@ class ScriptImports:
     modules: tuple[str, ...] = ()  # installed modules that it imports, in order
     # environment variables that it sets before it imports torch; `UNKNOWN` for computed names
     variables: frozenset[str] = frozenset()
-    elastic: bool = False  # it or a module of the user's imports elaswave, perhaps in a function
-    accelerate: bool = False  # the same for accelerate and more than its tools
-    has_group: bool = False  # its own text creates torch's process group
+    uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
+    uses_accelerate: bool = False  # the same for accelerate and more than its tools
+    creates_group: bool = False  # its own text creates torch's process group
 
 
-def read(words: Sequence[str], paths: Sequence[str]) -> ScriptImports:
-    """Read what `python WORDS...` imports; `paths`: where Python looks for modules, the folder of the script first."""
-    reader = _Reader(paths)
-    if words[0] == "-m":
-        reader.import_module(words[1])
-        reader.modules = [name for name in reader.modules if name != words[1]]  # it runs as `__main__`
-        if words[1] == TRAINER:
-            reader.modules += _modules_of_trainer(words[2:])
-    else:
-        reader.file(Path(words[0]), "")
-    if reader.compiles and not reader.changed and not reader.in_functions:  # variables may set how it compiles
-        reader.modules.append(COMPILER)
-    variables = reader.variables if reader.has_torch else reader.variables | reader.in_functions
-    found = reader.elastic, reader.accelerate, reader.has_group
-    return ScriptImports(tuple(dict.fromkeys(reader.modules)), frozenset(variables), *found)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScriptFacts:
+    """What an agent tells its workers about their script."""
+
+    program: str  # its absolute path, or the name of a module
+    copy_path: str  # of its text; empty for a module
+    uses_elaswave: bool
+    uses_accelerate: bool
+    creates_group: bool
+
+
+# -- in the agent ----------------------------------------------------------------------------------------------
+
+
+class StartedScript:
+    """The program of `python WORDS...` as it is now.
+
+    Attributes:
+        is_known: it is a module, or a file that could be read; anything else is left to Python.
+    """
+
+    def __init__(self, words: Sequence[str]) -> None:
+        self.words = tuple(words)
+        self.imports = ScriptImports()
+        self._program = ""
+        self._text: bytes | None = None
+        self._copy: int | None = None  # descriptor
+        if len(words) > 1 and words[0] == "-m":
+            self._program = words[1]
+            self.imports = _imports_of_module(words[1], words[2:])
+        elif words and (text := _read_file(Path(words[0]))) is not None:
+            self._program = os.path.abspath(words[0])
+            self._text = text
+            self.imports = _imports_of_script(words[0], text)
+        self.is_known = bool(self._program)
+
+    @property
+    def joins_job(self) -> bool:
+        """Whether its spares should start with the workers; those of the trainer have no files to find."""
+        return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER
+
+    def variables(self) -> dict[str, str]:
+        """What a worker needs in its environment to `run` this script."""
+        facts = ScriptFacts(
+            program=self._program,
+            copy_path=self._copy_path(),
+            uses_elaswave=self.imports.uses_elaswave,
+            uses_accelerate=self.imports.uses_accelerate,
+            creates_group=self.imports.creates_group,
+        )
+        return {FACTS: json.dumps(asdict(facts))}
+
+    def _copy_path(self) -> str:
+        if self._text is None:
+            return ""
+        if self._copy is None:
+            self._copy = os.memfd_create("script")  # in memory, so that no file is left when the agent is killed
+            with open(self._copy, "wb", closefd=False) as file:
+                file.write(self._text)
+        return f"/proc/{os.getpid()}/fd/{self._copy}"
+
+    def close(self) -> None:
+        if self._copy is not None:
+            os.close(self._copy)
+            self._copy = None
+
+
+def _read_file(path: Path) -> bytes | None:
+    """None for what is missing, or is no file, such as a pipe; the worker reports that."""
+    try:
+        return path.read_bytes() if path.is_file() else None
+    except OSError:
+        return None
+
+
+def _imports_of_script(script: str, text: bytes) -> ScriptImports:
+    reader = _Reader(os.path.dirname(os.path.realpath(script)))
+    reader.read_text(Path(script), text, package="")
+    return reader.imports()
+
+
+def _imports_of_module(name: str, arguments: Sequence[str]) -> ScriptImports:
+    reader = _Reader(os.getcwd())
+    reader.import_module(name)
+    reader.modules = [module for module in reader.modules if module != name]  # it runs as `__main__`
+    reader.uses_elaswave |= name.startswith("elaswave.")
+    if name == TRAINER:
+        reader.modules += _modules_of_trainer(arguments)
+    return reader.imports()
 
 
 def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
@@ -90,14 +168,31 @@ def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
 class _Reader:
     """Reads statements in the order in which Python runs them, also those of the user's own modules."""
 
-    def __init__(self, paths: Sequence[str]) -> None:
+    def __init__(self, first_folder: str) -> None:
+        """`first_folder`: where the workers' Python looks for modules before it looks where the agent's does."""
         self.modules: list[str] = []
-        self.variables: set[str] = set()
-        self.in_functions: set[str] = set()
-        self.has_torch = self.compiles = self.elastic = self.accelerate = self.has_group = False
-        self.changed = False  # whether later imports may depend on what the script has done
-        self._paths = list(paths)
+        self.uses_elaswave = False
+        self._uses_accelerate = False
+        self._creates_group = False
+        self._has_torch = False  # it has been imported by now
+        self._compiles = False
+        self._variables: set[str] = set()  # that are set before torch is imported
+        self._variables_in_functions: set[str] = set()
+        self._has_changed_imports = False  # later imports may depend on what the script has done
+        self._paths = [first_folder, *sys.path[1:]]
         self._seen = set[Path]()
+
+    def imports(self) -> ScriptImports:
+        may_set_variables = self._has_changed_imports or self._variables_in_functions  # which may say how to compile
+        modules = [*self.modules, COMPILER] if self._compiles and not may_set_variables else self.modules
+        variables = self._variables if self._has_torch else self._variables | self._variables_in_functions
+        return ScriptImports(
+            modules=tuple(dict.fromkeys(modules)),
+            variables=frozenset(variables),
+            uses_elaswave=self.uses_elaswave,
+            uses_accelerate=self._uses_accelerate,
+            creates_group=self._creates_group,
+        )
 
     def import_module(self, name: str) -> None:
         """`import a.b`, or `from a import b`, where b may be an attribute."""
@@ -113,39 +208,42 @@ class _Reader:
         folders = [Path(folder) for folder in spec.submodule_search_locations or ()]  # a package may have no file
         files = [Path(spec.origin)] if spec.origin else folders
         if root == "torch" or any(INSTALLED & set(file.parts) for file in files):
-            self.has_torch = self.has_torch or root == "torch"
-            if not self.changed and root not in RANK_AT_IMPORT:
+            self._has_torch |= root == "torch"
+            if not self._has_changed_imports and root not in RANK_AT_IMPORT:
                 self.modules.append(name)
             return
         if spec.origin:
-            self.file(files[0], root if folders else "")
+            self._read_module(files[0], root if folders else "")
         for folder in folders:
             for depth, part in enumerate(rest, 1):
-                self.file(folder / f"{part}.py", ".".join([root, *rest[: depth - 1]]))
+                self._read_module(folder / f"{part}.py", ".".join([root, *rest[: depth - 1]]))
                 folder /= part
-                self.file(folder / "__init__.py", ".".join([root, *rest[:depth]]))
+                self._read_module(folder / "__init__.py", ".".join([root, *rest[:depth]]))
 
-    def file(self, path: Path, package: str) -> None:
-        """Read a file of the user's, a module of `package`. Errors are ignored: the worker reports them."""
-        if path in self._seen or len(self._seen) >= FILES_MAX or not path.is_file():
-            return
+    def _read_module(self, path: Path, package: str) -> None:
+        """Read a file of the user's, a module of `package`."""
+        if path not in self._seen and len(self._seen) < FILES_MAX and (text := _read_file(path)) is not None:
+            self.read_text(path, text, package)
+
+    def read_text(self, path: Path, text: bytes, package: str) -> None:
+        """Errors are ignored: the worker reports them."""
+        is_first_file = not self._seen
         self._seen.add(path)
-        try:
-            if path.stat().st_size > SOURCE_BYTES_MAX:
-                self.variables.add(UNKNOWN)
-                return
-            text = path.read_bytes()
-            body = ast.parse(text).body
-        except (OSError, SyntaxError, ValueError):
+        self._compiles |= _USES_COMPILER.search(text) is not None
+        self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
+        self._uses_accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
+        self._creates_group |= is_first_file and _CREATES_GROUP.search(text) is not None
+        if len(text) > SOURCE_BYTES_MAX:
+            self._variables.add(UNKNOWN)
             return
-        self.compiles |= _USES_COMPILER.search(text) is not None
-        self.elastic |= IMPORTS_ELASWAVE.search(text) is not None
-        self.accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
-        self.has_group |= len(self._seen) == 1 and _CREATES_GROUP.search(text) is not None
-        for statement in body:
-            self._statement(statement, package)
+        try:
+            statements = ast.parse(text).body
+        except (SyntaxError, ValueError, RecursionError):
+            return
+        for statement in statements:
+            self._read_statement(statement, package)
 
-    def _statement(self, statement: ast.stmt, package: str) -> None:
+    def _read_statement(self, statement: ast.stmt, package: str) -> None:
         if isinstance(statement, ast.Import):
             for alias in statement.names:
                 self.import_module(alias.name)
@@ -155,121 +253,100 @@ class _Reader:
             for alias in statement.names:
                 self.import_module(".".join([*base, *filter(None, (statement.module,)), alias.name]).removesuffix(".*"))
         elif isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            self.in_functions |= set(_variables_set(statement)) - _OF_GROUPS
+            self._variables_in_functions |= set(_variables_set(statement)) - _OF_GROUPS
         elif isinstance(statement, ast.Try | ast.If | ast.With):
             handlers = [inner for handler in getattr(statement, "handlers", ()) for inner in handler.body]
             ends = (*getattr(statement, "orelse", ()), *getattr(statement, "finalbody", ()))
             for inner in (*statement.body, *handlers, *ends):
-                self._statement(inner, package)
+                self._read_statement(inner, package)
         else:
             names = set(_variables_set(statement)) - _OF_GROUPS
-            self.changed = self.changed or bool(names) or "sys.path" in ast.unparse(statement)
-            if not self.has_torch:
-                self.variables |= names
+            self._has_changed_imports |= bool(names) or "sys.path" in ast.unparse(statement)
+            if not self._has_torch:
+                self._variables |= names
 
 
 def _variables_set(code: ast.AST) -> Iterator[str]:
     for node in ast.walk(code):
-        if isinstance(node, ast.Subscript) and not isinstance(node.ctx, ast.Load) and _name(node.value) == "environ":
-            yield _text(node.slice)
-        elif isinstance(node, ast.AugAssign) and _name(node.target) == "environ":
+        if (
+            isinstance(node, ast.Subscript)
+            and not isinstance(node.ctx, ast.Load)
+            and _last_name(node.value) == "environ"
+        ):
+            yield _variable_name(node.slice)
+        elif isinstance(node, ast.AugAssign) and _last_name(node.target) == "environ":
             yield UNKNOWN
         elif isinstance(node, ast.Call):
             function = node.func
-            of_environment = isinstance(function, ast.Attribute) and _name(function.value) in {"environ", "os"}
-            if _name(function) in _SETS_NAMED and of_environment:
-                yield _text(node.args[0]) if node.args else UNKNOWN
-            elif _name(function) == "load_dotenv" or (_name(function) in _SETS_ANY and of_environment):
+            of_environment = isinstance(function, ast.Attribute) and _last_name(function.value) in {"environ", "os"}
+            if _last_name(function) in _SETS_NAMED and of_environment:
+                yield _variable_name(node.args[0]) if node.args else UNKNOWN
+            elif _last_name(function) == "load_dotenv" or (_last_name(function) in _SETS_ANY and of_environment):
                 yield UNKNOWN
 
 
-def _name(node: ast.AST) -> str:
+def _last_name(node: ast.AST) -> str:
     return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
 
 
-def _text(node: ast.AST) -> str:
+def _variable_name(node: ast.AST) -> str:
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else UNKNOWN
 
 
-SCRIPT_TEXT = "ELASWAVE_SCRIPT_TEXT"  # path of the script's original text, set when the script's file has changed
-BYTES_MAX = 16 << 20
-UNEDITED = "elaswave.launch.unedited.frameworks"
-"""Makes scripts elastic that don't import elaswave. Found by name, as it stands above this package."""
-
-
-class StartedScript:
-    def __init__(self, words: Sequence[str]) -> None:
-        self._copy = -1
-        is_script = len(words) > 1 and words[0] == "-u" and not words[1].startswith("-")
-        self._path = Path(words[1]) if is_script else None
-        self._text = _read(self._path)
-
-    @cached_property
-    def imports_elaswave(self) -> bool:
-        """Whether the script or a module of the user's does, and it creates no process group."""
-        if self._path is None:
-            return False
-        imports = read([str(self._path)], [os.path.dirname(os.path.realpath(self._path)), *sys.path[1:]])
-        return imports.elastic and not imports.has_group
-
-    def tell(self, environment: dict[str, str]) -> None:
-        """Add the path of the original text to a replacement's environment, if the script has changed."""
-        environment.pop(SCRIPT_TEXT, None)
-        if self._path is None or self._text is None or _read(self._path) == self._text:
-            return
-        if self._copy < 0:
-            self._copy = os.memfd_create(self._path.name)  # in memory, so that no file is left when the agent is killed
-            with open(self._copy, "wb", closefd=False) as file:
-                file.write(self._text)
-        environment[SCRIPT_TEXT] = f"/proc/{os.getpid()}/fd/{self._copy}"
-
-    def close(self) -> None:
-        if self._copy >= 0:
-            os.close(self._copy)
-            self._copy = -1
-
-
-def _read(path: Path | None) -> bytes | None:
-    try:
-        return path.read_bytes() if path is not None and path.stat().st_size <= BYTES_MAX else None
-    except OSError:
-        return None
+# -- in a worker -----------------------------------------------------------------------------------------------
 
 
 def run(words: Sequence[str]) -> None:
+    """Do what `python WORDS...` does: sealed if this process comes late, and elastic if the script is unedited."""
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     arrival.seal_if_late()
-    if words[0] != "-m":
-        sys.argv = list(words)
-        _run_script(words[0])
-        return
-    sys.argv = ["-m", *words[2:]]
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__annotations__ = {}
-    if not words[1].startswith("elaswave."):
-        importlib.import_module(UNEDITED).install(words[:2])
-    runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+    if words[0] == "-m":
+        sys.argv = ["-m", *words[2:]]
+        _serve_if_unedited(words[1])
+        runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
+    else:
+        sys.argv = list(words)
+        sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
+        path = os.path.abspath(words[0])
+        _serve_if_unedited(path)
+        _run_file(path, main)
 
 
-def _run_script(script: str) -> None:
-    path = os.path.abspath(script)
-    original = os.environ.get(SCRIPT_TEXT)
+def original_of(path: str, environ: Mapping[str, str]) -> Path:
+    """Where a worker finds the text that a script had when the job began; the script itself if there is no copy."""
+    facts = _facts_about(path, environ)
+    return Path(path if facts is None else facts.copy_path)
+
+
+def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None:
+    """None without an agent, and for any other program, such as one that the script has started."""
+    if FACTS not in environ:
+        return None
+    facts = ScriptFacts(**json.loads(environ[FACTS]))
+    return facts if facts.program == program else None
+
+
+def _serve_if_unedited(program: str) -> None:
+    facts = _facts_about(program, os.environ)
+    if facts is not None and not facts.uses_elaswave:
+        frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)
+
+
+def _run_file(path: str, main: ModuleType) -> None:
     try:
-        text = Path(original or path).read_bytes()
+        text = original_of(path, os.environ).read_bytes()
     except OSError as error:
         sys.stderr.write(f"{PYTHON[0]}: can't open file {path!r}: [Errno {error.errno}] {error.strerror}\n")
         sys.exit(2)
-    if original:
-        lines = text.decode(errors="replace").splitlines(keepends=True)
-        linecache.cache[path] = (len(text), None, lines, path)  # for tracebacks
-    sys.path[0] = os.path.dirname(os.path.realpath(script))
-    module = sys.modules["__main__"] = ModuleType("__main__")
+    with contextlib.suppress(SyntaxError, ValueError):  # an unknown encoding, which `compile` reports
+        lines = [f"{line}\n" for line in decode_source(text).removesuffix("\n").split("\n")]
+        linecache.cache[path] = (len(text), None, lines, path)  # tracebacks show the text that runs
     loader = SourceFileLoader("__main__", path)
-    vars(module).update(__file__=path, __loader__=loader, __builtins__=builtins, __cached__=None, __annotations__={})
-    if not IMPORTS_ELASWAVE.search(text):
-        importlib.import_module(UNEDITED).install([script])
+    vars(main).update(__file__=path, __loader__=loader, __builtins__=builtins, __cached__=None)
     try:
-        exec(compile(text, path, "exec"), vars(module))
+        exec(compile(text, path, "exec"), vars(main))
     except Exception as error:
         trace = error.__traceback__
         while trace is not None and trace.tb_frame.f_code.co_filename != path:  # skips the frames above the script

@@ -1,5 +1,5 @@
-"""Scripts that don't import elaswave. Nothing imports this package: the launcher loads it by name.
+"""Scripts that don't import elaswave, as their workers see them.
 
 `frameworks` makes scripts of transformers, Accelerate and Lightning elastic. Any other script keeps its own processes,
-as under torchrun, and `workers` starts all again when one is lost, on all nodes together, as `rounds` decides.
+as under torchrun. `marks` tells the agent which of the two it is, and `progress` whether the script gets any further.
 """

@@ -7,23 +7,19 @@ is left as it is if it creates a process group itself, uses none of these classe
 Importing this module must stay cheap, and must not import torch: a script may set variables before it does so.
 """
 
-import contextlib
 import importlib
 import os
 import sys
-import time
-from collections.abc import Sequence
-from pathlib import Path
 from typing import Any
 
 from elaswave.errors import ConfigError, LaunchError
 from elaswave.launch.arrival import is_spare
+from elaswave.launch.bootstrap import EXIT_FENCED
 from elaswave.launch.exit_report import is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
-from elaswave.launch.launch_settings import ELASTIC, OWN_PROCESSES, RANKS_PENDING
-from elaswave.launch.launcher import started_script
-from elaswave.launch.unedited import progress
-from elaswave.run.run_folder import VARIABLE
+from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING
+from elaswave.launch.unedited import marks, progress
+from elaswave.run.run_folder import current_run_folder
 
 INTEGRATIONS = "elaswave.integrations"
 LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every door imports it
@@ -36,22 +32,25 @@ DOORS = {
 }
 """By a framework's module: the module with the classes that replace its own. Doors are opened in this order."""
 
-_names_accelerate = True  # the user's own code imports it, and not only another package
+TORCH = "torch.distributed.distributed_c10d"  # the module that creates process groups
+
+_uses_accelerate = True  # the user's own code imports it, and not only another package
 
 
-def install(words: Sequence[str]) -> None:
-    """Make this worker's `SCRIPT` or `-m MODULE` elastic, unless it or a module of the user's imports elaswave."""
-    if not is_worker() or (imports := started_script.read(words, sys.path)).elastic:
+def install(*, uses_accelerate: bool, creates_group: bool) -> None:
+    """Make the script that this worker is about to run elastic, or watch it as one that keeps its processes."""
+    global _uses_accelerate
+    if not is_worker():
         return
-    may_become_elastic = _mark() and not imports.has_group
-    global _names_accelerate
-    _names_accelerate = imports.accelerate
+    _uses_accelerate = uses_accelerate
+    must_keep_processes = bool(os.environ.pop(OWN_PROCESSES, ""))
+    marks.create()
     AfterImport([TORCH], _watch_groups).begin()
     progress.watch()
-    if may_become_elastic:
-        follow()
+    if must_keep_processes or creates_group:
+        _exit_if_ranks_are_pending()
     else:
-        _await_ranks()
+        follow()
 
 
 def follow(*modules: str) -> None:
@@ -68,7 +67,7 @@ def _open_door(name: str) -> None:
         return
     launched: Any = importlib.import_module(LAUNCHED)
     launched.unedited = os.path.basename(sys.argv[0])
-    if name == "accelerate" and not _names_accelerate:
+    if name == "accelerate" and not _uses_accelerate:
         launched.idle = True
     door = importlib.import_module(DOORS[name])
     for elastic in [getattr(door, exported) for exported in door.__all__]:
@@ -93,30 +92,6 @@ def replace(plain: type, elastic: type) -> None:
             child.__bases__ = tuple(elastic if base is plain else base for base in child.__bases__)
 
 
-# Any other script keeps its own processes. A worker marks itself by a file in the run folder, which the agent looks for
-# when a process is lost. It gets another name as soon as the script uses an elastic class: see `launched.hide`.
-
-TORCH = "torch.distributed.distributed_c10d"  # the module that creates process groups
-FOLDER = "processes"
-AGENT_LOOKS_S = 60.0  # an agent has seen a mark by then
-GROUP = "has created a process group"
-
-
-def mark_of(worker_id: str) -> Path:
-    return Path(os.environ[VARIABLE], FOLDER, worker_id)
-
-
-def _mark() -> bool:
-    """Mark this worker; returns whether its script may become elastic: an elastic class may have refused it before."""
-    again = os.environ.pop(OWN_PROCESSES, "")
-    with contextlib.suppress(KeyError, OSError):  # it has no agent that would look, or its disk is full
-        mark = mark_of(os.environ["ELASWAVE_WORKER_ID"])
-        mark.parent.mkdir(exist_ok=True)
-        mark.touch()
-        os.environ[OWN_PROCESSES] = str(mark)
-    return not again
-
-
 def _watch_groups(name: str) -> None:
     """Notice when this worker creates torch's default process group, or misses it; `name` is `TORCH`."""
     module: Any = sys.modules[name]
@@ -126,7 +101,7 @@ def _watch_groups(name: str) -> None:
     def rendezvous(*arguments: Any, **options: Any) -> Any:
         if is_worker() and this_worker.epoch < 0:
             _refuse_group_if_elastic()
-            _creates_group()
+            _before_group()
         return find_others(*arguments, **options)
 
     def get_default_group() -> Any:
@@ -145,39 +120,25 @@ def _refuse_group_if_elastic() -> None:
         raise ConfigError("torch.distributed", "the default process group", launched.OWN_GROUP)
 
 
-def _await_ranks() -> None:
-    """If the nodes have yet to agree on ranks, ask the agent for that: it ends this process, and starts another."""
+def _exit_if_ranks_are_pending() -> None:
+    """If the nodes have yet to agree on ranks, end: the agent sees the mark, and starts all processes with ranks."""
     if os.environ.get(RANKS_PENDING) != "1":
         return
-    with contextlib.suppress(KeyError, OSError):
-        Path(os.environ[OWN_PROCESSES]).write_text(GROUP)
-        time.sleep(AGENT_LOOKS_S)
-    raise LaunchError(f"this process could not tell its agent that it needs a rank; is {os.environ[VARIABLE]} full?")
+    if marks.note_group():
+        os._exit(EXIT_FENCED)
+    raise LaunchError(f"this process could not tell its agent that it needs a rank; is {current_run_folder()} full?")
 
 
-def _creates_group() -> None:
+def _before_group() -> None:
     if is_spare():  # it has the rank of another process, and such a script has no use for it
         os._exit(0)
-    _await_ranks()
+    _exit_if_ranks_are_pending()
     script = os.path.basename(sys.argv[0])
     size = os.environ.get("WORLD_SIZE", "1")
     if RANKS_PENDING not in os.environ and os.environ.get("GROUP_WORLD_SIZE", "1") != "1":
         why = "that needs elaswave's own agent; install a torch that `elaswave doctor` accepts"
         raise ConfigError("torchrun", script, f"creates a torch process group over several nodes: {why}")
-    with contextlib.suppress(KeyError, OSError):
-        Path(os.environ[OWN_PROCESSES]).write_text(GROUP)
+    marks.note_group()
     if os.environ.get("RANK") == os.environ.get("TORCHELASTIC_RESTART_COUNT") == "0":
         what = "if one is lost, all start again from its last checkpoint; to train on instead, see docs/from_ddp.md"
         sys.stderr.write(f"elaswave: {script} keeps its {size} processes: {what}\n")
-
-
-def keeps_processes(run_folder: Path) -> bool:
-    return any(mark.suffix != ELASTIC for mark in (run_folder / FOLDER).glob("*"))
-
-
-def told(run_folder: Path) -> str:
-    """What the user should know at the end of a run in which no worker has joined a job; empty if that is an error."""
-    marks = list((run_folder / FOLDER).glob("*"))
-    if any(mark.read_text() for mark in marks):
-        return "finished"
-    return "finished; each process has run the whole script on its own, see docs/unedited.md" if marks else ""

@@ -14,6 +14,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
+from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.run.run_folder import VARIABLE
 
 ROUND_BEFORE = "ELASWAVE_ROUND_BEFORE"  # wall times at which the round before began, and this one
@@ -31,7 +32,7 @@ def watch() -> None:
     if not (times := os.environ.pop(ROUND_BEFORE, "")):
         return
     first_s, last_s = map(float, times.split())
-    notes = _notes_of(os.environ["ELASWAVE_WORKER_ID"])
+    notes = _notes_of(os.environ[WORKER_ID])
     seen: set[tuple[int, int]] = set()
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:

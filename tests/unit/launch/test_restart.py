@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.launch.supervise import BACKOFF_MAX_S, FAILURES_MAX, Action, Death, History, decide, describe_exit
+from elaswave.launch.restarts import BACKOFF_MAX_S, FAILURES_MAX, Action, Death, History, decide, describe_exit
 
 LIMIT = 100
 
 
 def death(exit_code: int = -9, *, joined: bool = True, finished: bool = False) -> Death:
-    return Death(exit_code=exit_code, joined=joined, finished=finished)
+    return Death(exit_code=exit_code, has_joined=joined, is_job_finished=finished)
 
 
 def test_first_death_is_replaced_at_once():
@@ -25,9 +25,9 @@ def test_nobody_is_replaced_after_the_end(end: Death):
 
 def test_an_error_of_the_script_behind_the_last_step_is_told():
     """Whereas the processes that are still there when others have finished may end in any way."""
-    end = Death(exit_code=1, joined=True, finished=True, raised=True)
+    end = Death(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
     assert decide(end, History(), LIMIT).action is Action.GIVE_UP
-    newcomer = Death(exit_code=1, joined=False, finished=True, raised=True)
+    newcomer = Death(exit_code=1, has_joined=False, is_job_finished=True, failed_after_loop=True)
     assert decide(newcomer, History(), LIMIT).action is Action.DONE
 
 

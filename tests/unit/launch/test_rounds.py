@@ -6,7 +6,7 @@ import pytest
 
 from elaswave.launch.launcher import rounds
 from elaswave.launch.launcher.rounds import Announcement, Loss, Phase
-from elaswave.launch.supervise import Action
+from elaswave.launch.restarts import Action, History, decide
 
 
 def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> Loss:
@@ -40,10 +40,12 @@ KILLED, WRONG = loss(-9), loss(1, "KeyError: 'nothing'")
     ],
 )
 def test_all_begin_again_unless_the_script_itself_is_wrong(losses, has_progressed, limit, why):
-    past, verdicts = rounds.Past(), []
+    history = History()
+    verdicts = []
     for ended in losses:
-        past, verdict = rounds.judge(past, ended, 1.0 if has_progressed else 60.0, limit, has_progressed=has_progressed)
-        verdicts.append(verdict)
+        death = rounds.death_of(ended, lived_s=1.0 if has_progressed else 60.0, has_progressed=has_progressed)
+        verdicts.append(decide(death, history, limit))
+        history = verdicts[-1].history
     assert {verdict.action for verdict in verdicts[:-1]} <= {Action.RESTART}
     assert verdicts[-1].action is (Action.GIVE_UP if why else Action.RESTART)
     assert why in verdicts[-1].why

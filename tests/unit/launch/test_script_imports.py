@@ -1,22 +1,20 @@
 """What is read from scripts before they run."""
 
-import sys
 from pathlib import Path
 
 import pytest
 
-from elaswave.launch.launcher import started_script
-from elaswave.launch.launcher.started_script import UNKNOWN, ScriptImports
+from elaswave.launch.launcher.started_script import UNKNOWN, ScriptImports, StartedScript
 
 
 def read(folder: Path, text: str) -> ScriptImports:
     (folder / "train.py").write_text(text)
-    return started_script.read([str(folder / "train.py")], [str(folder), *sys.path[1:]])
+    return StartedScript([str(folder / "train.py")]).imports
 
 
 def test_installed_modules_in_order(tmp_path: Path):
     text = "import os, json\nimport torch.nn as nn\nfrom numpy import array, linalg\nimport elaswave\nimport missing\n"
-    assert read(tmp_path, text) == ScriptImports(("torch.nn", "numpy.array", "numpy.linalg"), elastic=True)
+    assert read(tmp_path, text) == ScriptImports(("torch.nn", "numpy.array", "numpy.linalg"), uses_elaswave=True)
 
 
 @pytest.mark.parametrize(
@@ -31,7 +29,7 @@ def test_installed_modules_in_order(tmp_path: Path):
 def test_what_the_trainer_needs_for_its_settings(tmp_path: Path, settings: str, found: tuple[str, ...]):
     (tmp_path / "config.toml").write_text("")
     words = ["-m", "elaswave.train", "--config", str(tmp_path / "config.toml"), *settings.split()]
-    assert started_script.read(words, sys.path).modules == found
+    assert StartedScript(words).imports.modules == found
 
 
 @pytest.mark.parametrize(
@@ -91,20 +89,22 @@ def test_own_modules_are_followed(tmp_path: Path):
     assert read(tmp_path, "from own import setting\nimport torch") == ScriptImports((), frozenset({"A"}))
 
 
-def test_modules_as_programs(tmp_path: Path):
+def test_modules_as_programs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("try:\n    import torch\nexcept ImportError:\n    pass\n")
-    assert started_script.read(["-m", "train"], [str(tmp_path), *sys.path[1:]]).modules == ("torch",)
-    assert started_script.read(["-m", "torch.distributed.run"], sys.path).modules == ()
+    assert StartedScript(["-m", "train"]).imports.modules == ("torch",)
+    assert StartedScript(["-m", "torch.distributed.run"]).imports.modules == ()
 
 
-def test_a_program_in_a_folder_that_is_no_regular_package(tmp_path: Path):
+def test_a_program_in_a_folder_that_is_no_regular_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.chdir(tmp_path)
     (tmp_path / "own").mkdir()
     (tmp_path / "own" / "train.py").write_text("import elaswave as ew\nimport torch\n")
-    found = started_script.read(["-m", "own.train"], [str(tmp_path), *sys.path[1:]])
-    assert found == ScriptImports(("torch",), elastic=True)
+    found = StartedScript(["-m", "own.train"]).imports
+    assert found == ScriptImports(("torch",), uses_elaswave=True)
 
 
 @pytest.mark.parametrize("text", ["def broken(:", "\ufeffimport torch", ""])
 def test_any_text_can_be_read(tmp_path: Path, text: str):
     assert read(tmp_path, text).variables == set()
-    assert started_script.read([str(tmp_path / "none.py")], sys.path) == ScriptImports()
+    assert StartedScript([str(tmp_path / "none.py")]).imports == ScriptImports()

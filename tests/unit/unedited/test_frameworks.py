@@ -9,7 +9,7 @@ from support.lazy import Lazy
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.launch.launcher import started_script
+from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.launch.unedited import frameworks
 
 elastic_lightning, lightning = Lazy("elaswave.integrations.lightning"), Lazy("lightning")
@@ -86,7 +86,7 @@ def test_a_script_may_import_an_elastic_class_itself_after_all(name: str):
 def test_a_script_that_imports_elaswave_itself_is_left_alone(text, elastic, tmp_path):
     (tmp_path / "mine.py").write_text("import elaswave")
     (tmp_path / "train.py").write_text(text)
-    assert started_script.read([str(tmp_path / "train.py")], [str(tmp_path)]).elastic is elastic
+    assert StartedScript([str(tmp_path / "train.py")]).imports.uses_elaswave is elastic
 
 
 def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch: pytest.MonkeyPatch):

@@ -1,0 +1,131 @@
+"""One process of a worker or a spare: how it is started, and how it ends with all that it has started.
+
+Everything here runs in the agent's main thread, as the kernel kills a worker when the thread that started it ends.
+"""
+
+import os
+import secrets
+import select
+import socket
+import tempfile
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any
+
+from torch.distributed.elastic.multiprocessing.subprocess_handler import SubprocessHandler
+
+from elaswave.base.clock import Deadline
+from elaswave.base.processes import kill_session, open_process
+from elaswave.launch import bootstrap
+from elaswave.launch.bootstrap import WORKER_ID
+from elaswave.launch.exit_report import ERROR_FILE
+from elaswave.launch.launch_settings import JOURNAL
+from elaswave.launch.launcher import copies, started_script
+from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
+from elaswave.launch.launcher.started_script import PYTHON, StartedScript
+
+USES_FORK_SERVER = "ELASWAVE_FORK_SERVER"  # 0 starts an interpreter for every worker
+
+
+class Program:
+    """What the workers of this node run: torchrun's command, with the script as it was when the agent began.
+
+    The fork server begins its imports at once. It may be a fork of the agent, so create this before any thread.
+    """
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self.script = StartedScript(_words_of(command))
+        has_fork_server = self.script.is_known and os.environ.get(USES_FORK_SERVER) != "0"
+        self._fork_server = ForkServer(self.script) if has_fork_server else None
+
+    def fork(self, words: Sequence[str], env: Mapping[str, str], stdout: int, stderr: int) -> AdoptedProcess | None:
+        """Start `python -u WORDS...` within milliseconds; None if it needs an interpreter of its own."""
+        return None if self._fork_server is None else self._fork_server.fork(words, env, stdout, stderr)
+
+    def close(self) -> None:
+        if self._fork_server is not None:
+            self._fork_server.stop()
+            self._fork_server = None
+        self.script.close()
+
+
+def _words_of(command: Sequence[str]) -> Sequence[str]:
+    """What follows `python -u`; nothing if this is another program."""
+    return command[len(PYTHON) :] if tuple(command[: len(PYTHON)]) == PYTHON else ()
+
+
+class WorkerProcess(SubprocessHandler):
+    """Starts a process with a new worker id.
+
+    Args:
+        program: what it runs.
+        env: its variables, besides those of the agent.
+        copy: the connection of an understudy's copy, which is adopted in place of a new process.
+        options: the other arguments of torch's class.
+    """
+
+    def __init__(
+        self, program: Program, env: Mapping[str, str], copy: socket.socket | None = None, **options: Any
+    ) -> None:
+        self.worker_id = secrets.token_hex(6)
+        self._program = program
+        self._copy = copy
+        variables = {**env, JOURNAL: _journal_path(), WORKER_ID: self.worker_id}
+        variables |= bootstrap.worker_variables(os.environ)
+        variables |= program.script.variables()
+        super().__init__(env=variables, **options)
+
+    def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
+        stdout = 1 if self._stdout is None else self._stdout.fileno()
+        stderr = 2 if self._stderr is None else self._stderr.fileno()
+        if self._copy is not None:
+            variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE) if name in env}
+            return copies.adopt(self._copy, args, variables, stdout, stderr)
+        words = _words_of(args)  # torch may have put another program in front, such as numactl
+        if not words or not self._program.script.is_known:
+            return super()._popen(args, env)
+        if (forked := self._program.fork(words, env, stdout, stderr)) is not None:
+            return forked
+        return super()._popen((*PYTHON, "-m", started_script.__name__, *words), env)  # begins like a forked one
+
+    @property
+    def pid(self) -> int:
+        return self.proc.pid
+
+    @property
+    def exit_code(self) -> int | None:
+        """As of the last `poll`, `wait` or `kill`; None while it runs."""
+        return self.proc.returncode
+
+    def poll(self) -> int | None:
+        """The exit code, None while it runs; once it has ended, also kills the processes that it has started."""
+        if self.exit_code is None and os.waitid(os.P_PID, self.pid, os.WEXITED | os.WNOHANG | os.WNOWAIT):
+            self.kill()
+        return self.exit_code
+
+    def wait(self, deadline: Deadline) -> int | None:
+        """Like `poll`, once the process has ended or the deadline has passed."""
+        if self.exit_code is None and (descriptor := open_process(self.pid)) is not None:
+            select.select([descriptor], [], [], deadline.left_s())
+            os.close(descriptor)
+        return self.poll()
+
+    def send_signal(self, number: int) -> None:
+        if self.exit_code is None:
+            os.kill(self.pid, number)
+
+    def kill(self) -> None:
+        if self.exit_code is not None:
+            return
+        kill_session(self.pid)  # before it is reaped: until then its pid can't be reused
+        self.proc.wait()
+        for file in (self._stdout, self._stderr):
+            if file is not None:
+                file.close()
+
+
+@cache
+def _journal_path() -> str:
+    """Where the processes of this node find their journal: a file without a name, which ends with this agent."""
+    with tempfile.TemporaryFile() as file:
+        return f"/proc/{os.getpid()}/fd/{os.dup(file.fileno())}"
