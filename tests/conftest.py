@@ -24,6 +24,8 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a job that a shel
 settings.register_profile("patient", deadline=None, derandomize=True)
 settings.load_profile("patient")
 
+OF_PYTEST = (pytest.FixtureRequest, pytest.Item, pytest.Collector, pytest.Config, pytest.PytestPluginManager)
+
 
 def pytest_collection() -> None:
     gc.disable()  # imports make no garbage
@@ -32,6 +34,14 @@ def pytest_collection() -> None:
 def pytest_collection_finish() -> None:
     gc.freeze()  # nor do collections look at it again, here or in forked processes
     gc.enable()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _what_a_file_of_tests_leaves_is_not_collected_again() -> Iterator[None]:
+    """Frameworks that tests import have millions of objects, which every later collection would go through."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(autouse=True)
@@ -44,10 +54,16 @@ def _every_test_is_a_script_of_its_own() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Otherwise each loop would look through the objects of pytest and of all other tests, for about a second."""
+    """Otherwise each loop would look through the objects of pytest and of all other tests, for seconds.
+
+    Fixtures such as `capsys` lead there, too.
+    """
     with pytest.MonkeyPatch.context() as patch:
+        if generators := sys.modules.get("elaswave.script.data.generators"):
+            patch.setattr(generators, "LEAVES", generators.LEAVES + OF_PYTEST)
         if objects := sys.modules.get("elaswave.script.variables.objects"):
             frames, own = objects.running_frames, {f"{request.module.__name__}:": request.module}
+            patch.setattr(objects, "OF_THE_SYSTEM", objects.OF_THE_SYSTEM + OF_PYTEST)
             patch.setattr(objects, "script_modules", lambda: own)
             patch.setattr(objects, "running_frames", lambda: takewhile(_is_of_test, frames()))
         yield

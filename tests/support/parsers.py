@@ -321,7 +321,7 @@ PARSERS = {
     "frames between workers": Parser(data_member, (), (_FRAMES,)),
     "activations": Parser(activations, (ProtocolError,), ((1).to_bytes(8, "little") + bytes(64),)),
     "rows of members": Parser(read_row, (ProtocolError,), (b'[1, {"a": null}]',)),
-    "checkpoints": Parser(checkpoint_manifest, (ConfigError,), (_MANIFEST.text().encode(),)),
+    "checkpoints": Parser(checkpoint_manifest, (ConfigError,), (_MANIFEST.to_json().encode(),)),
     "configurations": Parser(lambda data: load(_file("config.toml", data)), (ConfigError,), _tomls("train")),
     "scenarios": Parser(lambda data: scenario.load(_file("faults.toml", data)), (ConfigError,), _tomls("faults")),
     "events": Parser(events, (), (_EVENTS,)),
