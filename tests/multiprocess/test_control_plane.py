@@ -199,9 +199,16 @@ def test_a_process_that_is_stopped_before_it_connects_is_killed():
 
 def test_too_few_workers_pause_and_end_the_job():
     with Cluster() as cluster:
-        # also the time that its workers may take to start
-        timeouts = Timeouts(heartbeat_s=0.1, suspicion_s=1.0, grace_s=0.3, wait_for_workers_s=10)
-        service, workers = form(cluster, 2, min_workers=2, timeouts=timeouts)
+        timeouts = Timeouts(heartbeat_s=0.1, suspicion_s=1.0, grace_s=0.3, wait_for_workers_s=2.0)
+        stand_ins = {f"{number:012x}": cluster.process("input()") for number in range(2)}
+        service = cluster.node(workers=2, min_workers=2, timeouts=timeouts)
+        for worker_id, process in stand_ins.items():  # while processes start, that limit doesn't run
+            service.expect(worker_id, process.pid)
+        workers = [cluster.worker(service, local_rank) for local_rank in range(2)]
+        for worker in workers:
+            worker.wait("joined")
+        for worker_id in stand_ins:
+            service.forget(worker_id)
         workers[0].kill()
         workers[1].wait("view", paused=True, ranks=[1])
         assert "1 workers are left, and it needs 2" in workers[1].wait("error", kind="LaunchError")["reason"]

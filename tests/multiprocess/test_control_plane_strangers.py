@@ -8,6 +8,7 @@ import pytest
 from support.control import PATIENCE_S, SECRET, Cluster, secret_key, wait_formed
 
 from elaswave.control.detector import Timeouts
+from elaswave.control.protocol import wire
 from elaswave.control.protocol.messages import NodeEntry, NodeHello
 from elaswave.control.protocol.wire import Channel
 from elaswave.control.service.tcp import CONTEXT
@@ -122,26 +123,20 @@ def test_garbage_on_either_listener_hurts_nobody(noise):
         cluster.worker(service, 0).wait("joined")
 
 
-@pytest.mark.parametrize(
-    "frame",
-    [
-        (2**31).to_bytes(4, "big"),
-        b"\0\0\0\x04nope",
-        b"\0\0\0\x02{}",
-        b"\0\0\0\x02[]",
-        b'\0\0\0\x11{"kind":"Unknown"}'[:21],
-        b"\0\0\x40\0" + b"[" * 0x4000,
-    ],
-)
-def test_bad_frames_from_somebody_who_knows_the_secret_close_only_that_connection(frame):
+def test_bad_frames_from_somebody_who_knows_the_secret_close_only_that_connection(monkeypatch):
+    bodies = [b"nope", b"{}", b"[]", b'{"kind":"Unknown"}', b"[" * 0x4000]
     with Cluster() as cluster:
         service = cluster.node(workers=1)
-        with socket.create_connection(service.address, PATIENCE_S) as sock:
-            sock.settimeout(PATIENCE_S)
-            channel = Channel(secret_key(), initiator=True, context=CONTEXT)
-            shake_hands(sock, channel)
-            sock.sendall(frame)
-            assert closed_by_peer(sock)
+        for body in [None, *bodies]:
+            with socket.create_connection(service.address, PATIENCE_S) as sock:
+                channel = Channel(secret_key(), initiator=True, context=CONTEXT)
+                shake_hands(sock, channel)
+                with monkeypatch.context() as patch:
+                    patch.setattr(wire, "pack", lambda body: body)
+                    frame = (2**31).to_bytes(4, "big") if body is None else channel.frame(body)
+                sock.sendall(frame)
+                assert closed_by_peer(sock)
+        assert len(cluster.sink.of("error")) == 1 + len(bodies), "each was refused for what it is, not for its silence"
         cluster.worker(service, 0).wait("joined")
 
 

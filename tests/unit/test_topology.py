@@ -2,7 +2,7 @@
 
 import pytest
 
-from elaswave.base.topology import Member, all_on_one_machine, failure_domains
+from elaswave.base.topology import Member, View, absent_from, all_on_one_machine, failure_domains, lost_between
 
 
 def members(*places: tuple[str, str], bind: str = "10.0.0.7") -> list[Member]:
@@ -38,3 +38,11 @@ def test_pods_of_a_machine_die_together():
 )
 def test_several_nodes_on_the_only_machine_are_a_risk(places, bind, alone):
     assert all_on_one_machine(members(*places, bind=bind)) is alone
+
+
+def test_who_has_left_as_planned_is_absent_but_not_lost():
+    stays, leaves, dies = members(("a", "1"), ("a", "1"), ("a", "1"))
+    old = View(epoch=1, members=(stays, leaves, dies), reason="")
+    new = View(epoch=2, members=(stays,), reason="", departed=frozenset({leaves.worker_id}))
+    assert lost_between(old, new) == (dies,)
+    assert absent_from(old, new) == (leaves, dies)

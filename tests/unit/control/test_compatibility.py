@@ -1,5 +1,6 @@
 """A worker that does not fit is told what differs, in words, and what to do."""
 
+import itertools
 from collections.abc import Mapping
 
 import pytest
@@ -92,3 +93,45 @@ def test_other_data_is_called_that(formed: bool):
 
 def test_another_digest_is_enough():
     assert "another configuration" in told({}, {})
+
+
+def test_a_version_that_one_side_does_not_tell_is_unknown():
+    assert "runs device (unknown), the job runs device cpu" in told({"device": "cpu"}, {})
+    assert "runs device cpu, the job runs device (unknown)" in told({}, {"device": "cpu"})
+    assert "runs torch 3" in told({"device": "cpu", "torch": "2"}, {"device": "cpu", "torch": "3"})
+
+
+def test_before_the_job_has_formed_the_first_worker_is_the_measure():
+    assert "a.b is 2 here, 1 on the first worker" in told({"a.b": "1"}, {"a.b": "2"}, formed=False)
+    assert "--rdzv-endpoint" not in told({"a.b": "1"}, {"a.b": "2"}, formed=False)
+    assert "than on others." in told({DATA: "1"}, {DATA: "2"}, formed=False)
+    assert "than on the job's workers." in mismatch(worker({DATA: "1"}, "x"), worker({DATA: "2"}, "y"), "w")
+
+
+CAUSES_FIRST = {
+    "training.seed": "training.seed is 2",
+    "argument --a": "argument --a is 2",
+    "optimizer.class": "the optimizer is 2",
+    "optimizer.groups.0.betas.1": "the betas.1 of parameter group 0 is 2",
+    "parameter my layer.weight": "parameter my layer.weight of the model has the shape 2 here, is missing",
+    SCRIPT: "its script has another text",
+    DATA: "its data set has other samples",
+}
+
+
+def test_what_the_user_has_set_comes_before_what_follows_from_it():
+    for names in itertools.combinations(CAUSES_FIRST, 3):
+        reason = told({}, dict.fromkeys(names, "2"))
+        positions = [reason.index(CAUSES_FIRST[name]) for name in names]
+        assert positions == sorted(positions)
+        assert "more differences" not in reason
+
+
+def test_a_schedule_is_named_by_its_step_and_a_parameter_stands_for_all():
+    assert "the learning rate of step 7 is 2 here" in told({}, {"optimizer.rates.7": "2"})
+    assert "other parameters" not in told({}, {"parameter bias": "(2,)", PARAMETERS: "2"})
+
+
+def test_a_seed_is_advised_only_if_neither_script_nor_arguments_differ():
+    assert "give a seed" in told({}, {PARAMETERS: "2"})
+    assert "give a seed" not in told({}, {SCRIPT: "2"})

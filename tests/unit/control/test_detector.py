@@ -2,6 +2,7 @@
 
 import pytest
 
+from elaswave.config import Elasticity
 from elaswave.control.detector import Evidence, Standing, Timeouts, examine_node, examine_worker
 from elaswave.errors import ConfigError
 
@@ -46,3 +47,31 @@ def test_signs_of_nodes(signs, standing):
 def test_the_lease_must_cover_two_heartbeats():
     with pytest.raises(ConfigError, match=r"at most half of elasticity\.suspicion_s"):
         Timeouts(heartbeat_s=0.6, suspicion_s=1.0)
+
+
+def test_two_heartbeats_a_lease_are_enough_and_none_is_not():
+    assert Timeouts(heartbeat_s=0.5, suspicion_s=1.0)
+    with pytest.raises(ConfigError, match=r"elasticity\.heartbeat_s = 0\.0"):
+        Timeouts(heartbeat_s=0.0)
+
+
+def test_a_stopped_worker_misses_two_heartbeats_however_short_the_lease():
+    short = Timeouts(heartbeat_s=0.5, suspicion_s=1.0)
+    assert examine_worker(short, stopped=True, silence_s=0.9) is None
+    assert examine_worker(short, stopped=True, silence_s=1.0) is Evidence.STOPPED
+
+
+def test_a_sign_that_is_not_given_says_nothing():
+    hasty = Timeouts(heartbeat_s=0.1, suspicion_s=0.2, start_timeout_s=0.2)
+    hanging = {"awaited": True, "still_s": 5.0, "patience_s": 0.5}
+    assert examine_worker(hasty, **hanging) is Evidence.HUNG
+    for missing in hanging:
+        assert examine_worker(hasty, **{name: hanging[name] for name in hanging.keys() - {missing}}) is None
+    assert examine_worker(hasty, joined=False) is None
+    assert examine_node(hasty) is Standing.LIVE
+    assert examine_node(hasty, disconnected_s=0.0) is Standing.UNKNOWN
+
+
+def test_the_timeouts_are_those_of_the_settings():
+    timeouts = Timeouts.from_settings(Elasticity(heartbeat_s=0.5, suspicion_s=7.0))
+    assert (timeouts.heartbeat_s, timeouts.suspicion_s) == (0.5, 7.0)

@@ -1,9 +1,29 @@
 """The search for the primary: whom to ask, when to lead, when to give up."""
 
+from dataclasses import replace
+
+import pytest
+
 from elaswave.control.detector import Timeouts
-from elaswave.control.node.failover import SILENT_MAX, Dial, Failover, Promote, SilentPeer
+from elaswave.control.node.failover import (
+    SEED_PATIENCE,
+    SILENT_MAX,
+    Dial,
+    Failover,
+    Promote,
+    SilentPeer,
+    explain_stranger,
+)
 from elaswave.control.protocol.messages import NodeEntry, Roster
-from elaswave.errors import AuthenticationError, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
+from elaswave.errors import (
+    AuthenticationError,
+    ElasWaveError,
+    Fenced,
+    LaunchError,
+    ProtocolError,
+    RefusedError,
+    TlsError,
+)
 
 TIMEOUTS = Timeouts(grace_s=1.0, suspicion_s=1.0, heartbeat_s=0.2, wait_for_workers_s=30)
 A, B, C = ("h", 1), ("h", 2), ("h", 3)
@@ -193,3 +213,83 @@ def test_a_claim_is_followed_at_once():
     run(failover, 0.0, {})
     failover.claimed(0.001, ("h", 8))
     assert failover.tick(0.001) == Dial(("h", 8))
+
+
+def lost(name, known, now=100.0):
+    """A member of a job that has just lost its primary."""
+    own_address = next(entry.address for entry in known.nodes if entry.node_id == name)
+    failover = search(own_address=own_address, seed_index=None, roster=known, node_id=name)
+    failover.found_primary()
+    failover.lost_primary(now)
+    return failover
+
+
+def test_a_claim_comes_before_all_other_candidates():
+    failover = search()
+    failover.claimed(0.0, ("h", 8))
+    assert run(failover, 0.0, {}) == [Dial(("h", 8)), Dial(B), Dial(C)]
+
+
+@pytest.mark.parametrize("index", range(3))
+def test_each_seed_waits_longer_than_the_one_before_it_from_its_own_start(index):
+    seeds = (A, B, C)
+    timeouts = replace(TIMEOUTS, grace_s=0.5)
+    failover = Failover(
+        now=100.0, node_id="a", own_address=seeds[index], seeds=seeds, seed_index=index, timeouts=timeouts
+    )
+    due = 100.0 + 0.5 * (1 + SEED_PATIENCE * index)
+    assert Promote() not in run(failover, due - 0.25, {})
+    assert run(failover, due, {})[-1] == Promote()
+
+
+def test_a_new_node_that_hears_of_a_primary_founds_no_second_job():
+    assert Promote() not in run(search(), 10.0, {B: ("h", 8), ("h", 8): TimeoutError()})
+
+
+def test_a_member_takes_over_although_a_later_one_still_names_the_dead_primary():
+    failover = lost("b", roster(("a", A), ("b", B), ("c", C)))
+    failover.claimed(100.0, C)
+    assert run(failover, 100.0, {C: A}) == [Dial(C), Dial(A), Promote()]
+
+
+def test_whoever_has_the_address_of_the_lost_primary_now_takes_no_precedence():
+    """A pod comes back under its name, and knows of no job."""
+    assert run(lost("b", roster(("a", A), ("b", B))), 100.0, {A: "alive"}) == [Dial(A), Promote()]
+
+
+def test_the_lost_primary_is_asked_first_wherever_it_stands():
+    assert run(lost("b", roster(("a", A), ("b", B), ("c", C), primary="c")), 100.0, {}) == [Dial(C), Dial(A), Promote()]
+
+
+def test_a_node_that_the_roster_does_not_list_never_takes_over():
+    failover = search(own_address=("h", 9), seed_index=None, roster=roster(("b", B), primary="b"), node_id="x")
+    assert run(failover, 10.0, {}) == [Dial(A), Dial(B), Dial(C)]
+
+
+def test_each_kind_of_search_gives_up_after_its_own_time():
+    failover_s = 3 * TIMEOUTS.takeover_s
+    member = lost("c", roster(("a", A), ("b", B), ("c", C)))
+    newcomer = Failover(now=100.0, node_id="x", own_address=C, seeds=(B,), seed_index=None, timeouts=TIMEOUTS)
+    returning = replace(newcomer, former_peers=(B,))
+    for failover, limit_s, words in (
+        (member, failover_s, "no primary answered within 4.5 s"),
+        (returning, failover_s, "the job has ended"),
+        (newcomer, TIMEOUTS.wait_for_workers_s, "no primary answered at h:2 after 30 s"),
+    ):
+        assert run(failover, 100.0 + limit_s - 0.25, {B: "alive"})[-1] == Dial(B)
+        assert words in str(run(failover, 100.0 + limit_s, {B: "alive"})[-1])
+
+
+@pytest.mark.parametrize(
+    ("kind", "unknown_holder"),
+    [(AuthenticationError, "another job"), (SilentPeer, "a program"), (ProtocolError, "another program")],
+)
+def test_who_holds_a_seeds_port_is_named_if_it_is_known(kind, unknown_holder):
+    error = kind("x")
+    assert f"h:2 is in use by {unknown_holder}, which" in str(explain_stranger(B, error))
+    error.add_note("process 7 (sshd)")
+    assert "h:2 is in use by process 7 (sshd), which" in str(explain_stranger(B, error))
+
+
+def test_trouble_with_tls_is_told_with_the_address():
+    assert str(run(search(), 0.0, {B: TlsError("expired")})[-1]) == "h:2: expired"

@@ -6,7 +6,7 @@ from dataclasses import replace
 from support.messages import MEMBER
 
 from elaswave.base.topology import View
-from elaswave.control.primary.failures import ROUNDS_MAX, Failures
+from elaswave.control.primary.failures import ROUNDS_MAX, VIEWS_REMEMBERED_MAX, Failures
 from elaswave.control.protocol.messages import Failed
 
 ERROR = "OSError: cannot read photos/77.jpg"
@@ -90,3 +90,30 @@ def test_a_step_that_kills_all_its_workers_ends_the_job_after_a_few_tries():
         found += [failures.add(view(2 * life + 2, ()), failed(name, error=""), 2) for name in names]
     assert found[:-1] == [None] * (2 * ROUNDS_MAX - 1)
     assert "every worker was killed in step 1, 3 times in a row" in found[-1]
+
+
+def test_failures_in_a_row_end_the_job_from_its_first_step_on_and_before_that_only_those_of_all():
+    views = [view(1, "abcd"), view(2, "bcd"), view(3, "cd"), view(4, "d")]
+    for step, verdicts in (
+        (0, [None, None, f"workers have failed 3 times in a row in step 1: {ERROR}"]),
+        (-1, [None, None, None, f"every worker has failed before its first step: {ERROR}"]),
+    ):
+        ends = [failed(name, step, epoch) for epoch, name in enumerate("abcd", 1)]
+        assert told(Failures(), views, ends)[: len(verdicts)] == verdicts
+
+
+def test_kills_end_no_job_that_has_members_or_that_has_not_begun():
+    for step, remaining in ((0, "z"), (-1, "")):
+        failures = Failures()
+        for life in range(2 * ROUNDS_MAX):
+            failures.published(view(life, [f"{life}"]))
+            assert failures.add(view(life, remaining), failed(f"{life}", step, error=""), 1) is None
+
+
+def test_the_members_of_the_last_views_are_remembered_and_no_more():
+    failures = Failures()
+    for epoch in range(VIEWS_REMEMBERED_MAX + 1):
+        failures.published(view(epoch, [f"{epoch}"]))
+    running = view(99, "z")
+    assert failures.add(running, failed("0", lasting=True), 1) is None
+    assert failures.add(running, failed("1", lasting=True), 1) == ERROR

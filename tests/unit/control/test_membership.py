@@ -6,9 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import LOOPBACK_ONLY, Member, View
 from elaswave.control.detector import Standing
 from elaswave.control.primary.membership import (
+    REASONS_SHOWN,
     Changes,
     NodeState,
     Quorum,
@@ -17,6 +18,8 @@ from elaswave.control.primary.membership import (
     assign_ranks,
     changes_in,
     decide_split,
+    electorate_after,
+    lacks_processes,
     next_view,
     quorum,
     seen_by_most,
@@ -42,13 +45,13 @@ def record(worker_id, local_rank=0, *, replaces="", member=False):
     )
 
 
-def node(name, workers=(), *, index=0, standing=Standing.LIVE, expected=None, fates=None):
+def node(name, workers=(), *, index=0, standing=Standing.LIVE, expected=None, fates=None, coming=0, host=""):
     workers = tuple(record(w, i, member=w.startswith("m")) if isinstance(w, str) else w for i, w in enumerate(workers))
     expected = len(workers) if expected is None else expected
     return NodeState(
-        entry=NodeEntry(node_id=name, host_id=name, index=index),
+        entry=NodeEntry(node_id=name, host_id=name, index=index, address=(host, 1)),
         standing=standing,
-        report=Report(workers=workers, expected_workers=expected, fates=fates or {}),
+        report=Report(workers=workers, expected_workers=expected, fates=fates or {}, coming=coming),
     )
 
 
@@ -241,6 +244,85 @@ def test_too_few_electors_is_told_apart_from_too_few_members():
 )
 def test_more_than_half_of_the_electorate_has_seen_a_view(seen, enough):
     assert seen_by_most(frozenset("abcd"), seen) is enough
+
+
+@pytest.mark.parametrize(
+    ("nodes", "words"),
+    [
+        ([node("a", ["x"], host="10.0.0.1")], "1 of 2 nodes and 1 of their 1 workers are here"),
+        ([node("a", ["x"], host="localhost")], f"1 of 2 nodes and 1 of their 1 workers are here ({LOOPBACK_ONLY})"),
+        ([], "0 of 2 nodes and 0 of their 0 workers are here"),
+        (
+            [node("a", ["x"], expected=2), node("b", ["y"], index=1, expected=3, coming=2)],
+            "2 of 5 workers are here (node a: 1 of 2, node b: 1 of 3, 2 starting)",
+        ),
+        (
+            [node("a", expected=1), node("b", index=1, expected=1)],
+            "0 of 2 workers are here (node a: 0 of 1, node b: 0 of 1); a worker is here when its script has reached "
+            "the training",
+        ),
+    ],
+)
+def test_the_user_hears_how_far_each_node_is(nodes, words):
+    assert next_view(0, state(None, *nodes, min_nodes=2)) == (None, words)
+
+
+@pytest.mark.parametrize(("coming", "min_nodes", "lacks"), [(0, 1, True), (1, 1, False), (1, 2, True)])
+def test_a_start_lacks_processes_if_a_node_is_missing_or_starts_too_few(coming, min_nodes, lacks):
+    assert lacks_processes(state(None, node("a", ["x"], expected=2, coming=coming), min_nodes=min_nodes)) is lacks
+
+
+@pytest.mark.parametrize("old", [None, view(member(0, "x"))])
+@pytest.mark.parametrize(("min_workers", "paused"), [(2, False), (3, True)])
+def test_a_view_is_paused_below_the_least_number_of_workers_and_has_the_primarys_term(old, min_workers, paused):
+    new, _ = next_view(0, state(old, node("a", ["x", "y"]), min_workers=min_workers, term=3))
+    assert (new.paused, new.term, new.epoch) == (paused, 3, 6)
+
+
+def test_a_view_names_each_change_with_its_cause_and_has_the_newest_addresses():
+    old = view(*(member(rank, f"m{rank}", name) for rank, name in enumerate("aaaaabc")))
+    moved = replace(record("m1", member=True), join=Join(address={"at": "there"}))
+    newcomer = replace(record("x"), join=Join(address={"at": "here"}))
+    nodes = (
+        node("a", ["m0", moved, "m2", newcomer], fates={"m3": Fate.DEPARTED}),
+        node("b", ["m5"], index=1, standing=Standing.GONE),
+        node("c", ["m6"], index=2, standing=Standing.UNKNOWN),
+    )
+    new, reason = next_view(0, state(old, *nodes, unreachable=frozenset({"m0"}), evicted=frozenset({"m2"})))
+    assert new.reason == reason
+    assert reason.split("; ") == [
+        "lost rank 2: others cannot reach it",
+        "lost rank 4",
+        "lost rank 5: node b has ended",
+        "cut off rank 6: node c does not respond",
+        "left rank 3",
+        "joined rank 2",
+        "connections to rank 0 broke",
+        "news of rank 1",
+    ]
+    assert [member.address for member in new.members] == [{}, {"at": "there"}, {"at": "here"}]
+
+
+def test_many_changes_are_counted():
+    joiners = [f"x{number}" for number in range(REASONS_SHOWN + 3)]
+    _, reason = next_view(0, state(view(), node("a", joiners)))
+    assert reason.split("; ")[REASONS_SHOWN - 1 :] == [f"joined rank {REASONS_SHOWN - 1}", "and 3 more"]
+
+
+def test_earlier_members_count_for_the_quorum_unless_they_have_ended_or_are_the_members():
+    old = view(member(0, "m0"), member(1, "m1"))
+    for workers, electorate in ((["m0"], set()), (["m0", "x"], {"m0"})):
+        before = state(old, node("a", workers))
+        assert electorate_after(before, next_view(0, before)[0]) == electorate
+    finished = state(replace(old, finished=True), node("a", ["m0"]), electorate=frozenset({"m0", "m9"}))
+    assert changes_in(finished).electors == {"m0": Status.ALIVE, "m9": Status.UNKNOWN}
+
+
+def test_a_side_that_must_stop_is_told_which_rule_stops_it():
+    assert "and continue without this side" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
+    assert "no quorum: too few members of the previous view" in decide_split(voted(3, 1, 1, 2), lambda: None)[0]
+    assert "it reaches 2 workers, and 2 unreachable" in decide_split(voted(2, 2, 1, 2), lambda: None)[0]
+    assert "only half of the workers (2) are reachable" in decide_split(voted(2, 2, 0, 0), lambda: None)[0]
 
 
 # -- properties ------------------------------------------------------------------------------------------------

@@ -1,29 +1,33 @@
 """What a node does about its workers: whom it kills and whom it lets go, who takes whose place, what it reports."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 
 from elaswave.base.topology import Member, View
-from elaswave.control.detector import Evidence, Timeouts
-from elaswave.control.node.workers import FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
+from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
+from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
 from elaswave.control.primary.membership import Record
 from elaswave.control.protocol.messages import (
     RESTS,
     Activate,
+    Await,
     Bye,
     Depart,
     Failed,
     Fate,
     Join,
     LeaveSoon,
+    NewView,
     Pulse,
     Spares,
     Standby,
+    Turn,
     Turned,
     WorkerHello,
+    WorkerRecord,
 )
-from elaswave.run.event_fields import Death
+from elaswave.run.event_fields import Death, Spare
 
 TIMEOUTS = Timeouts(heartbeat_s=0.2, suspicion_s=2.0)
 
@@ -52,6 +56,21 @@ class Node:
             for rank, worker_id in enumerate(workers)
         )
         self.workers.view_arrived(self.now, View(epoch=self.epoch, members=members, reason="", finished=finished), None)
+
+    def connect(self, worker_id: str, *, spare: bool = False) -> str | None:
+        """A process introduces itself, and doesn't join yet."""
+        hello = WorkerHello(version=1, worker_id=worker_id, local_rank=None, spare=spare)
+        return self.workers.connected(self.now, hello, ord(worker_id))
+
+    def runs(self, duration_s: float, **pulses: Pulse) -> None:
+        """Time passes; at its end the members, and the workers named, send heartbeats."""
+        self.now += duration_s
+        for worker_id, pulse in ({"a": Pulse(), "b": Pulse()} | pulses).items():
+            self.workers.on_message(self.now, worker_id, pulse)
+        self.workers.tick(self.now)
+
+    def recorded(self, kind: type) -> list[dict]:
+        return [action.fields for action in self.workers.actions if isinstance(action, Record) and action.kind is kind]
 
     def done(self, kind: type) -> list[str]:
         """Names of the workers that this was done to since the last time; a message counts as done to its receiver."""
@@ -256,3 +275,171 @@ def test_only_silent_workers_are_looked_at(node: Node):
     node.workers.on_message(node.now, "a", Pulse())
     node.workers.tick(node.now)
     assert looked == ["b"]
+
+
+def test_a_worker_id_is_used_once(node: Node):
+    assert "worker a is already connected; a child process must not join" in node.connect("a")
+
+
+def test_a_node_that_is_itself_the_member_stays_one_through_new_addresses():
+    node = Node()
+    record = WorkerRecord(worker_id="n", pid=1, local_rank=0, join=Join(address={"round": 0}))
+    node.workers.announce(record)
+    node.view("x")
+    assert node.workers.report_is_due
+    assert node.workers.report().workers == (record,)
+    assert node.workers.report().expected_workers == 1
+    node.view("x", "n")
+    later = replace(record, join=Join(address={"round": 1}))
+    node.workers.announce(later)
+    assert node.workers.report().workers == (replace(later, member=True),)
+    node.workers.withdraw(Fate.FINISHED)
+    assert (node.workers.report().workers, node.workers.report().fates) == ((), {"n": Fate.FINISHED})
+
+
+def test_a_node_that_announces_another_member_begins_as_a_newcomer():
+    node = Node()
+    record = WorkerRecord(worker_id="n", pid=1, local_rank=0, join=Join())
+    node.workers.announce(record)
+    node.view("n")
+    node.workers.announce(replace(record, worker_id="m"))
+    assert not node.workers.report().workers[0].member
+    node.workers.withdraw(Fate.DEPARTED)
+    assert node.workers.has_left, "no view has to know of it"
+
+
+def test_the_primary_hears_when_the_number_of_starting_processes_changes(node: Node):
+    node.workers.report_is_due = False
+    node.runs(0.1)
+    assert not node.workers.report_is_due
+    node.workers.expect(node.now, "c", 7)
+    node.connect("d")
+    node.runs(0.1)
+    assert node.workers.report_is_due
+    assert node.workers.report().coming == 2
+
+
+def test_waiting_spares_hold_no_local_rank():
+    node = Node()
+    node.join("s", spare=True)
+    for worker_id in "ab":
+        node.join(worker_id)
+    assert [worker.local_rank for worker in node.workers.report().workers] == [0, 1]
+
+
+def test_the_node_says_which_of_its_workers_waits(node: Node):
+    waits = Await(worker_id="x", why="reduce", waited_s=1.0, by="somebody else")
+    node.workers.on_message(node.now, "a", waits)
+    assert node.workers.actions == [ToPrimary(replace(waits, by="a"))]
+
+
+def test_the_record_names_the_processes_of_spares_and_of_the_dead(node: Node):
+    node.join("s", spare=True)
+    node.workers.death_sign(node.now, "b", Evidence.EXIT)
+    spare = {"worker_id": "s", "pid": ord("s")}
+    assert node.recorded(Spare) == [{**spare, "what": "ready"}, {**spare, "what": "activated", "local_rank": 1}]
+    assert node.recorded(Death) == [{"worker_id": "b", "rank": 1, "pid": ord("b"), "evidence": Evidence.EXIT}]
+
+
+def test_an_end_that_was_planned_or_asked_for_is_no_death(node: Node):
+    node.workers.on_message(node.now, "a", Depart())
+    node.workers.report_is_due = False
+    node.workers.turn_away(node.now, Turned(turn=Turn.REFUSED, reason="", worker_id="b"))
+    assert node.workers.report_is_due
+    node.runs(2 * FENCE_GRACE_S)
+    assert node.done(Kill) == [], "only a fenced worker could do harm"
+    for worker_id in "ab":
+        node.workers.death_sign(node.now, worker_id, Evidence.EXIT)
+    assert node.done(Death) == []
+
+
+@pytest.mark.parametrize(("is_finished", "reason"), [(True, "done its last step"), (False, "this node is leaving")])
+def test_nobody_is_let_in_after_the_end(node: Node, is_finished: bool, reason: str):
+    if is_finished:
+        node.view("a", "b", finished=True)
+    else:
+        node.workers.leave(node.now)
+        assert node.workers.actions == [ToWorker("a", LeaveSoon()), ToWorker("b", LeaveSoon())]
+    assert node.done(Turned) == [], "members end by themselves"
+    node.join("c")
+    (told,) = node.workers.actions
+    assert told.message.turn is Turn.DISMISSED
+    assert reason in told.message.reason
+
+
+def test_the_rest_is_killed_after_what_was_to_be_sent(node: Node):
+    node.workers.leave(node.now, is_interrupt=True)
+    node.workers.kill_rest()
+    asked = [ToWorker(worker_id, LeaveSoon(is_interrupt=True)) for worker_id in "ab"]
+    assert node.workers.actions == [*asked, Kill(ord("a")), Kill(ord("b"))]
+
+
+def test_members_hear_of_ready_spares_when_they_join_and_not_with_every_view():
+    node = Node()
+    node.join("s", spare=True)
+    node.join("a")
+    node.view("a")
+    assert node.done(Spares) == ["a"]
+    node.view("a")
+    assert [type(action.message) for action in node.workers.actions] == [NewView]
+
+
+def test_a_spare_that_gets_ready_late_still_takes_the_free_place(node: Node):
+    node.workers.death_sign(node.now, "b", Evidence.EXIT)
+    assert node.workers.spare_for(node.now, 1) is None
+    node.join("s", spare=True)
+    assert node.workers.spare_for(node.now, 1) == (ord("s"), "s")
+
+
+@pytest.mark.parametrize("is_spare", [False, True])
+def test_a_process_has_its_start_timeout_from_when_it_is_needed_and_needs_no_heartbeats(node: Node, is_spare: bool):
+    node.connect("s", spare=is_spare)
+    if is_spare:
+        node.workers.on_message(node.now, "s", Standby())
+        node.runs(TIMEOUTS.start_timeout_s, s=Pulse())
+        node.workers.death_sign(node.now, "b", Evidence.EXIT)
+    node.runs(TIMEOUTS.start_timeout_s - 1)
+    assert node.done(Kill) == []
+    node.runs(1.0)
+    assert node.workers.why_killed("s") == Evidence.NEVER_JOINED
+    assert node.workers.why_killed("a") == ""
+
+
+def test_processes_that_never_connect_are_all_given_up_and_recorded(node: Node):
+    for worker_id in "cd":
+        node.workers.expect(node.now, worker_id, ord(worker_id))
+    node.runs(TIMEOUTS.start_timeout_s)
+    deaths = [(death["worker_id"], death["pid"], death["rank"]) for death in node.recorded(Death)]
+    assert deaths == [("c", ord("c"), -1), ("d", ord("d"), -1)]
+
+
+def test_the_launcher_does_not_overwrite_what_a_worker_has_said_of_its_step(node: Node):
+    node.workers.death_sign(node.now, "a", Evidence.EXIT)
+    before_any_view = Failed(worker_id="a", error="no", step=3, epoch=0)
+    node.workers.failed(before_any_view)
+    assert node.workers.actions[-1] == ToPrimary(before_any_view)
+
+
+def test_the_newest_dead_are_remembered_and_no_more(node: Node):
+    worker_ids = [chr(1000 + number) for number in range(DEAD_MAX + 1)]
+    for worker_id in worker_ids:
+        node.connect(worker_id)
+        node.workers.evict(node.now, worker_id, "deadlock")
+    assert [node.workers.why_killed(worker_id) for worker_id in worker_ids] == ["", *["deadlock"] * DEAD_MAX]
+
+
+@pytest.mark.parametrize(("other_patience_s", "after_s"), [(0.0, 0.5), (0.5, 1.0)])
+def test_workers_that_stall_together_get_longer_and_the_user_hears_where(node: Node, other_patience_s, after_s):
+    pulses = {"a": Pulse(step=6, stage="forward", points=1, patience_s=0.5), "b": Pulse(patience_s=other_patience_s)}
+    node.runs(0.0, **pulses)
+    node.workers.awaited(node.now, "a")
+    node.runs(after_s - 0.125, **pulses)
+    assert node.done(Kill) == []
+    node.runs(0.125, **pulses)
+    assert node.workers.why_killed("a").startswith(f"{Evidence.HUNG} ({after_s:g} s since forward of step 7 began")
+
+
+def test_a_report_that_others_wait_counts_for_a_limited_time(node: Node):
+    node.workers.awaited(node.now, "a")
+    node.runs(AWAITED_S, a=Pulse(patience_s=1.0))
+    assert node.done(Kill) == []

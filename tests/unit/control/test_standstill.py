@@ -5,7 +5,7 @@ import itertools
 import pytest
 from support.virtual import World
 
-from elaswave.control.detector import Evidence, Timeouts, examine_worker
+from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, examine_worker
 from elaswave.control.primary.failures import WaitGraph, describe_deadlock
 from elaswave.control.protocol.messages import Await, Pulse
 
@@ -126,3 +126,12 @@ def test_waits_of_an_earlier_view_do_not_count_in_the_next():
         world.kill(workers[3])
         world.run(1.2)
         assert world.view(names[0]).ranks() == (0, 1, 2)
+
+
+def test_a_report_counts_for_a_limited_time_and_a_later_one_begins_a_new_wait():
+    waits = WaitGraph()
+    tell(waits, 100.0, "ab", "ba", waited_s=1.0)
+    assert waits.cycle(100.0 + AWAITED_S - 0.125)
+    assert not waits.cycle(100.0 + AWAITED_S)
+    tell(waits, 100.0 + AWAITED_S, "ab", "ba", waited_s=1.0)
+    assert not waits.cycle(100.0 + AWAITED_S)

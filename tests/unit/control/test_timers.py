@@ -81,3 +81,15 @@ def test_workers_that_start_up_have_a_limit_of_their_own() -> None:
     timers = Timers(TIMEOUTS, lacks_workers_since=0.0)
     assert timers.exceeded_limit(limit_s - 1, starts) is None
     assert timers.exceeded_limit(limit_s, starts) == "start_timeout_s"
+
+
+def test_time_spent_on_starting_counts_through_one_pause_and_not_into_the_next() -> None:
+    paused = View(epoch=2, members=(MEMBER,), reason="", paused=True)
+    starts = state("a", min_workers=2, coming=1)
+    half_s = TIMEOUTS.start_timeout_s / 2
+    for views_between, limit in (([paused], "start_timeout_s"), ([VIEW, paused], None)):
+        timers = Timers(TIMEOUTS, lacks_workers_since=1.0)
+        assert timers.exceeded_limit(1.0 + half_s, starts) is None
+        for view in views_between:
+            timers.published(1.0 + half_s, view)
+        assert timers.exceeded_limit(1.0 + 2 * half_s, starts) == limit

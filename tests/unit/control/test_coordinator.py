@@ -1,0 +1,458 @@
+"""The primary, event by event: whom it admits, what it sends to whom, and what a successor continues from."""
+
+from dataclasses import replace
+
+import pytest
+
+from elaswave.base.topology import Member, View
+from elaswave.control.detector import Timeouts
+from elaswave.control.primary.coordinator import Coordinator
+from elaswave.control.primary.failures import FREE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
+from elaswave.control.primary.membership import Drop, Policy, Published, Record, Send
+from elaswave.control.primary.roster import EPOCH_LEAP
+from elaswave.control.protocol import messages as msg
+
+TIMEOUTS = Timeouts(
+    heartbeat_s=0.25, suspicion_s=2.0, wait_for_workers_s=4.0, loss_coalesce_s=0.0, join_coalesce_s=0.0, young_s=30.0
+)
+TICK_S = 0.125
+
+
+def entry(name, **fields):
+    defaults = {"host_id": name, "pid": 1, "address": (name, 7000), "index": "abcde".index(name)}
+    return msg.NodeEntry(node_id=name, **defaults | fields)
+
+
+def report(*worker_ids, member=False, digest="", **fields):
+    join = msg.Join(config_digest=digest)
+    workers = [msg.WorkerRecord(worker_id=name, pid=1, local_rank=0, join=join, member=member) for name in worker_ids]
+    return msg.Report(workers=tuple(workers), **{"expected_workers": 1} | fields)
+
+
+def view(epoch, names="abc", **fields):
+    """One worker on each of these nodes."""
+    members = [
+        Member(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
+    ]
+    return View(epoch=epoch, members=tuple(members), reason="", **fields)
+
+
+def roster(names="abc", **fields):
+    return msg.Roster(**{"lineage": "job", "primary": "a", "nodes": tuple(map(entry, names))} | fields)
+
+
+class Primary:
+    """A coordinator and its clock. Every event returns the actions that it has led to."""
+
+    def __init__(self, name="a", *, view=None, roster=None, has_storage=True, **policy):
+        self.now = 100.0
+        self.witnesses = []
+        self.views = []
+        self.beating = set()
+
+        def take_witness(witness):
+            self.witnesses.append(witness)
+            return True if has_storage else None
+
+        self.coordinator = Coordinator(
+            node_id=name,
+            now=self.now,
+            policy=Policy(**policy),
+            timeouts=TIMEOUTS,
+            witness=take_witness,
+            lineage="job",
+            view=view,
+            roster=roster,
+        )
+
+    def gets(self, event, *arguments):
+        actions = event(self.coordinator, self.now, *arguments)
+        self.views += [action.view for action in actions if isinstance(action, Published)]
+        return actions
+
+    def connects(self, name, **fields):
+        self.beating.add(name)
+        defaults = {"version": msg.VERSION, "node": entry(name), "report": report(f"w{name}")}
+        return self.gets(Coordinator.connected, msg.NodeHello(**defaults | fields), "10.0.0.1")
+
+    def reconnects(self, name, known_view, **fields):
+        defaults = {"report": report(f"w{name}", member=True), "view": known_view, "roster": roster()}
+        return self.connects(name, **defaults | fields)
+
+    def hears(self, name, message):
+        return self.gets(Coordinator.on_message, name, message)
+
+    def runs(self, duration_s):
+        """The nodes in `beating` send heartbeats that tell no view."""
+        actions = []
+        for _ in range(round(duration_s / TICK_S)):
+            self.now += TICK_S
+            for name in sorted(self.beating):
+                actions += self.hears(name, msg.Pulse())
+            actions += self.gets(Coordinator.tick)
+        return actions
+
+
+def formed(names="abc", **options):
+    primary = Primary(min_nodes=len(names), **options)
+    for name in names:
+        primary.connects(name)
+    for name in names:
+        primary.hears(name, report(f"w{name}", member=True))
+    return primary
+
+
+def sent(actions, kind):
+    """The last message of a kind to each node."""
+    sends = [action for action in actions if isinstance(action, Send)]
+    return {send.node_id: send.message for send in sends if isinstance(send.message, kind)}
+
+
+def sent_to(name, actions):
+    return [action.message for action in actions if isinstance(action, Send) and action.node_id == name]
+
+
+# -- views and rosters -----------------------------------------------------------------------------------------
+
+
+def test_until_the_job_forms_the_primary_says_what_it_lacks():
+    primary = Primary(min_nodes=2)
+    primary.connects("a")
+    assert "1 of 2 nodes" in primary.coordinator.waits_for
+    published = [action for action in primary.connects("b") if isinstance(action, Published)]
+    assert [(action.view.epoch, action.follows) for action in published] == [(1, 0)]
+    assert primary.coordinator.waits_for == ""
+    assert primary.witnesses == ["job-0"]
+
+
+def test_nodes_get_differences_and_the_whole_view_only_if_they_need_it():
+    primary = formed()
+    actions = primary.connects("d")
+    first, second = primary.views
+    assert Published(second, follows=1) in actions
+    delta = msg.delta_between(first, second)
+    assert sent(actions, msg.NewView) == {"a": delta, "b": delta, "c": delta, "d": msg.NewView(view=second)}
+    assert primary.hears("b", msg.Resend()) == [Send("b", msg.NewView(view=second))]
+    assert primary.runs(1.0) == [], "nothing is sent twice"
+
+
+def test_a_node_that_connects_again_keeps_its_index_and_gets_only_what_it_lacks():
+    primary = formed()
+    primary.gets(Coordinator.gone, "b")
+    actions = primary.reconnects("c", primary.views[-1], node=entry("c", index=0))
+    assert sent(actions, msg.NodeWelcome) == {"c": msg.NodeWelcome(index=2)}
+    assert sent(actions, msg.Roster)["c"].nodes == (entry("a"), entry("c"))
+    assert not sent(actions, msg.NewView)
+    assert sent(primary.connects("e"), msg.Roster)["e"].nodes == (entry("a"), entry("e", index=1), entry("c"))
+
+
+def test_a_node_that_knows_no_name_of_its_host_is_listed_where_it_came_from():
+    actions = formed("a").connects("b", node=entry("b", address=("", 7001)))
+    assert sent(actions, msg.Roster)["a"].nodes[1].address == ("10.0.0.1", 7001)
+
+
+def test_a_member_learns_of_the_witness_before_the_view_that_needed_it():
+    """Otherwise, as the next primary, it would take that witness for the other side's."""
+    primary = formed()
+    first = primary.views[0]
+    primary.beating.remove("c")
+    to_member = [type(message) for message in sent_to("b", primary.runs(2.0))]
+    assert to_member[:2] == [msg.Roster, msg.NewView]
+    to_member = [type(message) for message in sent_to("b", primary.reconnects("b", first))]
+    assert to_member == [msg.NodeWelcome, msg.Roster, msg.NewView]
+
+
+def test_each_cut_takes_the_next_witness_and_no_other_change_takes_one():
+    primary = formed("abcde")
+    for silent in "ed":
+        primary.beating.remove(silent)
+        actions = primary.runs(TIMEOUTS.suspicion_s)
+        assert Drop(silent) in actions
+        assert sent(actions, msg.Roster)["b"].electorate == frozenset(), "the witness has decided"
+    assert sent(primary.gets(Coordinator.gone, "c"), msg.Roster)["b"].claims == 2
+    assert primary.witnesses == ["job-0", "job-1", "job-2"]
+
+
+@pytest.mark.parametrize(("silent_s", "is_waited_for"), [(2 * TIMEOUTS.heartbeat_s, False), (0.625, True)])
+def test_a_cut_is_not_judged_while_another_node_has_missed_two_heartbeats(silent_s, is_waited_for):
+    primary = formed("abcde")
+    primary.beating.remove("e")
+    primary.runs(TIMEOUTS.suspicion_s - silent_s)
+    primary.beating.remove("d")
+    primary.runs(silent_s)
+    assert (len(primary.views) == 1) is is_waited_for
+
+
+def test_earlier_members_count_until_most_of_them_have_the_newest_view():
+    primary = formed()
+    assert sent(primary.connects("d"), msg.Roster)["b"].electorate == {"wa", "wb", "wc"}
+    assert primary.hears("d", msg.Pulse(epoch=2)) == [], "a newcomer is none of them"
+    assert primary.hears("b", msg.Pulse(epoch=1)) == []
+    assert sent(primary.reconnects("b", primary.views[-1]), msg.Roster)["b"].electorate == frozenset()
+
+
+def test_newcomers_give_no_quorum_to_a_side_whose_earlier_members_are_too_few():
+    primary = formed(has_storage=False)
+    primary.connects("d", report=report("wd", "we"))
+    primary.beating -= {"b", "c"}
+    actions = primary.runs(TIMEOUTS.suspicion_s)
+    turned = sent(actions, msg.Turned)
+    assert turned.keys() == {"a", "d"}
+    assert turned["a"].turn is msg.Turn.FENCED
+    assert len(primary.views) == 2
+    assert not sent(actions, msg.NewView)
+    assert primary.runs(1.0) == [], "it has ended"
+
+
+# -- failover --------------------------------------------------------------------------------------------------
+
+
+def successor(name, known_view, known_roster, **options):
+    primary = Primary(name, view=known_view, roster=known_roster, **options)
+    primary.gets(Coordinator.gone, "a")
+    primary.reconnects(name, known_view)
+    return primary
+
+
+@pytest.mark.parametrize(("name", "other"), ["bc", "cb"])
+def test_each_successor_has_epochs_of_its_own_and_the_next_term(name, other):
+    primary = successor(name, view(5, term=3), roster(term=3, claims=2))
+    assert primary.views == []
+    actions = primary.reconnects(other, view(5, term=3))
+    (published,) = primary.views
+    assert published.epoch == 5 + EPOCH_LEAP * (1 + entry(name).index)
+    told = sent(actions, msg.Roster)[other]
+    assert (published.term, told.term, told.claims, told.primary) == (4, 4, 2, name)
+
+
+@pytest.mark.parametrize(("view_term", "roster_term"), [(3, 6), (6, 3)])
+def test_the_next_term_follows_whichever_is_newer(view_term, roster_term):
+    primary = successor("b", view(5, "ab", term=view_term), roster("ab", term=roster_term))
+    assert primary.views[0].term == 7
+
+
+def test_a_successor_goes_on_from_the_newest_view_that_any_node_has():
+    primary = successor("b", view(5), roster())
+    electorate = frozenset({"wb", "wc", "wx"})
+    actions = primary.reconnects("c", view(6, "bc"), roster=roster(electorate=electorate | {"wy", "wz"}))
+    assert sent(actions, msg.NewView) == {"b": msg.NewView(view=view(6, "bc"))}
+    assert sent(actions, msg.Roster)["b"].electorate == electorate | {"wy", "wz"}
+    actions = primary.reconnects("c", view(6, "bc"), roster=roster(electorate=electorate))
+    assert sent(actions, msg.Roster)["c"].electorate == electorate | {"wy", "wz"}, "the same view brings no news"
+
+
+def test_a_view_that_is_known_starts_no_second_takeover():
+    primary = formed()
+    primary.gets(Coordinator.disconnected, "c")
+    primary.reconnects("b", primary.views[0])
+    primary.hears("b", report())
+    assert primary.views[-1].worker_ids() == ("wa", "wc")
+
+
+def test_a_fresh_primary_adopts_the_job_of_the_first_member_that_comes():
+    """It waits for the nodes of that job, also for one that only the view knows, and keeps their order."""
+    primary = Primary("e", min_nodes=3)
+    primary.connects("e", report=report())
+    primary.reconnects("b", view(5, "abc"), roster=roster("ab", lineage="older", claims=2))
+    primary.reconnects("a", view(5, "abc"), roster=roster("ab", lineage="older"))
+    assert primary.runs(TIMEOUTS.takeover_s - TICK_S) == []
+    told = sent(primary.runs(TICK_S), msg.Roster)["b"]
+    assert (told.lineage, told.claims) == ("older", 3)
+    assert primary.views[0].worker_ids() == ("wa", "wb")
+
+
+def test_a_successor_of_a_paused_job_gives_up_in_time():
+    primary = Primary("b", view=view(5, "b", paused=True), roster=roster("b"), min_workers=2)
+    primary.reconnects("b", view(5, "b", paused=True))
+    assert not sent(primary.runs(TIMEOUTS.wait_for_workers_s - TICK_S), msg.Turned)
+    assert "1 workers are left, and it needs 2; to let" in sent(primary.runs(TICK_S), msg.Turned)["b"].reason
+
+
+# -- admission -------------------------------------------------------------------------------------------------
+
+
+def test_a_node_of_another_job_of_the_same_name_is_refused():
+    refusal, drop = formed().connects("d", roster=roster("d", lineage="other"))
+    assert (refusal.node_id, refusal.message.turn, drop) == ("d", msg.Turn.REFUSED, Drop("d"))
+    assert "node d belongs to another job" in refusal.message.reason
+
+
+def test_a_full_job_admits_nodes_that_it_or_an_earlier_primary_has_admitted():
+    terms = msg.Terms(max_nodes=2)
+    assert sent(formed("ab", terms=terms).connects("b", node=entry("b", pid=2)), msg.NodeWelcome)
+    assert sent(formed("ab", terms=terms).connects("c", roster=roster("c")), msg.NodeWelcome)
+    assert not sent(formed("ab", terms=terms).connects("c", roster=roster("ab")), msg.NodeWelcome)
+
+
+def test_one_too_many_is_refused_once_all_nodes_have_shown_that_they_live():
+    primary = formed("ab", terms=msg.Terms(max_nodes=2))
+    for _ in range(2):
+        assert primary.connects("c") == [Send("c", msg.Redirect(hint=("a", 7000))), Drop("c")]
+        primary.runs(TICK_S)
+    assert sent(primary.connects("c"), msg.Turned)["c"].turn is msg.Turn.REFUSED
+    assert sent(primary.connects("c"), msg.Redirect), "another attempt begins anew"
+
+
+@pytest.mark.parametrize(
+    ("address", "advice"), [(("::1", 7000), "[::1]:7001"), (("h", 65534), "h:65535"), (("h", 65535), "h:65534")]
+)
+def test_a_refused_node_is_advised_an_endpoint_that_works(address, advice):
+    primary = Primary(terms=msg.Terms(max_nodes=1))
+    primary.connects("a", node=entry("a", address=address))
+    reason = sent(primary.connects("b"), msg.Turned)["b"].reason
+    assert f"--rdzv-endpoint={advice}." in reason
+    assert "That job started earlier, its agent is process 1, its run folder is not known" in reason
+
+
+def test_of_a_node_with_members_only_the_worker_that_differs_is_refused_and_only_once():
+    primary = formed()
+    workers = report("wb", member=True).workers + report("x", digest="other").workers + report("y").workers
+    actions = primary.hears("b", msg.Report(workers=workers))
+    turned = sent(actions, msg.Turned)["b"]
+    assert (turned.turn, turned.worker_id) == (msg.Turn.REFUSED, "x")
+    assert "another port in --rdzv-endpoint" in turned.reason
+    assert primary.views[-1].worker_ids() == ("wa", "wb", "wc", "y")
+    assert primary.hears("b", msg.Report(workers=workers)) == []
+
+
+def test_a_job_that_never_forms_says_how_many_workers_it_has_refused():
+    primary = Primary(min_nodes=3)
+    primary.connects("a")
+    assert sent(primary.connects("b", report=report("wb", digest="other")), msg.Turned).keys() == {"b"}
+    reason = sent(primary.runs(TIMEOUTS.wait_for_workers_s), msg.Turned)["a"].reason
+    assert reason.startswith("the job has waited 4 s for workers: 1 of 3 nodes")
+    assert "; 1 were refused; " in reason
+
+
+def test_a_member_of_an_older_view_is_fenced_once_it_can_be_told():
+    primary = formed()
+    first = primary.views[0]
+    primary.beating.remove("c")
+    primary.runs(TIMEOUTS.suspicion_s)
+    fenced = msg.Turned(turn=msg.Turn.FENCED, reason="view 2 does not contain worker wc", worker_id="wc")
+    assert sent(primary.reconnects("c", first), msg.Turned) == {"c": fenced}
+    assert primary.hears("c", report("wc", member=True)) == []
+
+
+def test_workers_that_come_after_the_last_step_are_dismissed():
+    primary = formed()
+    primary.hears("a", report(fates={"wa": msg.Fate.FINISHED}))
+    actions = primary.connects("d", report=report("x", "y"))
+    turned = sent_to("d", actions)[-2:]
+    assert [(message.turn, message.worker_id) for message in turned] == [(msg.Turn.DISMISSED, name) for name in "xy"]
+
+
+# -- trouble ---------------------------------------------------------------------------------------------------
+
+
+def test_the_job_ends_when_all_members_have_failed_and_not_for_a_newcomer():
+    primary = formed("ab")
+    assert primary.hears("a", msg.Failed(worker_id="new", error="no such file", lasting=True)) == []
+    assert primary.hears("a", msg.Failed(worker_id="wa", error="bad sample", step=3, epoch=1)) == []
+    actions = primary.hears("b", msg.Failed(worker_id="wb", error="bad sample", step=3, epoch=1))
+    ended = msg.Turned(turn=msg.Turn.ENDED, reason="every worker has failed in step 4: bad sample")
+    assert actions == [Send("a", ended), Send("b", ended)]
+
+
+def test_messages_that_are_not_for_a_primary_or_from_no_node_change_nothing():
+    assert formed().hears("b", msg.Standby()) == formed().hears("e", report("we")) == []
+
+
+@pytest.mark.parametrize(
+    ("other", "is_guess", "is_deadlock"), [("wb", False, True), ("wb", True, False), ("x", False, False)]
+)
+def test_only_members_that_know_for_whom_they_wait_are_in_a_deadlock(other, is_guess, is_deadlock):
+    primary = formed()
+    first = msg.Await(worker_id="wa", by=other, why="reduce", waited_s=0.0, is_guess=is_guess)
+    assert primary.hears("b", first) == [Send("a", first)]
+    actions = primary.hears("a", replace(first, worker_id=other, by="wa"))
+    assert bool(sent(actions, msg.Turned)) is is_deadlock
+
+
+def complain(primary, *worker_ids):
+    """Others can't reach these workers; returns the view that follows."""
+    before = len(primary.views)
+    for worker_id in worker_ids:
+        primary.hears("c", msg.Suspect(worker_id=worker_id, why="closed"))
+    primary.runs(TIMEOUTS.reconnect_s - TICK_S)
+    assert len(primary.views) == before, "it may turn out to be dead"
+    primary.runs(TICK_S)
+    return primary.views[before]
+
+
+@pytest.mark.parametrize(("unreachable", "staying"), [("abc", "ba"), ("ab", "bc"), ("b", "ac")])
+def test_when_reconnecting_does_not_help_the_last_node_goes_and_the_primarys_last_of_all(unreachable, staying):
+    primary = formed("bac", name="b")
+    worker_ids = [f"w{name}" for name in unreachable]
+    for relinks in range(1, RECONNECTS_MAX + 1):
+        assert complain(primary, *worker_ids).relinks == relinks
+    assert complain(primary, *worker_ids).worker_ids() == tuple(f"w{name}" for name in staying)
+
+
+@pytest.mark.parametrize(("leases", "size"), [(WITHIN_LEASES - 2, 2), (WITHIN_LEASES, 3)])
+def test_reconnects_count_for_a_limited_time(leases, size):
+    primary = formed()
+    for _ in range(RECONNECTS_MAX):
+        complain(primary, "wc")
+    primary.now += leases * TIMEOUTS.suspicion_s
+    primary.gets(Coordinator.resumed)
+    assert len(complain(primary, "wc").members) == size
+
+
+def test_a_complaint_about_a_node_that_the_primary_misses_too_brings_no_view_of_its_own():
+    primary = formed()
+    primary.hears("a", msg.Suspect(worker_id="wc", why="closed"))
+    primary.runs(TICK_S)
+    primary.gets(Coordinator.disconnected, "c")
+    primary.runs(TIMEOUTS.reconnect_s)
+    assert [(view.relinks, len(view.members)) for view in primary.views] == [(0, 3), (0, 2)]
+
+
+@pytest.mark.parametrize(
+    ("fate", "min_workers", "waits"),
+    [(msg.Fate.LOST, 1, True), (msg.Fate.LOST, 2, False), (msg.Fate.DEPARTED, 1, False)],
+)
+def test_the_user_is_told_once_that_a_newcomer_has_to_wait(fate, min_workers, waits):
+    primary = formed("ab", min_workers=min_workers)
+    for number in range(FREE_LOSSES + 1):
+        primary.hears("b", report(fates={primary.views[-1].worker_ids()[1]: fate}))
+        actions = primary.hears("b", report(f"new{number}"))
+    records = [action.fields for action in actions + primary.runs(1.0) if isinstance(action, Record)]
+    assert (len(primary.views[-1].members) == 1) is waits
+    assert [(told["worker_id"], told["node_id"], told["rest_s"]) for told in records] == [("new3", "b", 2.0)] * waits
+    primary.runs(1.0)
+    assert len(primary.views[-1].members) == 2
+
+
+def test_a_worker_that_differs_from_the_members_is_refused_by_a_successor_that_hears_of_it_first():
+    primary = Primary("b", view=view(5, "c"), roster=roster("bc"))
+    primary.reconnects("b", view(5, "c"), report=report("x", digest="other"))
+    assert sent(primary.reconnects("c", view(5, "c")), msg.Turned).keys() == {"b"}
+
+
+def test_a_start_ends_on_all_nodes_if_it_needs_one_that_differs_and_a_running_job_does_not():
+    starting = Primary(min_nodes=2)
+    starting.connects("a")
+    workers = report("x").workers + report("y", digest="other").workers
+    turned = sent(starting.connects("b", report=msg.Report(workers=workers)), msg.Turned)
+    assert turned.keys() == {"a", "b"}
+    assert "--rdzv-endpoint" not in turned["a"].reason, "there is no job that it could have mistaken for its own"
+    running = formed("ab")
+    running.gets(Coordinator.gone, "b")
+    assert sent(running.connects("c", report=report("y", digest="other")), msg.Turned).keys() == {"c"}
+
+
+def test_nodes_that_ask_for_the_newest_view_get_it_whichever_it_is():
+    primary = formed()
+    assert primary.hears("b", msg.Resend()) == [Send("b", msg.NewView(view=primary.views[0]))]
+
+
+def test_a_long_life_at_a_place_makes_good_whatever_views_came_meanwhile():
+    primary = formed("ab")
+    for number in range(FREE_LOSSES + 1):
+        primary.now += TIMEOUTS.young_s
+        primary.gets(Coordinator.resumed)
+        primary.hears("a", report(f"a{number}"))
+        primary.hears("b", report())
+        primary.hears("b", report(f"b{number}"))
+        assert len(primary.views[-1].members) == 2
