@@ -73,7 +73,7 @@ class Checkpoints:
     def are_on(self) -> bool:
         return self._config.every_steps > 0
 
-    def due(self, step: int) -> bool:
+    def is_due(self, step: int) -> bool:
         return self.are_on and step % self._config.every_steps == 0
 
     def set_training(self, number: int) -> None:

@@ -64,7 +64,7 @@ def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch:
     own = {"training": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
     kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
-    copy_of = checkpoints.Checkpoints(job, kept, dict)._copier()
+    copy_of = checkpoints.StateSaver(job, kept, dict)._copier()
     (weight,) = (one.detach() for one in kept.parameters())
     assert copy_of(weight).device == weight.device
     pretend.limit_memory(pretend.counts().bytes_now)

@@ -9,7 +9,7 @@ from torch import nn
 
 from elaswave.engines.loop.holders import Holders
 from elaswave.script.kept import Kept
-from elaswave.script.loop.checkpoints import Checkpoints
+from elaswave.script.loop.checkpoints import StateSaver
 
 SHAPES = ((3, 5), (7,), (4, 4), (1,), (20, 30), (30, 40), (2, 9))
 
@@ -127,10 +127,10 @@ def test_all_members_agree_on_whether_the_last_step_is_still_to_be_saved():
         group, found = me.enter(), []
         checkpoints = SimpleNamespace(are_on=True, poll=lambda: None, set_training=lambda number: None)
         job = SimpleNamespace(step=4, training=0, checkpoints=checkpoints)
-        mine = Checkpoints(job, Kept(), dict)  # type: ignore[arg-type]
+        mine = StateSaver(job, Kept(), dict)  # type: ignore[arg-type]
         for saved in (2, 4):
-            mine.newest = saved if me.rank == 0 else 2
-            found.append(mine.due(group))
+            checkpoints.saved_step = saved if me.rank == 0 else 2
+            found.append(mine.is_unsaved(group))
         return found
 
     with start(2, body) as ranks:

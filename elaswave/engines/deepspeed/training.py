@@ -198,7 +198,7 @@ class Training(Engine):
         member = self.member
         self.state.ship(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
-        if self.member.checkpoints.due(member.step):
+        if self.member.checkpoints.is_due(member.step):
             self.save()
         member.reach(StepPart.SNAPSHOT)
 

@@ -55,7 +55,7 @@ class ShardSaver:
         """Start to write the step that was just committed; the job's last step is left to `save_last`."""
         step = self._member.step
         self._checkpoints.poll()
-        if not self._checkpoints.due(step) or step == self._member.config.training.steps:
+        if not self._checkpoints.is_due(step) or step == self._member.config.training.steps:
             return
         if is_anyone_busy:
             self._checkpoints.report_left_out(step)

@@ -10,7 +10,7 @@ from elaswave.core.member import Member
 from elaswave.engines.loop.holders import Holders
 from elaswave.script.kept import Kept
 from elaswave.script.loop.assignment import BatchAssignment
-from elaswave.script.loop.checkpoints import Checkpoints
+from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.state import load_state, script_state_of, state_of
@@ -29,7 +29,7 @@ class ReplicatedEngine(LoopEngine):
         loop = self.loop
         loop.assignment = BatchAssignment(loop.workers)
         loop.gradients = Gradients(loop.kept, member.config.training.numerics)
-        loop.checkpoints = Checkpoints(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
+        loop.saver = StateSaver(member, loop.kept, lambda: self.state_to_send() | script_state_of(loop))
         self._holders: list[Holders] = []
 
     def keep(self, thing: Any, copies: int | None) -> None:
@@ -65,7 +65,7 @@ class ReplicatedEngine(LoopEngine):
 
     def adopt_state(self, sent: Mapping[str, Any]) -> None:
         load_state(self.loop, sent)
-        self.loop.checkpoints.newest = sent["saved"]
+        self.member.checkpoints.saved_step = sent["saved"]
         self.loop.main_id = sent["main"]
         for holders, holders_state in zip(self._holders, sent["holders"], strict=True):
             holders.load_state_dict(holders_state)

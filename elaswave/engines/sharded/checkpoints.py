@@ -36,7 +36,7 @@ def read_rows(folder: Path, layout: Layout, index: int) -> torch.Tensor:
     return rows
 
 
-class ShardedCheckpoints(checkpoints.Checkpoints):
+class RowSaver(checkpoints.StateSaver):
     """Checkpoints of one worker's part.
 
     Args:
@@ -64,9 +64,9 @@ class ShardedCheckpoints(checkpoints.Checkpoints):
     def _read(self, folder: Path) -> dict[str, Any]:
         return kept_file.read(folder, fills_marks=False)
 
-    def begin(self, digest: str) -> None:
+    def start_saving(self, digest: str) -> None:
         if self._sharded_kept.is_first_replica:
-            super().begin(digest)
+            super().start_saving(digest)
 
     def _write_state(self, path: Path) -> Outcome:
         if not self._sharded_kept.is_first_replica:

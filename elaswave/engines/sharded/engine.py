@@ -19,7 +19,7 @@ from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
 from elaswave.core.member import Member
 from elaswave.engines.sharded import torch_fsdp, torch_patches
-from elaswave.engines.sharded.checkpoints import ShardedCheckpoints
+from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
 from elaswave.engines.sharded.guards import UnkeptTensors
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
@@ -68,7 +68,7 @@ class ShardedEngine(LoopEngine):
         self.meshes = torch_fsdp.Meshes()
         self.gradients = loop.gradients = ShardedGradients(self, lambda: self.kept.units)
         self.rounds = loop.assignment = RoundAssignment(loop.workers)
-        loop.checkpoints = ShardedCheckpoints(
+        loop.saver = RowSaver(
             member, self.kept, self.rows.committed, lambda: script_state_of(loop), lambda: loop.weights_digest
         )
         self._keep_calls: list[tuple[Any, int | None]] = []

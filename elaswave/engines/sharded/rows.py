@@ -278,7 +278,7 @@ class CommittedRows:
 
     def save_stranded(self) -> LaunchError:
         """The script can't go on from the last step: save that, and return the error; all members call this."""
-        self._loop.checkpoints.save()
+        self._loop.saver.save()
         with suppress(PeerLost):
             self._loop.workers.group.barrier()  # the first one that ends takes the others along
         return LaunchError(

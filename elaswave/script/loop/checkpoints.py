@@ -25,15 +25,15 @@ if TYPE_CHECKING:
     from elaswave.core.member import Member
 
 
-SEED = "torch.manual_seed"
-SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
+SEED_SETTING = "torch.manual_seed"
+COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
 
 
-class Checkpoints:
+class StateSaver:
     """Gives the whole state, which this worker has, to the job's checkpoints.
 
     Attributes:
-        tells: this worker tells the user for all from which one they resume.
+        informs_user: this worker tells the user for all from which one they resume.
     """
 
     def __init__(self, member: "Member", kept: Kept, state: Callable[[], dict[str, Any]]) -> None:
@@ -41,29 +41,22 @@ class Checkpoints:
         self._checkpoints = member.checkpoints
         self._kept = kept
         self._state = state
-        self.tells = True
+        self.informs_user = True
         member.checkpoints.set_training(member.training)
 
-    @property
-    def newest(self) -> int:
-        return self._checkpoints.saved_step
-
-    @newest.setter
-    def newest(self, step: int) -> None:
-        self._checkpoints.saved_step = step
-
-    def due(self, group: Group) -> bool:
+    def is_unsaved(self, group: Group) -> bool:
         """Whether the last step is still to be saved; the same on all members, which all call it."""
         if not self._checkpoints.are_on:
             return False
-        self.newest = max(step for (step,) in gather_rows(group, [self.progress()]))  # the writer knows first
-        return self._member.step > self.newest
+        steps = gather_rows(group, [self.poll()])  # the writer knows first
+        self._checkpoints.saved_step = max(step for (step,) in steps)
+        return self._member.step > self._checkpoints.saved_step
 
     def save(self) -> None:
         """Write the last step now, unless that was done; a full disk or an unstorable state ends no training."""
         step = self._member.step
-        self.settle()
-        if self.newest != step:
+        self.wait()
+        if self._checkpoints.saved_step != step:
             self._checkpoints.write(step, self._write_state)
 
     def write(self, path: Path) -> None:
@@ -85,7 +78,7 @@ class Checkpoints:
     def _device(self) -> torch.device:
         return next((parameter.device for parameter in self._kept.parameters() if not parameter.is_cpu), CPU)
 
-    def begin(self, digest: str) -> None:
+    def start_saving(self, digest: str) -> None:
         """Write the state of the last step in the background; `digest`: of all weights, if known."""
         checkpoints = self._checkpoints
         step = self._member.step
@@ -122,30 +115,30 @@ class Checkpoints:
     def _copier(self) -> Callable[[torch.Tensor], torch.Tensor]:
         """Copies tensors on their device while it has unused memory, and the others to the host."""
         member = self._member
-        room = SHARE * never_used_memory(self._device)
+        free_bytes = COPIES_SHARE * never_used_memory(self._device)
 
         def copy_of(tensor: torch.Tensor) -> torch.Tensor:
-            nonlocal room
+            nonlocal free_bytes
             if tensor.is_cpu:
                 return tensor.clone()
-            if tensor.nbytes <= room:
-                room -= tensor.nbytes
+            if tensor.nbytes <= free_bytes:
+                free_bytes -= tensor.nbytes
                 with suppress(torch.OutOfMemoryError):  # the free memory may lie in pieces, or another process took it
                     return tensor.clone()
-                room = 0
+                free_bytes = 0
             member.await_device()  # next the host is deaf, but only as long as the copy takes
             return states.on_host(tensor)
 
         return copy_of
 
-    def progress(self) -> int:
+    def poll(self) -> int:
         """Emit an event about a checkpoint that has been written; returns the step of the newest complete one."""
         self._checkpoints.poll()
-        return self.newest
+        return self._checkpoints.saved_step
 
-    def settle(self) -> None:
+    def wait(self) -> None:
         self._checkpoints.wait(self._member.config.elasticity.collective_timeout_s / 2)
-        self.progress()
+        self._checkpoints.poll()
 
     # -- which training it is ----------------------------------------------------------------------------------
 
@@ -155,20 +148,20 @@ class Checkpoints:
         return replace(manifest, made=self._settings(state["seed"][1]))
 
     def _settings(self, script_seed: int) -> dict[str, str]:
-        return optimizer_settings(self._member) | ({SEED: str(script_seed)} if script_seed < SEEDS else {})
+        return optimizer_settings(self._member) | ({SEED_SETTING: str(script_seed)} if script_seed < SEEDS else {})
 
     def resume(self, script_seed: int) -> Mapping[str, Any] | None:
         """The state that the config tells the run to resume from; `script_seed`: of torch's generator."""
         member = self._member
         wanted = self._member.config.checkpoint.resume
         if not wanted:
-            if self.tells:
+            if self.informs_user:
                 member.checkpoints.warn_of_others()
             return None
         if wanted == folders.AUTO:
-            other = partial(self._why_other_training, script_seed)
-            origin = folders.find_resumable(member.config, member.run_folder, other, member.training, report_damage)
-            if self.tells:
+            why_other = partial(self._why_other_training, script_seed)
+            origin = folders.find_resumable(member.config, member.run_folder, why_other, member.training, report_damage)
+            if self.informs_user:
                 print_origin(origin)
         else:
             origin = folders.resolve(wanted, member.run_folder, report_damage)
@@ -177,9 +170,9 @@ class Checkpoints:
         state = self._read(origin)
         manifest = folders.read_manifest(origin)
         state["per_step"] = manifest.setting("training", "train_batch_size")
-        for text in changed_settings(member, manifest, self._settings(script_seed)) if self.tells else ():
+        for text in changed_settings(member, manifest, self._settings(script_seed)) if self.informs_user else ():
             sys.stderr.write(f"elaswave: goes on as stored: {text}\n")
-        self.newest = state["step"]
+        self._checkpoints.saved_step = state["step"]
         member.checkpoints.origin = origin
         return state
 
@@ -192,8 +185,8 @@ class Checkpoints:
         Some scripts have a new seed whenever they start, so only a training that has done its last step is told by it.
         """
         shapes = {name: tuple(shape) for name, shape in manifest.shapes.items()}
-        same = all(shapes.get(name) == shape for name, shape in self._kept.shapes().items())
-        now = self._settings(script_seed)
+        same_model = all(shapes.get(name) == shape for name, shape in self._kept.shapes().items())
+        settings = self._settings(script_seed)
         if manifest.step < manifest.setting("training", "steps"):
-            now.pop(SEED, None)
-        return why_other_training(self._member, manifest, now, same_model=same)
+            settings.pop(SEED_SETTING, None)
+        return why_other_training(self._member, manifest, settings, same_model=same_model)

@@ -23,7 +23,7 @@ from elaswave.state.numerics.digests import Digests
 class LoopEngine(Engine):
     """Decides where the state of a loop lies, and how it outlives a loss. It has the loop, which does the rest.
 
-    An engine gives its loop `assignment`, `gradients` and `checkpoints` when it is made.
+    An engine gives its loop `assignment`, `gradients` and `saver` when it is made.
 
     Attributes:
         computes_alone: this worker needs no other one to compute a batch.
@@ -88,7 +88,7 @@ class LoopEngine(Engine):
             loop.stop_advice = loop.on_stop()
 
     def wait_saved(self, timeout_s: float) -> None:
-        self.loop.checkpoints.settle()
+        self.loop.saver.wait()
 
     def stop_message(self) -> str:
         return self.loop.stop_advice or self.member.checkpoints.stop_message(self.member.step)

@@ -176,7 +176,7 @@ class Files:
         due = self._due
         self._due = []
         for path in due:
-            self._write(path, self._loop.checkpoints.write, state=True)
+            self._write(path, self._loop.saver.write, state=True)
 
     def _write(self, path: Path, write: Callable[[Path], None], *, state: bool = False) -> Path | None:
         """Let the first worker write a file, or the next one if that is lost; returns where it is, once it exists.

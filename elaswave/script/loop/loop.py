@@ -35,7 +35,7 @@ from elaswave.script.loop.admission import Admission
 from elaswave.script.loop.assignment import BatchAssignment
 from elaswave.script.loop.boundaries import Boundaries, Lasting
 from elaswave.script.loop.buffers import Buffers
-from elaswave.script.loop.checkpoints import Checkpoints
+from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
@@ -91,7 +91,7 @@ class Loop:
     # from the engine
     assignment: BatchAssignment
     gradients: Gradients
-    checkpoints: Checkpoints
+    saver: StateSaver
     # of the present loop
     request: LoopRequest
     batches: Batches

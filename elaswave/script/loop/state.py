@@ -25,7 +25,7 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "seed": [loop.seed, loop.script_seed],
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
-        "saved": loop.checkpoints.newest,
+        "saved": loop.member.checkpoints.saved_step,
         "stream": loop.batches.stream and loop.batches.stream.known,
         "order": loop.batches.order(),
         "trackers": loop.trackers.known,
@@ -86,8 +86,8 @@ def start_training(loop: "Loop") -> int:
     Returns the index of the loop that the state belongs to.
     """
     training = loop.member.config.training
-    loop.checkpoints.tells = loop.workers.is_first
-    loop.checkpoint_state = loop.checkpoints.resume(loop.script_seed)
+    loop.saver.informs_user = loop.workers.is_first
+    loop.checkpoint_state = loop.saver.resume(loop.script_seed)
     loop.is_founder = True
     if "seed" not in training.model_fields_set and loop.script_seed < SEEDS:
         loop.seed = key_of(training.seed, loop.script_seed)
@@ -99,21 +99,20 @@ def start_training(loop: "Loop") -> int:
 
 
 def save_if_due(loop: "Loop") -> None:
-    checkpoints = loop.checkpoints
-    if not loop.member.checkpoints.due(loop.member.step):
+    if not loop.member.checkpoints.is_due(loop.member.step):
         return
-    if checkpoints.in_background:
-        loop.workers.together(lambda: _save(loop, lambda: checkpoints.begin(loop.weights_digest)))
+    if loop.saver.in_background:
+        loop.workers.together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
     else:
-        loop.workers.together(lambda: _save(loop, checkpoints.save))
-        checkpoints.newest = loop.member.step
+        loop.workers.together(lambda: _save(loop, loop.saver.save))
+        loop.member.checkpoints.saved_step = loop.member.step
 
 
 def save_last(loop: "Loop") -> None:
     """No further step follows: save the state, if checkpoints are on and it is not saved."""
-    if loop.checkpoints.due(loop.workers.group):
-        _save(loop, loop.checkpoints.save)
-        loop.checkpoints.newest = loop.member.step
+    if loop.saver.is_unsaved(loop.workers.group):
+        _save(loop, loop.saver.save)
+        loop.member.checkpoints.saved_step = loop.member.step
 
 
 def _save(loop: "Loop", write: Callable[[], None]) -> None:

@@ -319,11 +319,11 @@ class Step(SharedBatches):
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
     def learn_newest_checkpoint(steps: list[int]) -> None:
-        loop.checkpoints.newest = max(steps)
+        loop.member.checkpoints.saved_step = max(steps)
 
     side_reports = [
         SideReport(lambda: loop.trackers.report() if loop.is_main else None, loop.trackers.learn),
-        SideReport(loop.checkpoints.progress, learn_newest_checkpoint),
+        SideReport(loop.saver.poll, learn_newest_checkpoint),
     ]
     if stream := loop.batches.stream:
         side_reports.append(SideReport(lambda: stream.report(first=loop.workers.is_first), stream.learn))
