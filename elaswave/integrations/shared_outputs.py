@@ -12,10 +12,10 @@ from typing import Any
 import torch
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
-from elaswave.engines.layers.data.torch_dataset import GENERATORS
 from elaswave.job import Job, loop_of
 from elaswave.script.data.streams import NONE
 from elaswave.script.loop.evaluation import share_list
+from elaswave.state import rng
 
 BYTES_PER_S = 3e8  # estimated speed of exchanging outputs
 FIXED_S = 2e-3  # and its fixed cost
@@ -147,7 +147,7 @@ class SharedOutputs:
 
     def _learn(self, name: str, compute: Callable[[], Any]) -> Any:
         """Compute the first output here, and find out whether such outputs can be shared."""
-        generators = [(generator, generator.state()) for generator in GENERATORS]
+        random_states = rng.SavedStates(rng.GLOBAL_GENERATORS)
         clock = self._job.member.recorder.clock
         buffers = [(buffer, buffer._version) for module in self._modules for buffer in module.buffers()]
         self._job.member.await_device()
@@ -157,7 +157,7 @@ class SharedOutputs:
         took_s = clock.monotonic() - began_s
         leaves, spec = tree_flatten(output)
         plain = all(isinstance(leaf, torch.Tensor | PLAIN) for leaf in leaves)
-        draws = any(not generator.same(state, generator.state()) for generator, state in generators)
+        draws = bool(random_states.changed())
         self._forms[name] = None
         if plain and not draws and all(buffer._version == version for buffer, version in buffers):
             devices = [leaf.device if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
@@ -173,12 +173,8 @@ class SharedOutputs:
                 form.is_shared = self._job.on_main(lambda: form.is_cheap_to_send)
             if not form.is_shared:
                 return None
-            generators = [(generator, generator.state()) for generator in GENERATORS]
-            try:
+            with rng.restoring(rng.GLOBAL_GENERATORS):
                 self._exchange(name, form, compute, call)
-            finally:
-                for generator, state in generators:
-                    generator.restore(state)
         return self._received[key].popleft()
 
     def _exchange(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:

@@ -1,16 +1,26 @@
-"""Random numbers per sample: a draw depends only on (seed, step, sample, layer, site) and the element.
+"""Random numbers that belong to a sample or a batch, not to the worker that computes it.
 
-Counter-based generators (Philox; Salmon et al., https://doi.org/10.1145/2063384.2063405) make that cheap, and have no
-state to store, move or replay when the layout changes. Only the CPU path has been run.
+Code that draws from generators finds them seeded with a key of its position in the training; afterwards they get their
+states back. Our own layers use `Streams`, where a draw depends only on (seed, step, sample, layer, site) and the
+element. Counter-based generators (Philox; Salmon et al., https://doi.org/10.1145/2063384.2063405) make that cheap, and
+have no state to store, move or replay when the layout changes. Only their CPU path has been run.
 """
 
 import math
-from collections.abc import Sequence
+import random
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import numpy as np
 import torch
 
 from elaswave.base.splitmix import mix
+
+GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+_GLOBAL_NUMPY = vars(np.random.mtrand)["_rand"]
+GLOBAL_GENERATORS = (torch.default_generator, vars(random)["_inst"], _GLOBAL_NUMPY)
+"""The generators behind `torch.rand`, `random.random` and `np.random.rand`."""
 
 _SCALE = 1 << 16
 
@@ -71,3 +81,95 @@ def key_of(*parts: int) -> int:
     for part in parts:
         key = mix(key ^ (part & ((1 << 64) - 1)))
     return key
+
+
+# -- generators of torch, Python and numpy -------------------------------------------------------------------------
+
+
+def state_of(generator: Any) -> Any:
+    if isinstance(generator, torch.Generator):
+        return generator.get_state()
+    if isinstance(generator, random.Random):
+        return generator.getstate()
+    if isinstance(generator, np.random.RandomState):
+        return generator.get_state(legacy=False)
+    return generator.bit_generator.state
+
+
+def state_text(generator: Any) -> str:
+    """A state in a form that can be compared."""
+
+    def text_of(state: Any) -> str:
+        if isinstance(state, dict):
+            return repr({name: text_of(part) for name, part in state.items()})
+        if isinstance(state, torch.Tensor | np.ndarray):
+            return np.asarray(state).tobytes().hex()
+        return repr(state)
+
+    return text_of(state_of(generator))
+
+
+def set_state(generator: Any, state: Any) -> None:
+    if isinstance(generator, torch.Generator | np.random.RandomState):
+        generator.set_state(state)
+    elif isinstance(generator, random.Random):
+        generator.setstate(state)
+    else:
+        generator.bit_generator.state = state
+
+
+def seed(generator: Any, key: int) -> None:
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(key)
+    elif isinstance(generator, random.Random):
+        generator.seed(key)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(key).state
+    elif isinstance(generator._bit_generator, np.random.MT19937):
+        generator.seed([key >> 32, key & 0xFFFFFFFF])
+    else:
+        generator.set_state(np.random.RandomState(type(generator._bit_generator)(key)).get_state(legacy=False))
+
+
+def seed_global(key: int, generators: Iterable[Any] = GLOBAL_GENERATORS) -> None:
+    """Seed global generators as a script would; `torch.manual_seed` would look at every device, for a millisecond."""
+    for generator in generators:
+        if generator is _GLOBAL_NUMPY:
+            np.random.seed(key & 0xFFFFFFFF)
+        else:
+            seed(generator, key)
+
+
+class SavedStates:
+    """The states that some generators have now."""
+
+    def __init__(self, generators: Iterable[Any]) -> None:
+        self._states = [(generator, state_of(generator)) for generator in generators]
+
+    def changed(self) -> list[Any]:
+        """The generators that have drawn or were seeded since."""
+        return [generator for generator, state in self._states if not _is_same_state(state, state_of(generator))]
+
+    def restore(self) -> None:
+        for generator, state in self._states:
+            set_state(generator, state)
+
+
+def _is_same_state(state: Any, other: Any) -> bool:
+    if isinstance(state, torch.Tensor):
+        return torch.equal(state, other)
+    if isinstance(state, np.ndarray):
+        return state.tobytes() == other.tobytes()
+    if isinstance(state, dict):
+        return state.keys() == other.keys() and all(_is_same_state(state[name], other[name]) for name in state)
+    return state == other
+
+
+@contextmanager
+def restoring(generators: Iterable[Any]) -> Iterator[None]:
+    """After this context the generators have the states that they had before."""
+    saved = SavedStates(generators)
+    try:
+        yield
+    finally:
+        saved.restore()

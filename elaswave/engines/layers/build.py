@@ -19,7 +19,7 @@ from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Optimizer, Precision, Rates, Training
 from elaswave.engines.layers.data.dataset import Dataset, span_of
 from elaswave.engines.layers.data.microbatch import SampleIds, sample_ids
-from elaswave.engines.layers.data.torch_dataset import At, Draws
+from elaswave.engines.layers.data.torch_dataset import SeededLoading, SeedSample
 from elaswave.engines.layers.models.transformer import connect
 from elaswave.engines.layers.pipeline.counting import LossSum, numel
 from elaswave.engines.layers.pipeline.layers import Layers
@@ -58,7 +58,7 @@ class MicroBatches:
             raise ConfigError("dataset", type(dataset).__name__, "has no samples; check that it finds its files")
         self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
         self._own_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
-        self._draws = Draws(never=getattr(dataset, "repeatable", False))
+        self._draws = SeededLoading(never=getattr(dataset, "repeatable", False))
         self._last: tuple[Sequence[int], Batch] | None = None
 
     def work(self, ids: Sequence[int]) -> float:
@@ -97,7 +97,7 @@ class MicroBatches:
     def _load(self, ids: Sequence[int]) -> Batch:
         return self._draws.load(ids, partial(self._made, ids))
 
-    def _made(self, ids: Sequence[int], at: At) -> Batch:
+    def _made(self, ids: Sequence[int], at: SeedSample) -> Batch:
         if self._own_batch:
             at(0)
             return self._own_batch(ids)

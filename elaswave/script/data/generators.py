@@ -11,7 +11,7 @@ import random
 import sys
 import sysconfig
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
 from inspect import CO_OPTIMIZED
@@ -23,72 +23,14 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from elaswave.state.rng import key_of
+from elaswave.state import rng
+from elaswave.state.rng import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
 
-KINDS = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-GLOBAL = (torch.default_generator, vars(random)["_inst"], vars(np.random.mtrand)["_rand"])
-"""The generators behind `torch.rand`, `random.random` and `np.random.rand`; see `epochs.seed_all`."""
 LEAVES = (str, bytes, int, float, type(None), torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType)
 ENTRIES_MAX = 256  # a longer container is taken to hold samples, unless one of so many entries leads to a generator
 OBJECTS_MAX = 200_000  # at most so many objects are looked into, the nearest first
 PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-
-
-def state_of(generator: Any) -> Any:
-    if isinstance(generator, torch.Generator):
-        return generator.get_state()
-    if isinstance(generator, random.Random):
-        return generator.getstate()
-    if isinstance(generator, np.random.RandomState):
-        return generator.get_state(legacy=False)
-    return generator.bit_generator.state
-
-
-def state_text(generator: Any) -> str:
-    """A state in a form that can be compared."""
-
-    def text_of(state: Any) -> str:
-        if isinstance(state, dict):
-            return repr({name: text_of(part) for name, part in state.items()})
-        if isinstance(state, torch.Tensor | np.ndarray):
-            return np.asarray(state).tobytes().hex()
-        return repr(state)
-
-    return text_of(state_of(generator))
-
-
-def set_state(generator: Any, state: Any) -> None:
-    if isinstance(generator, torch.Generator | np.random.RandomState):
-        generator.set_state(state)
-    elif isinstance(generator, random.Random):
-        generator.setstate(state)
-    else:
-        generator.bit_generator.state = state
-
-
-def seed(generator: Any, key: int) -> None:
-    if isinstance(generator, torch.Generator):
-        generator.manual_seed(key)
-    elif isinstance(generator, random.Random):
-        generator.seed(key)
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(key).state
-    elif isinstance(generator._bit_generator, np.random.MT19937):
-        generator.seed([key >> 32, key & 0xFFFFFFFF])
-    else:
-        generator.set_state(np.random.RandomState(type(generator._bit_generator)(key)).get_state(legacy=False))
-
-
-@contextmanager
-def restoring(generators: Collection[Any]) -> Iterator[None]:
-    """After this context the generators have the states that they had before."""
-    states = [state_of(generator) for generator in generators]
-    try:
-        yield
-    finally:
-        for generator, state in zip(generators, states, strict=True):
-            set_state(generator, state)
 
 
 class OwnGenerators:
@@ -99,7 +41,7 @@ class OwnGenerators:
 
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
         """Take the generators that can be reached from these objects; returns whether any is new."""
-        left_out = {*GLOBAL, *seeded_otherwise}
+        left_out = {*GLOBAL_GENERATORS, *seeded_otherwise}
         known = self.keys
         self.keys = {}
         # Those with the same state get the same key: a script may seed two alike, for an image and its mask.
@@ -112,7 +54,7 @@ class OwnGenerators:
 
     def seed(self, *place: int) -> None:
         for generator, key in self.keys.items():
-            seed(generator, key_of(*place, key))
+            rng.seed(generator, key_of(*place, key))
 
     @contextmanager
     def seeded(self, *place: int) -> Iterator[None]:
@@ -166,7 +108,7 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
         if id(thing) in seen or issubclass(kind, (*LEAVES, random.SystemRandom)):
             continue
         seen[id(thing)] = thing
-        if not issubclass(kind, KINDS):
+        if not issubclass(kind, GENERATOR_TYPES):
             entries = _entries(thing, ENTRIES_MAX + 1)
             if len(entries) > ENTRIES_MAX:
                 shortened.add(id(thing))
@@ -236,7 +178,7 @@ def _module_of(kind: type) -> str:
 
 def _generators_among(namespace: Mapping[str, Any]) -> list[tuple[str, Any]]:
     """For installed code, which isn't followed further: one function of torch leads to thousands of others."""
-    return [(name, value) for name, value in [*namespace.items()] if issubclass(type(value), KINDS)]
+    return [(name, value) for name, value in [*namespace.items()] if issubclass(type(value), GENERATOR_TYPES)]
 
 
 def _named_by(code: CodeType, namespace: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:

@@ -9,8 +9,9 @@ from collections.abc import Iterable, Iterator, Sized
 from typing import Any, Self
 
 from elaswave.config import ENDLESS
-from elaswave.script.data.generators import GLOBAL, OwnGenerators, restoring, set_state, state_of
+from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
 UNTOLD_MAX = 1 << 19  # indices; so is a sampler without a length that has more
@@ -102,7 +103,7 @@ class SamplerReader:
         attributes = [*generators_of([loader, *samplers])]
         others = OwnGenerators()
         others.find({"sampler": loader.batch_sampler}, attributes)
-        self._generators = [*GLOBAL, *attributes, *others.keys]
+        self._generators = [*GLOBAL_GENERATORS, *attributes, *others.keys]
         seed_all(seed, DATA, epoch, script_generators=attributes)
         with others.seeded(seed, DATA, epoch):
             for sampler in samplers:

@@ -2,18 +2,14 @@
 
 import random
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 
 from elaswave.base import device
-from elaswave.script.data import generators
+from elaswave.state import rng
 from elaswave.state.rng import key_of
-
-if TYPE_CHECKING:
-    pass
-
 
 AFTER_BATCHES = -1  # in place of a batch's number: the code after the loop over a step's batches
 BEFORE_BATCHES = -4  # in place of a pass: the code before that loop
@@ -27,12 +23,10 @@ Generator = torch.Generator | random.Random | np.random.Generator
 def seed_all(seed: int, *place: int, script_generators: Iterable[Generator] = ()) -> None:
     """Seed the generators of torch, `random` and numpy, and some of the script's own, by the place of the draws."""
     key = key_of(seed, *place)
-    torch.default_generator.manual_seed(key)  # torch.manual_seed takes a millisecond
+    rng.seed_global(key)
     device.seed(key)
-    random.seed(key)
-    np.random.seed(key & 0xFFFFFFFF)
     for number, generator in enumerate(script_generators):
-        generators.seed(generator, key_of(key, number))
+        rng.seed(generator, key_of(key, number))
 
 
 def keep_initial_seed(seed: int) -> None:

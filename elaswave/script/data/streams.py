@@ -14,10 +14,11 @@ from elaswave.errors import ConfigError
 from elaswave.launch import child_signals
 from elaswave.launch.bootstrap import die_with_parent
 from elaswave.script.data.epochs import BatchPosition
-from elaswave.script.data.generators import GLOBAL, OwnGenerators, restoring, state_text
+from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.seeds import DATA, seed_all
 from elaswave.state import states
 from elaswave.state.numerics.threads import are_flushed, flush
+from elaswave.state.rng import GLOBAL_GENERATORS, restoring, state_text
 
 REPORT_EVERY = 8  # batches of a lane, or steps, after which workers report the position of a stream
 STATE_BYTES_MAX = 64 << 10  # data with larger states is read from its start instead of resumed
@@ -298,7 +299,7 @@ class Lane:
 
     def read(self, size: int, script_generators: Iterable[Any], *, drops: bool) -> list[Any]:
         """The samples of the next batch; `own`: the script's generators."""
-        watched = [*GLOBAL, *script_generators] if self._batched and self._exact else []
+        watched = [*GLOBAL_GENERATORS, *script_generators] if self._batched and self._exact else []
         before = [*map(state_text, watched)]
         while not (samples := list(islice(self._samples, size))) or (drops and len(samples) < size):
             if not self._found:  # all shards of this lane are empty: read all shards instead

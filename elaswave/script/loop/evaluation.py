@@ -9,11 +9,10 @@ from elaswave.errors import ConfigError, PeerLost
 from elaswave.run.events import StepPart
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
-from elaswave.script.data.generators import restoring
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
 from elaswave.script.loop.shared_batches import SharedBatches, merge_results, pending_logs
 from elaswave.script.replay.replay import Kind
-from elaswave.state.rng import key_of
+from elaswave.state.rng import key_of, restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

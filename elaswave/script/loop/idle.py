@@ -4,8 +4,8 @@ import copy
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from elaswave.script.data.generators import restoring
 from elaswave.script.data.seeds import AFTER_BATCHES
+from elaswave.state.rng import restoring
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop

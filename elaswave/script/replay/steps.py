@@ -12,12 +12,12 @@ from torch.utils._pytree import tree_map
 
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
-from elaswave.script.data import generators
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.replay import shortcuts
 from elaswave.script.replay.replay import Kind
 from elaswave.script.replay.stand_ins import Probes
 from elaswave.script.variables.objects import is_of_product
+from elaswave.state import rng
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -166,7 +166,7 @@ class ReplayedSteps:
         try:
             for number in range(0, len(step.batches), loop.script.one_of or len(step.batches)):
                 loop.assignment.current = number
-                with generators.restoring(loop.generators.keys):
+                with rng.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:
             loop.is_computing = False

@@ -17,15 +17,14 @@ from elaswave.config import ScriptState
 from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.launch import seal
 from elaswave.links.group import Group
-from elaswave.script.data import generators
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
 from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, number_of
-from elaswave.state import states
+from elaswave.state import rng, states
 
 STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
 NAMES_MAX = 12  # paths that one line of output names
-COMPUTED = (float, np.floating, *ARRAYS, *generators.KINDS, Optimizer)
+COMPUTED = (float, np.floating, *ARRAYS, *rng.GENERATOR_TYPES, Optimizer)
 
 
 class Change(NamedTuple):

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from elaswave.script.data import generators
+from elaswave.state import rng
 
 PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
@@ -256,7 +256,7 @@ def walk(
             most -= 1
             yield Reached(path, thing, {}, {})
             continue
-        if issubclass(type(thing), (*ARRAYS, *generators.KINDS)):
+        if issubclass(type(thing), (*ARRAYS, *rng.GENERATOR_TYPES)):
             most -= 1
             yield Reached(path, thing, None, {})
             continue

@@ -17,11 +17,10 @@ import torch
 from torch import nn
 
 from elaswave.launch import seal
-from elaswave.script.data import generators
 from elaswave.script.variables import objects
 from elaswave.script.variables.changes import listed
 from elaswave.script.variables.objects import Roots
-from elaswave.state import states
+from elaswave.state import rng, states
 
 STEP = re.compile(r"\.?(\w+)|'s (\w+)|\[((?:'(?:[^'\\]|\\.)*'|\"(?:[^\"\\]|\\.)*\"|[^\]'\"])*)\]")
 OF_MODULES = ("_parameters", "_buffers", "_modules")
@@ -139,7 +138,7 @@ def _put(thing: Any, how: str, name: Any, value: Any) -> None:
         (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = value
     elif how == "requires_grad":
         thing.requires_grad_(value)
-    elif isinstance(thing, generators.KINDS):
-        generators.set_state(thing, value)
+    elif isinstance(thing, rng.GENERATOR_TYPES):
+        rng.set_state(thing, value)
     else:
         thing.load_state_dict(value)

@@ -16,8 +16,8 @@ from types import FrameType
 from typing import Any
 
 from elaswave.launch import arrival, seal
-from elaswave.script.data import generators
 from elaswave.script.variables import objects
+from elaswave.state import rng
 
 STATEMENTS_MAX = 32
 
@@ -92,7 +92,7 @@ def _make_up() -> None:
     _passed.clear()
     seal.begin(arrival.job_paths())
     try:
-        with generators.restoring(generators.GLOBAL):
+        with rng.restoring(rng.GLOBAL_GENERATORS):
             for frame, statement in passed:
                 place = f"{frame.f_code.co_filename}:{statement.lineno}"
                 try:

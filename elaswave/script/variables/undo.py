@@ -12,9 +12,9 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
-from elaswave.script.data import generators
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG, Reached, Roots, is_of_script
+from elaswave.state import rng
 
 PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
@@ -42,8 +42,8 @@ class Undo:
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 self._objects.append(reached)
-            elif isinstance(reached.thing, generators.KINDS):
-                self._copies.append((reached, generators.state_of(reached.thing)))
+            elif isinstance(reached.thing, rng.GENERATOR_TYPES):
+                self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
                 self._copy(reached)
             elif _is_undone(reached.thing):
@@ -63,10 +63,10 @@ class Undo:
         """Set everything to what it held; returns the paths of what held something else."""
         changed = [path for reached in self._objects for path in _put_back_parts(reached)]
         for (path, thing, *_), before in self._copies:
-            if isinstance(thing, generators.KINDS):
-                now = generators.state_text(thing)
-                generators.set_state(thing, before)
-                changed += [path] * (generators.state_text(thing) != now)
+            if isinstance(thing, rng.GENERATOR_TYPES):
+                now = rng.state_text(thing)
+                rng.set_state(thing, before)
+                changed += [path] * (rng.state_text(thing) != now)
             elif thing.shape == before.shape and not _are_equal(thing, before):
                 (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before
                 changed.append(path)

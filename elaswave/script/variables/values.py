@@ -13,11 +13,10 @@ import torch
 from torch.optim import Optimizer
 
 from elaswave.errors import ConfigError
-from elaswave.script.data import generators
 from elaswave.script.variables import objects
 from elaswave.script.variables.objects import ARRAYS, LONG, Key, Reached, Roots, is_immutable
 from elaswave.script.variables.undo import is_plain
-from elaswave.state import states
+from elaswave.state import rng, states
 from elaswave.state.numerics.digests import digest
 
 PARTS_MAX = 30_000
@@ -105,8 +104,8 @@ class Values:
         thing = reached.thing
         if issubclass(type(thing), ARRAYS):
             return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
-        if issubclass(type(thing), generators.KINDS):
-            return number_of(generators.state_text(thing)) if _has_state(thing) else UNKNOWN
+        if issubclass(type(thing), rng.GENERATOR_TYPES):
+            return number_of(rng.state_text(thing)) if _has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
             return _digest_of_optimizer(thing, self._read_max)
         if is_immutable(thing):
@@ -124,7 +123,7 @@ def number_of(text: str | bytes) -> int:
 
 def _has_state(generator: Any) -> bool:
     try:
-        generators.state_of(generator)
+        rng.state_of(generator)
     except NotImplementedError:  # it draws from the operating system
         return False
     return True
@@ -173,7 +172,9 @@ def _digest_of_optimizer(optimizer: Optimizer, read_max: int) -> int:
 def digest_of(roots: Roots) -> str:
     """Tells quickly whether some objects have changed in this process; what generators have drawn doesn't count."""
     values = Values(roots, read_max=0).by_path
-    digests = [(path, value.digest) for path, value in values.items() if not isinstance(value.thing, generators.KINDS)]
+    digests = [
+        (path, value.digest) for path, value in values.items() if not isinstance(value.thing, rng.GENERATOR_TYPES)
+    ]
     tensors = [value.thing for value in values.values() if type(value.thing) is torch.Tensor]
     return f"{number_of(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"
 
@@ -183,8 +184,8 @@ def digest_of(roots: Roots) -> str:
 
 def to_send(thing: Any, kept: Collection[int]) -> Any:
     """What another process needs to hold the same; `UNSENDABLE` if that takes pickle, or copies of `kept` objects."""
-    if issubclass(type(thing), generators.KINDS):
-        return generators.state_of(thing)
+    if issubclass(type(thing), rng.GENERATOR_TYPES):
+        return rng.state_of(thing)
     if issubclass(type(thing), Optimizer):
         thing = thing.state_dict()
     return thing if _is_data(thing, kept) and states.is_storable(thing) else UNSENDABLE
@@ -209,8 +210,8 @@ def take(value: Value, sent: Any, baseline: Baseline) -> None:
     """Let a path of this process lead to what another one has sent; objects stay the same ones where they can."""
     thing = value.thing
     kind = type(value.thing)
-    if issubclass(kind, generators.KINDS):
-        generators.set_state(thing, sent)
+    if issubclass(kind, rng.GENERATOR_TYPES):
+        rng.set_state(thing, sent)
     elif issubclass(kind, Optimizer):
         thing.load_state_dict(sent)
     elif issubclass(kind, ARRAYS) and _fits(thing, sent) and baseline.has_array(thing):

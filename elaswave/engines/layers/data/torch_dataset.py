@@ -1,17 +1,11 @@
 """Read torch's data sets, map-style and iterable, as samples by number."""
 
 import hashlib
-import operator
-import pickle
-import random
 import warnings
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
 from typing import Any, TypeVar
 
-import numpy as np
 import torch
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset, default_collate
@@ -19,41 +13,17 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset,
 from elaswave.base.splitmix import mix
 from elaswave.engines.layers.data.microbatch import SampleIds
 from elaswave.errors import ConfigError
+from elaswave.state import rng
 
 # Random draws while samples are loaded, such as augmentations, are the same for a sample on any worker, at any time:
 # global generators are seeded for each sample, and then get back the state that the script left them in.
 
 T = TypeVar("T")
-At = Callable[[int], None]
+SeedSample = Callable[[int], None]
 """Called with a sample's place in the batch, before that sample is loaded: seeds the generators for it."""
 
 
-@dataclass(frozen=True, slots=True)
-class Generator:
-    state: Callable[[], Any]
-    restore: Callable[[Any], object]
-    seed: Callable[[int], object]
-    same: Callable[[Any, Any], bool] = operator.eq
-
-
-GENERATORS = (
-    Generator(
-        torch.default_generator.get_state,
-        torch.default_generator.set_state,
-        torch.default_generator.manual_seed,  # torch.manual_seed also looks at every device: 1000 times slower
-        torch.equal,
-    ),
-    Generator(  # for functions such as `np.random.rand`
-        partial(np.random.get_state, legacy=False),
-        np.random.set_state,
-        lambda key: np.random.seed(key & 0xFFFFFFFF),
-        lambda one, other: pickle.dumps(one) == pickle.dumps(other),
-    ),
-    Generator(random.getstate, random.setstate, random.seed),
-)
-
-
-class Draws:
+class SeededLoading:
     """Loads samples of one data set with seeded generators.
 
     Only generators that the data set has used are seeded, or all (`always`); at the first use of another one, the
@@ -61,29 +31,25 @@ class Draws:
     """
 
     def __init__(self, *, always: bool = False, never: bool = False) -> None:
-        self._generators: tuple[Generator, ...] = () if never else GENERATORS
-        self._drawn: set[Generator] = set(self._generators if always else ())
+        self._watched = () if never else rng.GLOBAL_GENERATORS
+        self._seeded = set[Any](self._watched if always else ())
 
-    def load(self, ids: Sequence[int], make: Callable[[At], T]) -> T:
-        def at(place: int) -> None:
-            if self._drawn:
-                key = ids.key(place) if isinstance(ids, SampleIds) else mix(ids[place])
-                for generator in self._drawn:
-                    generator.seed(key)
+    def load(self, ids: Sequence[int], make: Callable[[SeedSample], T]) -> T:
+        def seed_sample(position: int) -> None:
+            if self._seeded:
+                key = ids.key(position) if isinstance(ids, SampleIds) else mix(ids[position])
+                rng.seed_global(key, self._seeded)
 
         while True:
-            before = [(generator, generator.state()) for generator in self._generators]
-            touched = set[Generator]()
+            saved = rng.SavedStates(self._watched)
             try:
-                found = make(at)
+                samples = make(seed_sample)
             finally:
-                for generator, state in before:
-                    if not generator.same(state, generator.state()):
-                        generator.restore(state)
-                        touched.add(generator)
-            if touched <= self._drawn:
-                return found
-            self._drawn |= touched
+                if changed := saved.changed():
+                    saved.restore()
+            if self._seeded.issuperset(changed):
+                return samples
+            self._seeded.update(changed)
 
 
 PROBES = 8  # number of samples in the digest that identifies a data set, besides its length
@@ -154,7 +120,7 @@ class MapStyle(Collated):
 
     def __init__(self, dataset: Any) -> None:
         super().__init__(dataset)
-        self._draws = Draws(never=_draws_nothing(dataset))
+        self._draws = SeededLoading(never=_draws_nothing(dataset))
         if not len(dataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
         self.check(self.sample(0))
@@ -172,7 +138,7 @@ class MapStyle(Collated):
         return self._load(probes, lambda samples: self.digest(size, samples))
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
-        def make(at: At) -> Any:
+        def make(at: SeedSample) -> Any:
             samples = []
             for place, index in enumerate(ids):
                 at(place)
@@ -201,7 +167,7 @@ class Streamed(Collated):
         self._next = 0
         self._identity = ""
         # a stream cannot always be read again, so it's too late to seed once it has drawn
-        self._draws = Draws(always=True, never=_draws_nothing(dataset))
+        self._draws = SeededLoading(always=True, never=_draws_nothing(dataset))
         self.sample(0)
         if self._collate is not default_collate:
             self.probes = list(self._kept)
@@ -216,7 +182,7 @@ class Streamed(Collated):
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
         """Read on until these samples are there; if some are no longer kept, read again from the start."""
 
-        def make(at: At) -> Any:
+        def make(at: SeedSample) -> Any:
             if not self._identity or any(index < self._next and index not in self._kept for index in ids):
                 self._begin(at)
             while self._next <= max(ids):
@@ -227,7 +193,7 @@ class Streamed(Collated):
 
         return self._draws.load(SampleIds((), self._seed, 0), make)
 
-    def _begin(self, at: At) -> None:
+    def _begin(self, at: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
         self._kept.clear()
         self._stream = iter(self._dataset)

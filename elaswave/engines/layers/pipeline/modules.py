@@ -15,60 +15,49 @@ from torch.nn import functional
 from elaswave.base.ranges import Range, intersect
 from elaswave.engines.layers.pipeline.table import Parameter, Table
 from elaswave.errors import ConfigError
+from elaswave.state import rng
 
 T = TypeVar("T")
-Place = tuple[int, Sequence[int]]  # a step, and the samples of a micro-batch
+StepAndSamples = tuple[int, Sequence[int]]  # of a micro-batch
 
 
-class Draws:
+class SeededLayers:
     """Seeds the given generators for step, samples and layer, before each layer that was found to draw."""
 
     def __init__(self, seed: int, generators: Sequence[torch.Generator] = (torch.default_generator,)) -> None:
         self._seed = seed
         self._generators = generators
-        self._quiet: set[int] = set()
+        self._never_drew: set[int] = set()
 
-    def call(self, number: int, place: Place, layer: Callable[..., T], *inputs: object) -> T:
-        if number in self._quiet:
+    def call(self, number: int, position: StepAndSamples, layer: Callable[..., T], *inputs: object) -> T:
+        if number in self._never_drew:
             return layer(*inputs)
-        before = self._states()
-        key = hashlib.blake2b(repr((self._seed, number, *place)).encode(), digest_size=8).digest()
-        own = [generator.manual_seed(int.from_bytes(key)).get_state() for generator in self._generators]
-        try:
+        key = hashlib.blake2b(repr((self._seed, number, *position)).encode(), digest_size=8).digest()
+        with rng.restoring(self._generators):
+            for generator in self._generators:
+                rng.seed(generator, int.from_bytes(key))
+            seeded = rng.SavedStates(self._generators)
             output = layer(*inputs)
-            if _equal(own, self._states()):
-                self._quiet.add(number)
-            return output
-        finally:
-            self._set(before)
+            if not seeded.changed():
+                self._never_drew.add(number)
+        return output
 
-    def settled(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
+    def compute_seeded(self, numbers: Sequence[int], inputs: Sequence[torch.Tensor], compute: Callable[[], T]) -> T:
         """Compute some layers; again if one draws that has not drawn before, such as a dropout just turned on."""
-        before = self._states()
+        saved = rng.SavedStates(self._generators)
         versions = [tensor._version for tensor in inputs]
         output = compute()
-        if _equal(before, self._states()):
+        if not saved.changed():
             return output
-        self._set(before)
+        saved.restore()
         if versions != [tensor._version for tensor in inputs]:
             why = "start to draw random numbers late, and change their input; leave out inplace=True"
             raise ConfigError("model", f"layers {numbers[0]}-{numbers[-1]}", why)
-        self._quiet.difference_update(numbers)
+        self._never_drew.difference_update(numbers)
         output = compute()
-        if not _equal(before, self._states()):
+        if saved.changed():
             raise ConfigError("loss", "random", "the loss draws random numbers; draw them in the last layer")
         return output
-
-    def _states(self) -> list[torch.Tensor]:
-        return [generator.get_state() for generator in self._generators]
-
-    def _set(self, states: Sequence[torch.Tensor]) -> None:
-        for generator, state in zip(self._generators, states, strict=True):
-            generator.set_state(state)
-
-
-def _equal(one: Sequence[torch.Tensor], other: Sequence[torch.Tensor]) -> bool:
-    return all(map(torch.equal, one, other))
 
 
 Tensors = tuple[torch.Tensor, ...]

@@ -19,7 +19,7 @@ from elaswave.engines.layers.pipeline.copies import Watch, unchanged
 from elaswave.engines.layers.pipeline.counting import Loss
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
-from elaswave.engines.layers.pipeline.modules import Deferred, Draws, Place, Tensors, cast, one
+from elaswave.engines.layers.pipeline.modules import Deferred, SeededLayers, StepAndSamples, Tensors, cast, one
 from elaswave.engines.layers.pipeline.table import Buckets, Key
 from elaswave.engines.layers.pipeline.weights import (
     Accumulator,
@@ -83,7 +83,7 @@ class Stage:
         self.weights = Weights(empty, dtype)
         self.gradients = Gradients(empty, make_accumulator)
         self._make_accumulator = make_accumulator
-        self._draws = Draws(layers.seed)
+        self._seeded_layers = SeededLayers(layers.seed)
         self._shown: DeviceWeights | None = None
         self.leaving: HostCopies | None = None  # copies activations to the host; None if they are there
         self.mirror = Mirror(layers.listed, layers.table)
@@ -104,7 +104,7 @@ class Stage:
         self.leaving = HostCopies(device)
         self.loss.place(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
-        self._draws = Draws(self.layers.seed, generators(device))
+        self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
         self.weights.shown = self._shown.parts
         self.gradients = Gradients(self.weights.buckets, partial(self._make_accumulator, device=device))
@@ -266,7 +266,7 @@ class Stage:
 
         watches = [self._watches[number] for number in range(start, stop)]
         with unchanged(watches), torch.set_grad_enabled(wanted):
-            outputs = self._draws.settled(range(start, stop), modules.flat(x), compute)
+            outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.flat(x), compute)
         if wanted:
             self._passes[micro_batch, start] = Pass(
                 inputs=incoming,
@@ -276,10 +276,10 @@ class Stage:
             )
         return outputs
 
-    def _compute(self, place: Place, start: int, stop: int, x: Any) -> Any:
+    def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
         looks = self.meter.looks_at(start)
         for number in range(start, stop):
-            layer = partial(self._draws.call, number, place, self._modules[number])
+            layer = partial(self._seeded_layers.call, number, position, self._modules[number])
             if self._checkpointing and torch.is_grad_enabled():
                 x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
             else:
