@@ -21,11 +21,11 @@ from elaswave.base.ranges import Range
 from elaswave.core.carrier import signed, unsigned
 from elaswave.engines.layers.pipeline.counting import Count
 from elaswave.engines.layers.pipeline.executor import Passes, again, everything
-from elaswave.engines.layers.pipeline.modules import shorten
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.plan import PASSES, Plan, Task
 from elaswave.errors import CorruptState
+from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.numerics.norm import LIMBS
 from elaswave.state.numerics.scales import FIRST, Scales
 from elaswave.state.zero.schema import MASTER
@@ -245,7 +245,7 @@ def shortened(stage: Stage, held: "Holding", vote: Vote) -> torch.Tensor | None:
         at += parameter.shape[0]
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
-            shorten(master, ranges, parameter, weights, rows, limits[index])
+            renormalize_in_shard(master, ranges, (parameter.start, parameter.stop), weights, rows, limits[index])
     return master
 
 

@@ -8,23 +8,22 @@ from torch import nn
 
 from elaswave.errors import ConfigError
 from elaswave.script.kept import is_sharded
+from elaswave.state import max_norm
 
 if TYPE_CHECKING:
     pass
 
 
 class RenormalizedEmbeddings:
-    """Embeddings with `max_norm`, whose forward renormalises the rows that it looks up, where a batch is computed.
+    """The embeddings with `max_norm` in a loop's modules; see `state.max_norm`.
 
-    After the step's batches, all workers renormalise the rows that any of them has looked up: `rows` has for each the
-    number of this worker's batches that have done so.
+    Attributes:
+        rows: for each row of all of them, the number of this worker's batches that have renormalised it.
     """
 
     def __init__(self, modules: Iterable[nn.Module]) -> None:
         layers = [layer for module in modules for layer in module.modules()]
-        self._layers = [
-            layer for layer in layers if isinstance(layer, nn.Embedding | nn.EmbeddingBag) and layer.max_norm
-        ]
+        self._layers: list[Any] = [layer for layer in layers if max_norm.limit_of(layer) is not None]
         self.begin()
 
     @property
@@ -45,7 +44,7 @@ class RenormalizedEmbeddings:
     @torch.no_grad()
     def end_batch(self, *, counts: bool) -> None:
         for layer, base, rows in self._each(self.rows):
-            changed = (layer.weight != base).any(1)
+            changed = max_norm.changed_rows(layer.weight, base)
             if changed.any():
                 layer.weight.copy_(base)
                 if counts:
@@ -55,10 +54,10 @@ class RenormalizedEmbeddings:
     @torch.no_grad()
     def commit(self, rows: torch.Tensor) -> None:
         """Renormalise the rows whose count, summed over all workers, is not 0."""
-        for layer, base, counts in self._each(rows):
-            looked_up = counts.nonzero().view(-1).to(base.device)
-            if len(looked_up):
-                torch.embedding_renorm_(layer.weight.detach(), looked_up, layer.max_norm, layer.norm_type)
+        for layer, _, counts in self._each(rows):
+            looked_up = counts.nonzero().view(-1)
+            if len(looked_up) and (limit := max_norm.limit_of(layer)) is not None:
+                max_norm.renormalize(layer.weight, looked_up, limit)
 
 
 SHARE = 2

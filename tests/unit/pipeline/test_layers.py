@@ -13,9 +13,9 @@ from torch.nn import functional
 
 from elaswave import LayerSpec
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.modules import Limit
 from elaswave.errors import ConfigError
 from elaswave.lab.bench.workload import Whole
+from elaswave.state.max_norm import NormLimit
 
 
 def loss_sum(output, targets):
@@ -318,7 +318,7 @@ def test_what_cannot_be_trained_layer_by_layer_is_refused(model, reason):
 def test_tables_that_layers_look_up_alike_may_be_limited():
     first, second = nn.Embedding(4, 2, max_norm=1.0), nn.Embedding(4, 2, max_norm=1.0)
     second.weight = first.weight
-    assert Layers(With(first, second), seed=1).limits == {0: Limit(1.0, 2.0)}
+    assert Layers(With(first, second), seed=1).limits == {0: NormLimit(1.0, 2.0)}
     second.max_norm = 2.0
     with pytest.raises(ConfigError, match="has a max_norm, and layers 0 and 1 also use it in other ways"):
         Layers(With(first, second), seed=1)

@@ -13,7 +13,7 @@ from elaswave.engines.layers.models.shape import SMALL_SHARE
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.engines.layers.pipeline.copies import ListedModules, SkipInit, apart, check_layer, copy_of, refuse
 from elaswave.engines.layers.pipeline.counting import LossSum
-from elaswave.engines.layers.pipeline.modules import limits_of
+from elaswave.engines.layers.pipeline.embeddings import limits_of
 from elaswave.engines.layers.pipeline.table import Slot, Table, tabulate
 from elaswave.errors import ConfigError
 

@@ -17,6 +17,7 @@ from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import Watch, unchanged
 from elaswave.engines.layers.pipeline.counting import Loss
+from elaswave.engines.layers.pipeline.embeddings import protect_layer
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
 from elaswave.engines.layers.pipeline.modules import Deferred, SeededLayers, StepAndSamples, Tensors, cast, one
@@ -139,7 +140,7 @@ class Stage:
             self._parameters[number] = self._places(number, module)
         if self.layers.limits:
             indices = dict(self._parameters[number])
-            modules.keep_rows(module, lambda parameter, rows: self.gradients.shorten(indices[parameter], rows))
+            protect_layer(module, lambda parameter, rows: self.gradients.shorten(indices[parameter], rows))
         self._watches[number] = Watch(self.layers.names[number], module)
         self._modules[number] = module
 

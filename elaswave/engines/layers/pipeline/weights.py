@@ -14,8 +14,9 @@ from elaswave.base.device import PendingRead, Wait, allocate
 from elaswave.base.ranges import Range, ranges_of
 from elaswave.engines.layers.pipeline.copies import ABSENT, ListedModules, apart, share_hooks
 from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.pipeline.embeddings import protect_layer, protect_listed_module, release_listed_module
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.modules import cast, keep_rows, release_calls, watch_calls
+from elaswave.engines.layers.pipeline.modules import cast
 from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Table
 from elaswave.errors import ConfigError, Dismissed, NumericsError
 from elaswave.state.numerics.digests import Digests
@@ -389,7 +390,7 @@ class Mirror:
         """Adapt to a new layout: parameters either share memory with those of the computation, or have none."""
         if not self._handles:
             for module in self._given.modules.values():
-                watch_calls(module)
+                protect_listed_module(module)
                 self._handles += [
                     module.register_state_dict_pre_hook(_refuse_if_absent),
                     module.register_state_dict_post_hook(_save_apart),
@@ -443,7 +444,7 @@ class Mirror:
         for handle in self._handles:
             handle.remove()
         for module in self._given.modules.values():
-            release_calls(module)
+            release_listed_module(module)
         self._handles = []
         self._shared = []
         self._apart = []
@@ -479,7 +480,7 @@ class Replica:
     def __init__(self, layers: Layers, is_given: Callable[[nn.Parameter], bool]) -> None:
         self._modules = [layers.build_computing(number, torch.float32).eval() for number in range(layers.num_layers)]
         for module in self._modules:
-            keep_rows(module)
+            protect_layer(module)
         self.parameters: dict[int, nn.Parameter] = {}
         self._others: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):
