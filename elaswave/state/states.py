@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from enum import Enum
 from pathlib import PosixPath
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -64,41 +64,73 @@ def _to_sparse(indices: torch.Tensor, values: torch.Tensor, shape: list[int], is
     return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=is_coalesced, check_invariants=True)
 
 
-FORMS: dict[str, tuple[type, Callable[[Any], Sequence[Any]], Callable[..., Any]]] = {
-    "array": (np.ndarray, _of_array, _to_array),
-    "number": (
+class Form(NamedTuple):
+    """How the values of a type are stored and sent: `build(*parts_of(value))` is the value again."""
+
+    kind: type
+    parts_of: Callable[[Any], Sequence[Any]]
+    build: Callable[..., Any]
+    is_immutable: bool = False  # its values can't change, and hold nothing that can
+
+
+FORMS = {
+    "array": Form(np.ndarray, _of_array, _to_array),
+    "number": Form(
         np.generic,
         lambda value: [np.lib.format.dtype_to_descr(value.dtype), value.tobytes().hex()],
         lambda descr, data: np.frombuffer(bytes.fromhex(data), _dtype(descr))[0],
+        is_immutable=True,
     ),
-    "sparse": (torch.Tensor, _of_sparse, _to_sparse),
-    "enum": (Enum, lambda value: [type(value).__module__, type(value).__qualname__, value.name], _to_member),
-    "complex": (complex, lambda value: [value.real, value.imag], complex),
-    "bytes": (bytes, lambda value: [value.hex()], bytes.fromhex),
-    "bytearray": (bytearray, lambda value: [value.hex()], bytearray.fromhex),
-    "set": (set, lambda value: [list(value)], set),
-    "frozenset": (frozenset, lambda value: [list(value)], frozenset),
-    "deque": (deque, lambda value: [list(value), value.maxlen], deque),
-    "size": (torch.Size, lambda value: [list(value)], torch.Size),
-    "dtype": (torch.dtype, lambda value: [str(value).removeprefix("torch.")], lambda name: getattr(torch, name)),
-    "device": (torch.device, lambda value: [str(value)], torch.device),
-    "range": (range, lambda value: [value.start, value.stop, value.step], range),
-    "slice": (slice, lambda value: [value.start, value.stop, value.step], slice),
-    "path": (PosixPath, lambda value: [str(value)], PosixPath),
-    "date": (date, lambda value: [value.isoformat()], date.fromisoformat),
-    "datetime": (datetime, lambda value: [value.isoformat()], datetime.fromisoformat),
-    "timedelta": (timedelta, lambda value: [value.days, value.seconds, value.microseconds], timedelta),
-    "counter": (Counter, lambda value: [dict(value)], Counter),
-    "defaultdict": (
+    "sparse": Form(torch.Tensor, _of_sparse, _to_sparse),
+    "enum": Form(
+        Enum,
+        lambda value: [type(value).__module__, type(value).__qualname__, value.name],
+        _to_member,
+        is_immutable=True,
+    ),
+    "complex": Form(complex, lambda value: [value.real, value.imag], complex, is_immutable=True),
+    "bytes": Form(bytes, lambda value: [value.hex()], bytes.fromhex, is_immutable=True),
+    "bytearray": Form(bytearray, lambda value: [value.hex()], bytearray.fromhex),
+    "set": Form(set, lambda value: [list(value)], set),
+    "frozenset": Form(frozenset, lambda value: [list(value)], frozenset),
+    "deque": Form(deque, lambda value: [list(value), value.maxlen], deque),
+    "size": Form(torch.Size, lambda value: [list(value)], torch.Size, is_immutable=True),
+    "dtype": Form(
+        torch.dtype,
+        lambda value: [str(value).removeprefix("torch.")],
+        lambda name: getattr(torch, name),
+        is_immutable=True,
+    ),
+    "device": Form(torch.device, lambda value: [str(value)], torch.device, is_immutable=True),
+    "range": Form(range, lambda value: [value.start, value.stop, value.step], range, is_immutable=True),
+    "slice": Form(slice, lambda value: [value.start, value.stop, value.step], slice, is_immutable=True),
+    "path": Form(PosixPath, lambda value: [str(value)], PosixPath, is_immutable=True),
+    "date": Form(date, lambda value: [value.isoformat()], date.fromisoformat, is_immutable=True),
+    "datetime": Form(datetime, lambda value: [value.isoformat()], datetime.fromisoformat, is_immutable=True),
+    "timedelta": Form(
+        timedelta, lambda value: [value.days, value.seconds, value.microseconds], timedelta, is_immutable=True
+    ),
+    "counter": Form(Counter, lambda value: [dict(value)], Counter),
+    "defaultdict": Form(
         defaultdict,
         lambda value: [getattr(value.default_factory, "__name__", ""), dict(value)],
         lambda name, entries: defaultdict(FACTORIES.get(name), entries),
     ),
-    "dict": (type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
+    "dict": Form(type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
 }
-"""By name: a type, a function that returns simpler values for one of its values, and the function that takes these."""
-NAMES = {kind: name for name, (kind, *_) in FORMS.items()}
+"""All types that count as data, beside `SIMPLE` ones, tensors, lists, tuples and dicts; the names are in files."""
+NAMES = {form.kind: name for name, form in FORMS.items()}
 BASES = np.generic, Enum, torch.Tensor  # their values may be of derived types
+IMMUTABLE_TYPES = frozenset({type(None), *SIMPLE, *(form.kind for form in FORMS.values() if form.is_immutable)})
+_IMMUTABLE_BASES = tuple(base for base in BASES if base in IMMUTABLE_TYPES)
+
+
+def is_immutable(value: Any) -> bool:
+    """Whether a value is data that can't change, and holds nothing that can. It runs no code of the value."""
+    kind = type(value)
+    if kind in IMMUTABLE_TYPES or issubclass(kind, _IMMUTABLE_BASES):
+        return True
+    return kind is tuple and all(map(is_immutable, value))
 
 
 def storable(value: Any, name: str = "state") -> Any:
@@ -110,9 +142,9 @@ def storable(value: Any, name: str = "state") -> Any:
     try:
         return _storable(value, trail)
     except TypeError as error:
-        place = name + "".join(f"[{key!r}]" for key in trail)
+        path = name + "".join(f"[{key!r}]" for key in trail)
         why = f"{error} can't be sent to other workers or stored: keep numbers, strings, tensors, lists, dicts of them"
-        raise ConfigError("job.keep", place, why) from None
+        raise ConfigError("job.keep", path, why) from None
 
 
 def is_storable(value: Any) -> bool:
@@ -132,7 +164,7 @@ def _storable(value: Any, trail: list[Any]) -> Any:
     if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in value):
         name = "dict"
     if name is not None:
-        return {KIND: name, BODY: [_storable(part, trail) for part in FORMS[name][1](value)]}
+        return {KIND: name, BODY: [_storable(part, trail) for part in FORMS[name].parts_of(value)]}
     if isinstance(value, dict):
         entries = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
         entries.update((key, _storable_item(item, key, trail)) for key, item in value.items())
@@ -158,7 +190,7 @@ def _storable_item(value: Any, key: Any, trail: list[Any]) -> Any:
 def from_storable(value: Any) -> Any:
     """The inverse of `storable`."""
     if isinstance(value, dict) and KIND in value:
-        return FORMS[value[KIND]][2](*from_storable(value[BODY]))
+        return FORMS[value[KIND]].build(*from_storable(value[BODY]))
     return map_items(value, from_storable)
 
 

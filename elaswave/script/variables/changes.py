@@ -44,7 +44,7 @@ def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
     sent = values.to_send(value.thing, kept)
     is_entry = isinstance(value.name, Key)
     name = value.name.key if isinstance(value.name, Key) else value.name
-    if not objects.is_immutable(name):
+    if not states.is_immutable(name):
         name = None  # such as a parameter: the receiver finds the entry by its position
     is_sent = sent is not UNSENDABLE
     return Change(path, value.digest, value.holder.path, name, is_entry, is_sent, sent if is_sent else None)

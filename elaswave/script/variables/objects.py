@@ -9,13 +9,11 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from ctypes import c_int, py_object, pythonapi
-from datetime import date, datetime, timedelta
 from enum import Enum
 from functools import cache, lru_cache, partial
 from inspect import CO_OPTIMIZED
 from io import IOBase
 from multiprocessing.process import BaseProcess
-from pathlib import PosixPath
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
@@ -23,12 +21,12 @@ import numpy as np
 import torch
 
 from elaswave.state import rng
+from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 LONG = 64  # a longer container probably holds samples, so its entries are looked at last
 SIMPLE = frozenset({type(None), bool, int, float, str, bytes, complex})
-IMMUTABLE = SIMPLE | {range, slice, date, datetime, timedelta, PosixPath, torch.Size, torch.device, torch.dtype}
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
 ARRAYS = (torch.Tensor, np.ndarray)
 OF_THE_SYSTEM = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
@@ -36,14 +34,6 @@ OF_THE_SYSTEM += (type(threading.Lock()), type(threading.RLock()))
 """An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them
-
-
-def is_immutable(value: Any) -> bool:
-    """Whether a value can't change, holds nothing that can, and can be sent as it is."""
-    kind = type(value)
-    if kind in IMMUTABLE or issubclass(kind, np.generic | Enum):
-        return True
-    return kind is tuple and all(map(is_immutable, value))
 
 
 @cache
@@ -278,7 +268,7 @@ def _objects_in(reached: Reached, most: int) -> Iterator[tuple[str, Any]]:
     for number, (path, _, value) in enumerate(reached.parts()):
         if number >= most:
             return
-        if type(value) not in IMMUTABLE:
+        if type(value) not in IMMUTABLE_TYPES:
             yield path, value
 
 

@@ -14,10 +14,11 @@ from torch.optim import Optimizer
 
 from elaswave.errors import ConfigError
 from elaswave.script.variables import objects
-from elaswave.script.variables.objects import ARRAYS, LONG, Key, Reached, Roots, is_immutable
+from elaswave.script.variables.objects import ARRAYS, LONG, Key, Reached, Roots
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng, states
 from elaswave.state.numerics.digests import digest
+from elaswave.state.states import is_immutable
 
 PARTS_MAX = 30_000
 READ_MAX = 256 << 20  # of a larger tensor or array, a sample is read
