@@ -146,7 +146,7 @@ class Member:
         chosen = device.choose(self.config.training.device, 0)
         if chosen == device.CPU:
             return chosen
-        if on_host.is_active():
+        if this_worker.is_on_host:
             on_host.before_move(lambda: self._enter(chosen, replaces=True))
             return chosen
         try:

@@ -29,6 +29,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.launch import arrival, exit_report
+from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
 
@@ -64,7 +65,7 @@ def hide() -> None:
         return
     marks.note_elastic()
     count = torch.cuda.device_count()
-    if count > 1 and arrival.is_spare() and not arrival.is_on_host() and LOCAL_RANK not in os.environ:
+    if count > 1 and arrival.is_spare() and not this_worker.is_on_host and LOCAL_RANK not in os.environ:
         take_place()
     _hidden.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = _hidden.get("LOCAL_RANK", "0")
@@ -72,7 +73,7 @@ def hide() -> None:
     if count > 1:  # without a launcher a framework takes the first one, or all
         os.environ[DEVICES] = visible_device_name(os.environ.get(DEVICES, ""), count, int(local_rank))
         # The driver may have read the variable before, for another package.
-        if not arrival.is_on_host() and torch._C._cuda_getDeviceCount() != 1:
+        if not this_worker.is_on_host and torch._C._cuda_getDeviceCount() != 1:
             device_index = int(local_rank) % count
             torch.cuda.set_device(device_index)
 

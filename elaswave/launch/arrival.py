@@ -50,12 +50,6 @@ def _stay_on_host(_: str) -> None:
     from elaswave.launch import on_host
 
     on_host.begin()
-    this_worker.is_on_host = on_host.is_active()
-
-
-def is_on_host() -> bool:
-    """Whether this is an understudy whose tensors only say that they are on an accelerator."""
-    return this_worker.is_on_host
 
 
 def take_over(local_rank: int) -> None:
@@ -64,7 +58,6 @@ def take_over(local_rank: int) -> None:
         from elaswave.launch import on_host
 
         on_host.end(local_rank)
-        this_worker.is_on_host = False
     if not began(_first_folder()) and not this_worker.is_replaying:
         seal.end()
 

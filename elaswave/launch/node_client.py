@@ -20,7 +20,7 @@ from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
-from elaswave.launch.arrival import is_on_host, is_spare, take_over
+from elaswave.launch.arrival import is_spare, take_over
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
 
@@ -207,7 +207,7 @@ class NodeClient(NodeClientCore):
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         if self.local_rank is None:
             self.stand_by()
-            self._wait_activated(lambda: until() and not is_on_host())
+            self._wait_activated(lambda: until() and not this_worker.is_on_host)
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))

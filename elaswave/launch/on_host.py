@@ -16,6 +16,8 @@ from torch.utils._pytree import tree_leaves
 
 from elaswave.base import device as devices
 from elaswave.base.device import CPU, VISIBLE
+from elaswave.launch.exit_report import this_worker
+from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 
 ON_DEVICE_MARK = "_elaswave_is_on_device"  # attribute of a storage
 
@@ -102,14 +104,10 @@ def _marked(results: Any, inputs: list[torch.Tensor]) -> Any:
 _mode: OnHost | None = None
 
 
-def is_active() -> bool:
-    return _mode is not None
-
-
 def begin() -> None:
     """Call this in an understudy as soon as torch is imported; without an accelerator it does nothing."""
     global _mode
-    os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")  # else `is_available` starts CUDA
+    os.environ.setdefault(COUNTS_WITH_NVML, "1")  # else `is_available` starts CUDA
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     if accelerator is None or (accelerator.type != "cuda" and torch.accelerator.device_count() > 1):
         return  # only with CUDA can any device get the number 0, which the script has seen
@@ -121,6 +119,7 @@ def begin() -> None:
         _mode.patches.callback(setattr, owner, name, getattr(owner, name, None))
         setattr(owner, name, stand_in)
     _push_mode(_mode)
+    this_worker.is_on_host = True
 
 
 def _refuse_device() -> None:
@@ -158,6 +157,7 @@ def end(local_rank: int) -> None:
         _move(tensor, mode.device, moved)
     for tensor, gradient in gradients:
         tensor.grad = gradient
+    this_worker.is_on_host = False  # last, so that the agent learns of a failure in the move
 
 
 def _move(tensor: torch.Tensor, device: torch.device, moved: dict[int, Any]) -> None:

@@ -7,6 +7,8 @@ import pytest
 from support.torchrun_job import CONFIG, TrainJob
 from support.training import MiniJob, Starter, digests
 
+from elaswave.faults.hosts import Hosts, problem
+
 
 @pytest.fixture(scope="session")
 def starter() -> Iterator[Starter]:
@@ -39,3 +41,12 @@ def job(tmp_path: Path) -> Iterator[TrainJob]:
     training = TrainJob(tmp_path)
     yield training
     training.close()
+
+
+@pytest.fixture
+def hosts() -> Iterator[Hosts]:
+    """Four emulated hosts, with a network that can be cut."""
+    if (reason := problem()) is not None:
+        pytest.skip(reason)
+    with Hosts(4) as emulated:
+        yield emulated

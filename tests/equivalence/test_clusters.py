@@ -6,7 +6,6 @@ import shutil
 import signal
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from support.torchrun_job import ROOT, TIMEOUT_S, TrainJob
 from support.warm import Process
 
 from elaswave.base.clock import Deadline
-from elaswave.faults.hosts import Hosts, problem
+from elaswave.faults.hosts import Hosts
 from elaswave.launch.launch_settings import free_port
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -26,14 +25,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 OWN_LOOP, UNEDITED = (str(ROOT / f"tests/support/{name}_script.py") for name in ("cluster", "resharding"))
 CUT_S = 60.0
 RESULT = re.compile(r"^(?:bits|loss) \S+$", re.MULTILINE)
-
-
-@pytest.fixture
-def hosts() -> Iterator[Hosts]:
-    if (reason := problem()) is not None:
-        pytest.skip(reason)
-    with Hosts(4) as made:
-        yield made
 
 
 def undisturbed(job: TrainJob, *script: str, workers: int = 1) -> set[str]:

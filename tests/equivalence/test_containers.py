@@ -2,23 +2,13 @@
 
 import os
 import signal
-from collections.abc import Iterator
 
-import pytest
 from support import recipes
 from support.pods import Names
 from support.torchrun_job import TrainJob
 from support.training import digests
 
-from elaswave.faults.hosts import Hosts, problem
-
-
-@pytest.fixture
-def hosts() -> Iterator[Hosts]:
-    if (reason := problem()) is not None:
-        pytest.skip(reason)
-    with Hosts(4) as made:
-        yield made
+from elaswave.faults.hosts import Hosts
 
 
 def becomes_of(status: int, *, deleted: bool) -> str:

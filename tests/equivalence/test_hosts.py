@@ -2,23 +2,14 @@
 
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 from support.torchrun_job import TrainJob
 from support.warm import TORCHRUN_THERE
 
-from elaswave.faults.hosts import Hosts, address, problem
+from elaswave.faults.hosts import Hosts, address
 
 SAY_HOST = "import os; print(os.stat('/proc/self/ns/net').st_ino)"
-
-
-@pytest.fixture
-def hosts() -> Iterator[Hosts]:
-    if (reason := problem()) is not None:
-        pytest.skip(reason)
-    with Hosts(3) as made:
-        yield made
 
 
 def start(job: TrainJob, hosts: Hosts) -> dict[int, int]:

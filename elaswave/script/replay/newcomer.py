@@ -10,6 +10,7 @@ import torch
 
 from elaswave.base.clock import Deadline
 from elaswave.launch import arrival, understudy
+from elaswave.launch.exit_report import this_worker
 from elaswave.launch.node_client import NodeClient
 from elaswave.run.events import StepPart
 from elaswave.state.numerics import threads
@@ -115,6 +116,6 @@ class Newcomer:
 
 def _prepare_fork() -> str:
     """Returns why this process can't be forked; nothing if it can."""
-    if torch.accelerator.current_accelerator(check_available=True) is not None and not arrival.is_on_host():
+    if torch.accelerator.current_accelerator(check_available=True) is not None and not this_worker.is_on_host:
         return "torch has an accelerator here, whose threads a copy would lack"
     return "" if threads.end_pools() else "it computes with several threads, which a copy would lack"

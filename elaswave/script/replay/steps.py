@@ -12,6 +12,7 @@ from torch.utils._pytree import tree_map
 
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
+from elaswave.launch.exit_report import this_worker
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.replay import shortcuts
 from elaswave.script.replay.replay import Kind
@@ -141,7 +142,7 @@ class ReplayedSteps:
         if computes := is_needed or self._batch is NO_BATCH:
             stand_ins = self._stand_ins(step)
             yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
-        if not computes or arrival.is_on_host():
+        if not computes or this_worker.is_on_host:
             for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
                 parameter.grad = shortcuts.worthless_like(parameter)
         step._learn(replay.take(Kind.PASS))
