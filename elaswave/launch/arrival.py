@@ -2,6 +2,7 @@
 
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from elaswave.launch import seal
@@ -50,6 +51,14 @@ def _stay_on_host(_: str) -> None:
     from elaswave.launch import on_host
 
     on_host.begin()
+
+
+def on_connected(wait_for_rank: Callable[[], object]) -> None:
+    """This process has reached its node, and can wait for a rank with this function if its script needs one."""
+    if this_worker.is_on_host:
+        from elaswave.launch import on_host
+
+        on_host.before_sharding(wait_for_rank)
 
 
 def take_over(local_rank: int) -> None:

@@ -20,7 +20,7 @@ from elaswave.control.protocol.handshake import WORKER_CONTEXT
 from elaswave.control.protocol.secret import job_secret
 from elaswave.control.protocol.wire import Channel, Closed, Stream
 from elaswave.errors import DeadlineExceeded, ElasWaveError, Fenced, LaunchError
-from elaswave.launch.arrival import is_spare, take_over
+from elaswave.launch.arrival import is_spare, on_connected, take_over
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
 
@@ -124,6 +124,7 @@ class NodeClient(NodeClientCore):
         except BaseException:
             client.close()
             raise
+        on_connected(client.wait_for_local_rank)
         return client
 
     def close_in_fork(self) -> None:
@@ -207,7 +208,7 @@ class NodeClient(NodeClientCore):
             return int(given_local_rank() or 0), os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
         if self.local_rank is None:
             self.stand_by()
-            self._wait_activated(lambda: until() and not this_worker.is_on_host)
+            self._wait_activated(until)
         if self.local_rank is None:
             return -1, False
         os.environ.update(rank_variables(self.local_rank, os.environ))

@@ -11,6 +11,7 @@ from contextlib import ExitStack
 from typing import Any
 
 import torch
+from torch.distributed.device_mesh import DeviceMesh
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack, _pop_mode, _push_mode
 from torch.utils._pytree import tree_leaves
 
@@ -36,6 +37,7 @@ class OnHost(TorchFunctionMode):
         self.count = torch.accelerator.device_count()
         self.patches = ExitStack()
         self.before_move: Callable[[], None] = lambda: devices.enter(device, exactly=False, replaces=True)
+        self.wait_for_rank: Callable[[], object] = lambda: None
         answers = {"device": device, "is_cpu": False, "is_cuda": device.type == "cuda"}
         self._pretended_attributes = {getattr(torch.Tensor, name).__get__: answer for name, answer in answers.items()}
 
@@ -115,6 +117,7 @@ def begin() -> None:
     for owner, name, stand_in in [
         (torch.cuda, "_lazy_init", _refuse_device),
         (torch.optim.Optimizer, "_accelerator_graph_capture_health_check", lambda _: None),  # asks for a stream
+        (DeviceMesh, "__init__", _with_rank(_mode, DeviceMesh.__init__)),
     ]:
         _mode.patches.callback(setattr, owner, name, getattr(owner, name, None))
         setattr(owner, name, stand_in)
@@ -124,6 +127,22 @@ def begin() -> None:
 
 def _refuse_device() -> None:
     raise DeviceNeeded("the script needs CUDA itself, which the understudy must not start")
+
+
+def _with_rank(mode: OnHost, create_mesh: Callable[..., None]) -> Callable[..., None]:
+    """A device mesh is the beginning of every sharded model, whose tensors can't be moved later."""
+
+    def wait_and_create(*arguments: Any, **options: Any) -> None:
+        mode.wait_for_rank()
+        create_mesh(*arguments, **options)
+
+    return wait_and_create
+
+
+def before_sharding(wait_for_rank: Callable[[], object]) -> None:
+    """Call this function before the script shards a model: it returns when the understudy has left the host."""
+    assert _mode is not None
+    _mode.wait_for_rank = wait_for_rank
 
 
 def before_move(enter_device: Callable[[], None]) -> None:

@@ -3,8 +3,10 @@
 import copy
 
 import pretend
+import pytest
 import torch
 from torch import nn
+from torch.distributed.device_mesh import init_device_mesh
 
 from elaswave.launch import on_host
 
@@ -39,3 +41,17 @@ def test_tensors_say_where_they_will_be_and_move_there_with_their_hooks():
     assert not model[0].weight.grad.any()
     assert model[1].bias.grad.any()
     optimizer.step()
+
+
+def test_an_understudy_waits_for_a_rank_before_it_shards_a_model():
+    def wait_for_rank() -> None:
+        raise TimeoutError
+
+    on_host.begin()
+    try:
+        on_host.before_move(lambda: None)
+        on_host.before_sharding(wait_for_rank)
+        with pytest.raises(TimeoutError):
+            init_device_mesh(pretend.NAME, (1,))
+    finally:
+        on_host.end(0)
