@@ -5,10 +5,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from elaswave.base.clock import Deadline
+from elaswave.errors import DeadlineExceeded
 from elaswave.launch import seal
-from elaswave.launch.exit_report import ERROR_FILE, is_worker, this_worker
+from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
-from elaswave.launch.launch_settings import OWN_PROCESSES
+from elaswave.launch.launch_settings import OWN_PROCESSES, settings_of
 from elaswave.run.run_folder import began, current_run_folder, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
@@ -72,9 +74,19 @@ def take_over(local_rank: int) -> None:
 
 
 def wait_for_first_step() -> None:
-    """Let the first workers create what the script needs: they may not expect another process to do so.
+    """While sealed, let the first workers create what the script needs: they may not expect another process to do so.
 
-    The node ends a process that takes longer than `elasticity.start_timeout_s` to get ready.
+    Ends this process if they take longer than they may to come, to get ready, and to compute a step.
     """
-    while (folder := _first_folder()) is not None and not began(folder):
+    folder = _first_folder()
+    if folder is None or began(folder) or not seal.is_sealed():
+        return
+    settings = settings_of({}, os.environ)
+    deadline = Deadline(settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s)
+    while not began(folder):
+        if deadline.passed():
+            problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
+            error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")
+            exit_with(error)  # in the midst of `open` or `mkdir`, the script would take it for their error
+            raise error
         time.sleep(POLL_S)
