@@ -152,6 +152,6 @@ def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
     assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
     assert costs["bytes of gathers"] == 2 * batches * 4 * elements
     assert costs["bytes of reductions"] == batches * 8 * elements
-    assert costs["agreements"] <= 2 * (costs["gathers"] + costs["reductions"]) + 9
-    assert costs["waits"] <= 3 * tensors, "for the copy of weights and moments, and none in a batch"
+    assert costs["agreements"] <= 5, "none in a batch"
+    assert costs["hidden waits"] <= 3 * tensors, "for the copy of weights and moments, and none in a batch"
     assert costs["bytes to the host"] <= 12 * elements // 2 + (2 << 10)

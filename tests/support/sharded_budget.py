@@ -34,25 +34,26 @@ def leave_out(owner, method):
     """What the stand-in for NCCL takes through the host doesn't count."""
     inner = getattr(owner, method)
 
-    def apart(self, *arguments):
+    def uncounted(self, *arguments):
         used.update(of_device())
         inner(self, *arguments)
         used.subtract(of_device())
 
-    setattr(owner, method, apart)
+    setattr(owner, method, uncounted)
 
 
 def of_device():
     counts = pretend.counts()
-    return {"waits": counts.waits, "bytes to the host": counts.bytes_out}
+    return {"hidden waits": counts.waits, "waits": counts.drains, "bytes to the host": counts.bytes_out}
 
 
 for method in ("barrier", "all_gather", "all_reduce", "broadcast"):
     count_calls(Group, method, "agreements")
 count_calls(Nccl, "_allgather_base", "gathers", lambda whole, part: whole.nbytes)
 count_calls(Nccl, "_reduce_scatter_base", "reductions", lambda part, whole: whole.nbytes)
-leave_out(TorchGroup, "all_gather")
-leave_out(TorchGroup, "reduce_scatter")
+count_calls(Nccl, "send", "sends", lambda tensors, *_: tensors[0].nbytes)
+for method in ("all_gather", "reduce_scatter", "shift"):
+    leave_out(TorchGroup, method)
 
 torch.manual_seed(0)
 loader = DataLoader(torch.randn(64, WIDTH), 4)

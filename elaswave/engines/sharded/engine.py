@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh, init_device_mesh
 
+from elaswave.base.device import CPU
 from elaswave.config import Numerics
 from elaswave.core.engine import StepResult
 from elaswave.core.joining import SoloClient
@@ -210,6 +211,8 @@ class ShardedEngine(LoopEngine):
         """Let FSDP2 communicate by this engine."""
         reduce = Reduce(unit, self._add_gradients)
         torch_fsdp.reduce_each_batch(unit)
+        if self.member.is_exact and unit.device != CPU:
+            torch_fsdp.pack_gradients_unwidened(unit)
         module.set_custom_all_gather(Gather(self, torch_fsdp.name_of_module(module)))
         module.set_custom_reduce_scatter(reduce)
         module.set_all_reduce_hook(reduce.alone)
@@ -246,6 +249,14 @@ class ShardedEngine(LoopEngine):
             self.gradients.sharded_sums.batch_gradients.end_batch()
         if self.is_lost:
             raise PeerLost(self.member.newest_epoch())
+
+    def confirm_results(self) -> None:
+        self.member.carrier.confirm(self.loop.workers.group)
+
+    def agree(self) -> bool:
+        """That takes no message: after a loss, all begin the step again unless all are within its batches."""
+        self.loop.workers.agreements += 1
+        return True
 
     def after_batches(self, *, is_abandoned: bool = False) -> None:
         self.kept.reshard()
@@ -317,16 +328,23 @@ class ShardedEngine(LoopEngine):
         return self.loop.workers.group if has_all else self.member.mesh.group(axes)
 
     def carry(self, device: torch.device, work: Callable[[Collectives], object], axes: str = "replicas shards") -> bool:
-        """Run an operation that all workers do, each with those along some axes; false if that is in vain."""
+        """Run an operation that all workers do, each with those along some axes; false if that is in vain.
+
+        In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
+        """
+        carrier = self.member.carrier
+        transport = carrier.order if self.rounds.open else carrier.carry
 
         def run() -> None:
             group = self.group_along(axes)
-            all_groups = [self.group_along("shards"), self.group_along("replicas shards")]
-            self.member.carrier.carry(self.loop.workers.group, all_groups, device, lambda via: work(via(group)))
+            transport(self.loop.workers.group, self._carried_groups(), device, lambda via: work(via(group)))
 
         self.check_not_ended("its forward")
         self.exchange(run)
         return self.is_live
+
+    def _carried_groups(self) -> list[Group]:
+        return [self.group_along(axes) for axes in ("shards", "replicas shards", ALL)]
 
     def exchange(self, work: Callable[[], Result]) -> Result | None:
         """Communicate on behalf of the script, which must not see a loss; None if the others can't answer."""

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, cast
 import torch
 from torch import nn
 
-from elaswave.base.device import Read, fetch_all
+from elaswave.base.device import PendingRead, Read, fetch_all
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.optimizers import ByRow
 from elaswave.engines.sharded.sums import BothSums, ShardedSums
@@ -134,7 +134,7 @@ class ShardedGradients(Gradients):
         super().__init__(engine.kept, engine.member.config.training.numerics)
         self._engine = engine
         self._units = units
-        self._before = list[int]()
+        self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
 
     def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
@@ -152,22 +152,32 @@ class ShardedGradients(Gradients):
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""
         self.proven = proven
-        self._before = []
+        self._compared = []
         self._first = None
         self._second = None
 
     def remember(self) -> None:
         super().remember()
         assert self.sharded_sums is not None
-        self._before = self.sharded_sums.digests(self._engine.member.mesh.read)
+        self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.open))
 
     def prove(self) -> None:
         assert self.sharded_sums is not None
-        if self._before and self._before != (now := self.sharded_sums.digests(self._engine.member.mesh.read)):
-            index = next(
-                index for index, (first, second) in enumerate(zip(self._before, now, strict=True)) if first != second
-            )
-            raise self._refuse(self.sharded_sums.parameters[index])
-        self._before = []
+        if len(self._compared) == 1:
+            self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
         super().prove()
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]
+
+    def check(self) -> None:
+        super().check()
+        if len(self._compared) < 2:
+            return
+        assert self.sharded_sums is not None
+        first, second = (digests.results() for digests in self._compared)
+        self._compared = []
+        for number, parameter in enumerate(self.sharded_sums.parameters):
+            if first.get(number) != second.get(number):
+                raise self._refuse(parameter)

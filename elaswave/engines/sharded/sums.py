@@ -6,16 +6,15 @@ who computes which batch, or on the number of workers.
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from functools import cache, partial
-from typing import Any
+from itertools import accumulate
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 import torch.distributed as dist
 from torch import nn
 
-from elaswave.base.device import PendingRead, Read, bring
-from elaswave.base.kernels import in_torch, loops
+from elaswave.base.device import PendingRead, Read
 from elaswave.config import Numerics
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.guards import BatchGradients
@@ -23,12 +22,23 @@ from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
 from elaswave.state.numerics.collectives import Collectives
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.numerics.scales import Scaled, bound_of
+from elaswave.state.numerics.flat_sums import MagnitudeReader, add_exactly, convert_all, divisor_on, dtype_of_sums
+from elaswave.state.numerics.scales import Scaled
 from elaswave.state.numerics.sums import Sums
+
+
+class Columns(NamedTuple):
+    """Where a parameter's gradient lies in each worker's row of a unit's buffer."""
+
+    number: int  # of the parameter in the sums
+    start: int
+    stop: int
 
 
 class ShardedSums(Scaled):
     """This worker's rows of the sums; the same methods as `Sums`.
+
+    On a device, all of a batch is queued in FSDP2's stream for reductions, and the host waits for nothing.
 
     Args:
         parts: torch's `FSDPParam`s.
@@ -50,7 +60,10 @@ class ShardedSums(Scaled):
         self._weight = weight
         self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
         self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
+        self._numerics = numerics
         self._is_exact = numerics is not Numerics.FAST
+        self._is_compact = numerics is Numerics.COMPACT
+        self._magnitudes = MagnitudeReader(self._note)
         for part in parts:  # otherwise a parameter that was frozen is unfrozen only when it is gathered next
             part._unsharded_param.requires_grad_(True)
         self._hooks = [
@@ -73,38 +86,28 @@ class ShardedSums(Scaled):
     def begin(self, batches: int = 1) -> None:
         self.largest = [0.0] * len(self._parts)
         self.touched = [False] * len(self._parts)
-        self._bound = bound_of(batches)
-        self._used = list[float]()
-        self._totals: list[torch.Tensor | None] = [None] * len(self._parts)
-        self._unread: list[tuple[list[int], torch.Tensor]] = []  # parameters, and their largest gradients on a device
+        self._set_limits(batches)
+        self._used_weights = list[float]()
+        self._totals = dict[int, torch.Tensor]()  # by number of the parameter
+        self._magnitudes.clear()
         self.batch_gradients.forget()
         for parameter in self.parameters:
             parameter.grad = None
 
     def accumulate(self, weight: float) -> None:
-        if any(used != weight for used in self._used):
+        if any(used != weight for used in self._used_weights):
             why = "must come before backward(), which sums the gradients of a sharded model at once"
             raise ConfigError("step.weigh", weight, why)
-        self._used = []
-
-    def prepare_batch(self) -> None:
-        """Sums are always complete."""
+        self._used_weights = []
 
     def pending_reads(self) -> list[PendingRead]:
-        return [(torch.cat([largest for _, largest in self._unread]), self._take)] if self._unread else []
-
-    def _take(self, values: torch.Tensor) -> None:
-        indices = [index for unit_indices, _ in self._unread for index in unit_indices]
-        self._unread.clear()
-        for index, largest in zip(indices, values.tolist(), strict=True):
-            self._note(index, largest)
+        return self._magnitudes.pending_reads()
 
     def expect(self, unit: Unit, *, counts: bool) -> None:
         """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
         parameters = (part.sharded_param for part in unit.fsdp_params)
-        self.batch_gradients.expect(
-            [parameter for parameter in parameters if id(parameter) in self._index], counts=counts
-        )
+        summed = [parameter for parameter in parameters if id(parameter) in self._index]
+        self.batch_gradients.expect(summed, counts=counts)
 
     def give_zeros(self) -> None:
         """For the rest of a step that will be offered again: the script takes its gradients for granted."""
@@ -112,120 +115,150 @@ class ShardedSums(Scaled):
         for parameter in self.parameters:
             parameter.grad = torch_fsdp.with_rows(torch.zeros_like(own_rows(parameter)), parameter)
 
+    # -- the gradients of a unit -------------------------------------------------------------------------------
+
     @torch.no_grad()
     def add(self, unit: Unit, rows: torch.Tensor) -> None:
-        """Add the gradients of one backward pass, (workers, elements): what every worker's rows get."""
+        """Add the gradients of one backward pass, (shards, elements): what every worker's rows get."""
+        columns = self._columns_of(unit, rows.shape[1])
+        weight = self._weight()
+        if weight is not None:
+            self._used_weights.append(weight)
+            rows = self._weighted(rows, weight)
+        results = list[torch.Tensor]()
+
+        def reduce(workers: Collectives) -> None:
+            results.append(self._summed(workers, rows, columns, counts=weight is not None))
+
+        if self._carry(rows.device, reduce):
+            self._add_to_totals({number: results[-1][start:stop] for number, start, stop in columns})
+
+    def _columns_of(self, unit: Unit, row_length: int) -> list[Columns]:
+        """Of the parameters that are summed; a unit may have others, which no optimizer trains."""
         trained = [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
-        widths = [part.padded_sharded_param_size.numel() for part in trained]
-        if sum(widths) != rows.shape[1]:
-            raise RuntimeError(f"a unit's buffer has {rows.shape[1]} elements per worker, its parameters {sum(widths)}")
-        starts = np.cumsum([0, *widths])
-        places = [
-            (self._index[id(part.sharded_param)], int(start), int(start) + width)
-            for part, start, width in zip(trained, starts, widths, strict=False)
+        bounds = [*accumulate((part.padded_sharded_param_size.numel() for part in trained), initial=0)]
+        if bounds[-1] != row_length:
+            raise RuntimeError(f"a unit's buffer has {row_length} elements per worker, its parameters {bounds[-1]}")
+        return [
+            Columns(self._index[id(part.sharded_param)], start, stop)
+            for part, start, stop in zip(trained, bounds, bounds[1:], strict=False)
             if id(part.sharded_param) in self._index
         ]
-        weighted = rows.float()
-        weight = self._weight()
-        sums = list[torch.Tensor]()
-        if weight is not None:
-            self._used.append(weight)
-            weighted = weighted if weight == 1.0 else weighted * weight
-        self._carry(
-            rows.device, lambda workers: sums.append(self._summed(workers, weighted, places, counts=weight is not None))
-        )
-        for index, start, stop in places if sums else ():
-            if (total := self._totals[index]) is None:
-                self._totals[index] = sums[-1][start:stop]
-            else:
-                total.add_(sums[-1][start:stop])
+
+    def _weighted(self, rows: torch.Tensor, weight: float) -> torch.Tensor:
+        """In float32; but a device rounds narrower gradients as they are, which saves a pass over them."""
+        if rows.is_cpu or not self._is_exact or rows.dtype is torch.float64:
+            rows = rows.float()
+        if weight == 1.0:
+            return rows
+        return rows * rows.new_full((1,), weight, dtype=torch.float32)  # unlike a number, this widens them
+
+    def _add_to_totals(self, sums: dict[int, torch.Tensor]) -> None:
+        if begun := [number for number in sums if number in self._totals]:
+            torch._foreach_add_([self._totals[number] for number in begun], [sums[number] for number in begun])
+        self._totals = sums | self._totals
 
     def _summed(
-        self, workers: Collectives, rows: torch.Tensor, places: Sequence[tuple[int, int, int]], *, counts: bool
+        self, workers: Collectives, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
     ) -> torch.Tensor:
         """This worker's rows, summed over all that have the same layers: fixed-point numbers, or float32 if fast.
 
         `rows`: by number of the shard; with replicas, each is that of several workers.
         """
-        size = rows.shape[1]
-        kind = torch.int64 if self._is_exact else torch.float32
-        own_row = workers.rank % len(rows)
+        if rows.is_cpu and workers.size > 1:
+            own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape, columns)
+            if own_sums is not None:
+                return own_sums
+        dtype = dtype_of_sums(self._numerics, rows.device)
+        addends = self._rounded(rows, columns, dtype) if counts else rows.new_zeros(rows.shape, dtype=dtype)
         if workers.size == 1:
-            return self._converted(rows, places)[0] if counts else rows.new_zeros(size, dtype=kind)
-        if rows.is_cpu:
-            exposed = rows.view(-1) if counts else None
-            with workers.exposing([exposed]) as others:
-                if others is not None:
-                    parts = []
-                    for rank, ((address, width),) in enumerate(others.tables.tolist()):
-                        if address and rank == workers.rank:
-                            parts.append(rows[own_row])
-                        elif address:
-                            parts.append(torch.empty(size, dtype=torch.float32))
-                            there = np.array([[address + width * size * own_row, width * size]])
-                            others.copy(rank, there, np.array([[parts[-1].data_ptr(), width * size]]))
-                    return self._add_up(parts, places)
-        every = self._converted(rows, places) if counts else rows.new_zeros(rows.shape, dtype=kind)
+            return addends[0].clone() if addends is rows else addends[0]
         if workers.size > len(rows):
-            every = every.repeat(workers.size // len(rows), 1)
-        workers.reduce_scatter(every.view(-1), own_sums := rows.new_empty(size, dtype=kind))
+            addends = addends.repeat(workers.size // len(rows), 1)
+        own_sums = addends.new_empty(rows.shape[1])
+        workers.reduce_scatter(addends.view(-1), own_sums)
         return own_sums
 
-    def _converted(self, rows: torch.Tensor, places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
-        """Gradients as they are summed; a device converts all in one launch, and keeps the largest until the vote."""
+    def _rounded(self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
+        """Gradients as they are summed; a device rounds all in one launch, and keeps the largest until the vote."""
         if not self._is_exact:
-            return rows.clone()
-        fixed = rows.new_zeros(rows.shape, dtype=torch.int64)
-        indices = [index for _ in range(len(rows)) for index, _, _ in places]
-        values = [row[start:stop] for row in rows for _, start, stop in places]
-        targets = [row[start:stop] for row in fixed for _, start, stop in places]
-        exponents = [self.exponents[index] for index in indices]
-        if rows.is_cpu:
-            for index, largest in zip(indices, map(loops.add_fixed, values, targets, exponents), strict=True):
-                self._note(index, largest)
-        elif indices:
-            self._unread.append((indices, in_torch.add_all(values, [None] * len(values), targets, exponents)))
+            return rows
+        has_gaps = sum(stop - start for _, start, stop in columns) < rows.shape[1]
+        fixed = (torch.zeros_like if has_gaps else torch.empty_like)(rows, dtype=dtype)
+        gradients = [row for _, start, stop in columns for row in rows[:, start:stop].unbind()]
+        targets = [row for _, start, stop in columns for row in fixed[:, start:stop].unbind()]
+        numbers = [number for number, _, _ in columns for _ in range(len(rows))]
+        magnitudes = add_exactly(gradients, [None] * len(targets), targets, [*map(self._kernel_exponent, numbers)])
+        if isinstance(magnitudes, torch.Tensor):  # so that the host reads no more of them with more workers
+            self._magnitudes.add(numbers[:: len(rows)], magnitudes.view(-1, len(rows)).amax(1))
+        else:
+            self._magnitudes.add(numbers, magnitudes)
         return fixed
 
-    def _add_up(self, parts: Sequence[torch.Tensor], places: Sequence[tuple[int, int, int]]) -> torch.Tensor:
+    def _summed_from_memory(
+        self, workers: Collectives, rows: torch.Tensor | None, shape: torch.Size, columns: Sequence[Columns]
+    ) -> torch.Tensor | None:
+        """Read this worker's rows from the memory of the others; None where they don't allow that."""
+        num_shards, size = shape
+        own_row = workers.rank % num_shards
+        with workers.exposing([None if rows is None else rows.view(-1)]) as others:
+            if others is None:
+                return None
+            gradients = list[torch.Tensor]()
+            for rank, ((address, width),) in enumerate(others.tables.tolist()):
+                if rows is not None and rank == workers.rank:
+                    gradients.append(rows[own_row])
+                elif address:
+                    gradients.append(torch.empty(size, dtype=torch.float32))
+                    source = np.array([[address + width * size * own_row, width * size]])
+                    others.copy(rank, source, np.array([[gradients[-1].data_ptr(), width * size]]))
+            return self._add_up(gradients, size, columns)
+
+    def _add_up(self, gradients: Sequence[torch.Tensor], size: int, columns: Sequence[Columns]) -> torch.Tensor:
         """The sum of what several workers have computed for this one's rows, on the host."""
-        size = len(parts[0]) if parts else max((stop for *_, stop in places), default=0)
         if not self._is_exact:
-            return torch.stack(list(parts)).sum(0) if parts else torch.zeros(size, dtype=torch.float32)
+            return torch.stack([*gradients]).sum(0) if gradients else torch.zeros(size, dtype=torch.float32)
         total = torch.zeros(size, dtype=torch.int64)
-        for part in parts:
-            for index, start, stop in places:
-                self._note(index, loops.add_fixed(part[start:stop], total[start:stop], self.exponents[index]))
+        numbers = [number for number, _, _ in columns]
+        exponents = [*map(self._kernel_exponent, numbers)]
+        targets = [total[start:stop] for _, start, stop in columns]
+        for gradient in gradients:
+            pieces = [gradient[start:stop] for _, start, stop in columns]
+            self._magnitudes.add(numbers, add_exactly(pieces, targets, targets, exponents))
         return total
+
+    # -- when all batches are computed -------------------------------------------------------------------------
 
     def reduce(self, workers: Collectives, weight: float) -> None:
         self._divisor = weight
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
-        """Set the mean over the step as the gradient of this worker's rows."""
-        divisor = cache(partial(bring, torch.tensor(self._divisor, dtype=torch.float32)))  # by device
-        for index, part in enumerate(self._parts):
-            total = self._totals[index]
-            if not touched[index] or total is None:
-                part.sharded_param.grad = None
-                continue
-            mean = total
-            if self._is_exact:
-                mean = torch.empty(len(total), dtype=torch.float32, device=total.device)
-                loops.to_float(total, mean, self.exponents[index])
-            if self._divisor != 1.0:
-                mean.div_(divisor(mean.device))
-            if math.isinf(largest[index]):
+        """Set the mean over the step as the gradient of this worker's rows; that frees the sums."""
+        totals = {number: total for number, total in self._totals.items() if touched[number]}
+        self._totals = {}
+        for parameter in self.parameters:
+            parameter.grad = None
+        for number, mean in zip(totals, self._means_of(totals), strict=True):
+            if math.isinf(largest[number]):
                 mean.fill_(math.nan)
+            part = self._parts[number]
             part.sharded_param.grad = torch_fsdp.gradient_of(part, mean.to(part.sharded_param.dtype))
 
-    def digests(self, read: Read) -> list[int]:
+    def _means_of(self, totals: dict[int, torch.Tensor]) -> list[torch.Tensor]:
+        means = [*totals.values()]
+        if self._is_exact:
+            means = [torch.empty_like(total, dtype=torch.float32) for total in means]
+            convert_all([*totals.values()], means, [*map(self._kernel_exponent, totals)])
+        if means and self._divisor != 1.0:
+            torch._foreach_div_(means, divisor_on(means[0].device, self._divisor))
+        return means
+
+    def start_digests(self, read: Read) -> Digests:
+        """Of the sums so far, by number of the parameter."""
         digests = Digests(read)
-        for index, total in enumerate(self._totals):
-            if total is not None:
-                digests.add(index, None, {"": total})
-        results = digests.results()
-        return [results.get(index, 0) for index in range(len(self._totals))]
+        for number, total in self._totals.items():
+            digests.add(number, None, {"": total})
+        return digests
 
 
 class BothSums:
@@ -233,6 +266,7 @@ class BothSums:
 
     def __init__(self, whole: Sums, sharded: ShardedSums) -> None:
         self._both = (whole, sharded)
+        self.is_reduced = not whole.parameters
         self._bound = len(whole.parameters)
         self.sharded_sums = sharded
         self.parameters = [*whole.parameters, *sharded.parameters]

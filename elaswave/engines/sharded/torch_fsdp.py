@@ -7,6 +7,7 @@ stands here, field by field; `tests/unit/sharded/test_torch_fsdp.py` names the f
 import gc
 import os
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 import torch
@@ -175,6 +176,14 @@ class _AlwaysReduces(FSDPParamGroup):
 def reduce_each_batch(unit: Unit) -> None:
     """Ignore `set_requires_gradient_sync`: each batch goes into the sums by itself, with its own weight."""
     unit.__class__ = _AlwaysReduces
+
+
+def pack_gradients_unwidened(unit: Unit) -> None:
+    """Ignore a `reduce_dtype` of float32 for narrower gradients: widening them changes no value."""
+    policy = unit.mp_policy
+    if policy.reduce_dtype is torch.float32 and policy.param_dtype in (torch.bfloat16, torch.float16):
+        unit.mp_policy = replace(policy, reduce_dtype=None)
+        unit._init_mp_dtypes()
 
 
 def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:

@@ -152,7 +152,7 @@ class Boundaries:
         elif are_new_members_ready and len(workers.ids) < len(engine.able_to_compute(member.world().members)):
             self._loop.admission.welcome()
         else:
-            return workers.agree()
+            return engine.agree()
         return False
 
     def _end_script(self) -> NoReturn:

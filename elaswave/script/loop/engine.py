@@ -160,6 +160,13 @@ class LoopEngine(Engine):
     def after_batch(self) -> None:
         """The script has computed a batch: raise PeerLost if a member was lost that took part in it."""
 
+    def confirm_results(self) -> None:
+        """A vote on this worker's batches follows: raise PeerLost if an exchange in them may have failed."""
+
+    def agree(self) -> bool:
+        """All workers have exchanged reports, and go on by them; false if a member was lost, and they don't."""
+        return self.loop.workers.agree()
+
     def after_batches(self, *, is_abandoned: bool = False) -> None:
         """The code behind a loop over batches follows; `is_abandoned`: it will run again, as the step will."""
 

@@ -93,6 +93,7 @@ class Evaluation(SharedBatches):
                     yield from self._compute()
                     loop.member.reach(StepPart.SNAPSHOT)
                     finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
+                    loop.engine.confirm_results()
                     done = {str(number): result for number, result in loop.assignment.done.items()}
                     rows = workers.gather(place, {"done": done, "collects": bool(self._own_collected)})
                     collected = self._exchange_collected() if any(row["collects"] for row in rows) else []

@@ -235,7 +235,7 @@ class Step(SharedBatches):
         statistics, of_first_batch = self._reduce_buffers(reports)
         collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
         loop.reports.ballot(self, sorted(loop.assignment.done))
-        if not loop.workers.agree():  # a worker was lost meanwhile: its batches come to the others
+        if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
         touched = [any(column) for column in zip(*(report["touched"] for report in reports), strict=True)]
@@ -261,7 +261,7 @@ class Step(SharedBatches):
             *loop.comparison.pending_reads(),
         ]
         finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
-        loop.gradients.check()
+        loop.engine.confirm_results()
         side_reports = _side_reports(loop)
         own_report = {
             "done": {str(number): result for number, result in loop.assignment.done.items()},
@@ -278,6 +278,7 @@ class Step(SharedBatches):
         loop.member.reach(StepPart.REDUCE)
         activity = f"has computed its batches of step {self.number} (pass {self.passes})"
         reports = loop.workers.gather(activity, own_report)
+        loop.gradients.check()  # only now, as an exchange that has failed leaves worthless gradients
         for index, side_report in enumerate(side_reports):
             side_report.learn([report["side"][index] for report in reports])
         return reports
@@ -303,7 +304,10 @@ class Step(SharedBatches):
             sums.discard_overlapped()  # workers have divided by different weights
         workers = self._loop.workers
         group = workers.group
-        workers.carrier.carry(group, [group], sums.device, lambda via: sums.reduce(via(group), total_weight))
+        if sums.is_reduced:
+            sums.reduce(group, total_weight)
+        else:
+            workers.carrier.carry(group, [group], sums.device, lambda via: sums.reduce(via(group), total_weight))
 
     def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, dict[int, Any]]:
         """The sum of all workers' statistics, if any has moved; and the other buffers after the step's first batch."""

@@ -26,6 +26,13 @@ Magnitudes = list[float] | torch.Tensor  # the largest in each of some gradients
 Key = TypeVar("Key")
 
 
+def dtype_of_sums(numerics: Numerics, device: torch.device) -> torch.dtype:
+    """The host's loops add compact sums in 64 bits, too."""
+    if numerics is Numerics.FAST:
+        return torch.float32
+    return torch.int32 if numerics is Numerics.COMPACT and device != CPU else torch.int64
+
+
 def add_exactly(gradients: Tensors, earlier: EarlierSums, out: Tensors, exponents: Sequence[int]) -> Magnitudes:
     """Write to `out` the earlier fixed-point sums, plus the gradients times 2**exponent; a device needs one launch.
 

@@ -64,6 +64,17 @@ class Scaled:
     largest: list[float]
     _bound: float
     _smallest = SMALLEST
+    _is_compact = False
+
+    def _set_limits(self, num_batches: int) -> None:
+        """For a step with so many batches, of all workers."""
+        self._bound = bound_of(num_batches)
+        if self._is_compact:
+            self._bound, self._smallest = compact_limits(num_batches)
+
+    def _kernel_exponent(self, index: int) -> int:
+        """Compact sums are rounded as exact ones of far smaller values."""
+        return self.exponents[index] - self._is_compact * (FRACTION_BITS - COMPACT_BITS)
 
     def _note(self, index: int, magnitude: float) -> None:
         self.largest[index] = math.inf if math.isnan(magnitude) else max(self.largest[index], magnitude)

@@ -11,15 +11,23 @@ import torch
 from torch import nn
 
 from elaswave.base.device import CPU, PendingRead, allocate, scratch
-from elaswave.base.kernels import in_torch, loops
+from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics
 from elaswave.state.numerics.collectives import Collectives, can_overlap, equal_shares
 from elaswave.state.numerics.digests import flat
-from elaswave.state.numerics.flat_sums import MagnitudeReader, Magnitudes, add_exactly, add_fast, divisor_on, to_float
+from elaswave.state.numerics.flat_sums import (
+    MagnitudeReader,
+    Magnitudes,
+    add_exactly,
+    add_fast,
+    divisor_on,
+    dtype_of_sums,
+    to_float,
+)
 from elaswave.state.numerics.in_place_means import InPlaceMeans
 from elaswave.state.numerics.overlapped_reduction import OverlappedReduction, on_stream
-from elaswave.state.numerics.scales import COMPACT_BITS, Scaled, bound_of, compact_limits
+from elaswave.state.numerics.scales import Scaled
 
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
@@ -38,6 +46,7 @@ class Sums(Scaled):
     """
 
     dtype = torch.float32
+    is_reduced = False  # `reduce` needs no other worker
 
     def __init__(
         self,
@@ -54,9 +63,7 @@ class Sums(Scaled):
         self._indices = range(len(parameters))
         self._is_exact = numerics is not Numerics.FAST
         self._is_compact = numerics is Numerics.COMPACT
-        self._sum_dtype = torch.int64 if self._is_exact else torch.float32
-        if self._is_compact and device != CPU:
-            self._sum_dtype = torch.int32
+        self._sum_dtype = dtype_of_sums(numerics, device)
         self._in_place_means = InPlaceMeans(self._bounds)
         self._magnitudes = MagnitudeReader(self._note)
         self._overlapped: OverlappedReduction | None = None
@@ -85,9 +92,7 @@ class Sums(Scaled):
         self.largest = [0.0] * len(self.parameters)
         self.touched = [False] * len(self.parameters)
         self._num_batches = batches
-        self._bound = bound_of(batches)
-        if self._is_compact:
-            self._bound, self._smallest = compact_limits(batches)
+        self._set_limits(batches)
         self._is_in_total = [False] * len(self.parameters)
         self._last_gradients: FlatGradients = {}
         self._magnitudes.clear()
@@ -163,10 +168,6 @@ class Sums(Scaled):
 
     def _total_of(self, index: int) -> torch.Tensor | None:
         return self._total[slice(*self._bounds[index])] if self._is_in_total[index] else None
-
-    def _kernel_exponent(self, index: int) -> int:
-        """Compact sums are rounded as exact ones of far smaller values."""
-        return self.exponents[index] - self._is_compact * (in_torch.FRACTION_BITS - COMPACT_BITS)
 
     # -- while the last batch is computed, see `numerics.overlapped_reduction` --------------------------------------
 

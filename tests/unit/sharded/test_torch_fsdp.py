@@ -21,17 +21,17 @@ PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}
     | {"sharded_size", "padded_sharded_param_size", "_sharded_param_data", "sharded_param", "all_gather_outputs"}
     | {"fsdp_placement", "is_dtensor", "pin_memory", "_unsharded_param"},
-    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"},
+    "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"}
+    | {"mp_policy", "device"},
     "FSDPState": {"_is_root", "_fsdp_param_groups"},
 }
 
 
 def join(rank: int, size: int, partners: int = 1) -> None:
-    loop = SimpleNamespace(member=SimpleNamespace(mesh=None), is_live=False, has_begun=True)
-    loop.replay = SimpleNamespace(is_on=False)
-    loop.computing, loop.check_not_ended = False, lambda what: None
-    loop.grid = Grid(shards=size // partners, partners=partners)
-    torch_fsdp.make_group(JobGroup(loop, rank, size))
+    loop = SimpleNamespace(replay=SimpleNamespace(is_on=False), is_computing=False)
+    grid = Grid(shards=size // partners, partners=partners)
+    engine = SimpleNamespace(loop=loop, grid=grid, is_live=False, has_begun=True, check_not_ended=lambda what: None)
+    torch_fsdp.make_group(JobGroup(engine, rank, size))
 
 
 @pytest.fixture(autouse=True)
