@@ -15,8 +15,7 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.handles import Attempt
     from elaswave.engines.layers.models.transformer import LayerSpec
     from elaswave.errors import ElasWaveError, PeerLost
-    from elaswave.job import Job
-    from elaswave.session import join
+    from elaswave.job import Job, join
 
 __version__ = "0.1.0"
 
@@ -27,7 +26,7 @@ _HOMES = {
     "Job": ("elaswave.job", "Job"),
     "LayerSpec": ("elaswave.engines.layers.models.transformer", "LayerSpec"),
     "PeerLost": ("elaswave.errors", "PeerLost"),
-    "join": ("elaswave.session", "join"),
+    "join": ("elaswave.job", "join"),
     "load_config": ("elaswave.config", "load"),
 }
 

@@ -2,7 +2,7 @@
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from operator import attrgetter
 from types import TracebackType
@@ -13,12 +13,15 @@ import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
 from elaswave.config import Config
-from elaswave.core import joining
+from elaswave.core import joining, session
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
 from elaswave.core.step import offer_steps
 from elaswave.errors import ConfigError
+from elaswave.faults.injector import open_probe
+from elaswave.launch.launch_settings import as_launched
 from elaswave.run.events import Phase, Recorder
+from elaswave.run.monitor.sinks import Logger
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
@@ -39,8 +42,39 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
 Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
 
 
-def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
-    """See `member.joining.join`."""
+def join(
+    config: Config | None = None,
+    *,
+    loggers: Sequence[Logger | Callable[[], Logger]] = (),
+    callbacks: Sequence[object] = (),
+) -> "Job":
+    """Connect this process to its job; without a launcher, create a job of one process.
+
+    A script may train several times, one after another. Each training has a run folder of its own; the later ones lie
+    beside the first.
+
+    Events are written to the run folder if there is one. Progress is printed unless the launcher prints it.
+
+    Args:
+        config: the whole run, the same on every worker; the defaults when None.
+        loggers: receive the numbers of every step, on one worker: objects with `log(values, step=...)`, or functions
+            that create one, such as `wandb.init`.
+        callbacks: objects with methods such as `on_step_committed(event)`, called on every worker.
+
+    Raises:
+        AuthenticationError: this process does not know the job's secret.
+        ConfigError: the config does not fit, such as a checkpoint of another training.
+        DeadlineExceeded: the node's service did not answer in time.
+    """
+    session.prepare()
+    config = as_launched(config or Config(), os.environ)
+    session.check_resume(config, joining.next_training())
+    recorder = session.open_recorder(config, loggers, callbacks)
+    return connect_job(config, recorder=recorder, probe=open_probe(recorder))
+
+
+def connect_job(config: Config, *, recorder: Recorder | None = None, probe: Probe | None = None) -> "Job":
+    """As `join`, but events go to `recorder` alone, and faults come from `probe` alone; see `core.joining.join`."""
     return Job(joining.join(config, recorder=recorder, probe=probe))
 
 

@@ -37,11 +37,12 @@ def _train(argv: Sequence[str]) -> None:
     from elaswave.config import load_command
 
     config = load_command(argv, "elaswave.train")
-    from elaswave import session  # import torch only after the config was checked
+    from elaswave.core import session  # import torch only after the config was checked
+    from elaswave.faults.injector import open_probe
 
     _name_skipped(config)
     recorder = session.open_recorder(config)
-    train(config, recorder=recorder, probe=session.open_probe(recorder))
+    train(config, recorder=recorder, probe=open_probe(recorder))
 
 
 def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe | None" = None) -> float:
@@ -49,9 +50,9 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     from elaswave.engines.layers.build import optimizer_maker, schedule_of
     from elaswave.engines.layers.data.dataset import build_dataset
     from elaswave.engines.layers.models.based import build_model
-    from elaswave.job import join
+    from elaswave.job import connect_job
 
-    with join(config, recorder=recorder, probe=probe) as job:
+    with connect_job(config, recorder=recorder, probe=probe) as job:
         dataset = build_dataset(config)
         model = job.pipeline(build_model(config.model, config.training.seed), dataset)
         model.hands_back = False  # the model isn't used after the loop

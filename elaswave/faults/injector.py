@@ -6,13 +6,15 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from elaswave.base.topology import failure_domains
-from elaswave.core.member import Member
+from elaswave.core.member import Member, Probe
+from elaswave.core.session import FIRST
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released
-from elaswave.faults.scenario import Scenario
+from elaswave.faults.scenario import FAULTS, Scenario, load
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.state import RankState
+from elaswave.run.run_folder import VARIABLE
 
 
 class Injector:
@@ -124,3 +126,13 @@ def roles(job: Member) -> list[RankState]:
         )
         for index, member in enumerate(view.members)
     ]
+
+
+def open_probe(recorder: Recorder) -> Probe | None:
+    """What injects the faults of this run, as its environment names them; None without a run folder."""
+    path = os.environ.get(FAULTS)
+    folder = os.environ.get(VARIABLE)
+    if not folder:
+        return None
+    rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731
+    return Injector(load(path) if path else None, Path(os.environ.get(FIRST, folder)), rank, recorder)

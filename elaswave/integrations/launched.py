@@ -20,7 +20,6 @@ from typing import Any
 import torch
 from accelerate.state import PartialState
 
-from elaswave import session
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
 from elaswave.config import Config
@@ -28,6 +27,7 @@ from elaswave.core.joining import leave_job, take_place
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
+from elaswave.job import join as join_job
 from elaswave.launch import arrival, exit_report
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
@@ -121,7 +121,7 @@ def join(seed: int | None) -> Job:
         sys.stderr.write(f"elaswave: {unedited} trains elastically as it is: if a worker is lost, the others go on\n")
     _is_announced = True
     with _launcher_variables_restored():
-        job = session.join(config)
+        job = join_job(config)
     job.member.checkpoints.script_advice = "Start the job again, from the script's newest checkpoint if it has one"
     return job
 

@@ -9,7 +9,7 @@ from elaswave.config import Config, from_mapping, load
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset, span_of
 from elaswave.engines.layers.models.based import build_model
-from elaswave.job import Job, join, layers_of
+from elaswave.job import Job, connect_job, layers_of
 from elaswave.state.zero.schema import Make
 
 FOLDER = Path(__file__).parents[2] / "configs/train"
@@ -58,7 +58,7 @@ def learned(config: Config, make: Make | None = None) -> list[list[float]]:
         whole = {"micro_batch_size": config.training.train_batch_size}
         config = config.model_copy(update={"training": config.training.model_copy(update=whole)})
     found = []
-    with join(config) as job:
+    with connect_job(config) as job:
         data = build_dataset(config)
         model = job.pipeline(build_model(config.model, config.training.seed), data)
         optimizer = job.shard(make or optimizer_maker(config.optimizer), model, schedule=schedule_of(config))

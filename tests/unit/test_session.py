@@ -2,7 +2,7 @@
 
 import os
 
-from elaswave import session
+from elaswave.core import session
 
 
 def test_all_workers_that_log_go_on_with_one_run_of_a_dashboard(monkeypatch, tmp_path):

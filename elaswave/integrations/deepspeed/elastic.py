@@ -6,8 +6,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from elaswave import session
 from elaswave.config import ENGINE, Config, Numerics
+from elaswave.core import session
 from elaswave.core.ending import leave_job
 from elaswave.core.joining import connect
 from elaswave.core.member import Member
@@ -16,6 +16,7 @@ from elaswave.engines.deepspeed import engine
 from elaswave.engines.deepspeed.checkpoints import check_folder
 from elaswave.engines.deepspeed.settings import Batch, batch_of, check_engine, read
 from elaswave.engines.deepspeed.training import Build, Training
+from elaswave.faults.injector import open_probe
 from elaswave.integrations import launched
 from elaswave.job import Handle
 from elaswave.run.run_folder import current_run_folder
@@ -53,7 +54,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     check_folder(config, current_run_folder())  # raises its errors before anything is connected
     client, mesh = connect(config)
     recorder = session.open_recorder(config)
-    member = Member(config, client, mesh, recorder, session.open_probe(recorder))
+    member = Member(config, client, mesh, recorder, open_probe(recorder))
     member.engine = training = Training(member, known, build)
     return Job(training)
 

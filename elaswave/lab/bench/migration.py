@@ -23,7 +23,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.errors import BenchError, ConfigError
-from elaswave.job import join, layers_of
+from elaswave.job import connect_job, layers_of
 from elaswave.lab.bench.forked import Rank, run_ranks
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.paced import Blocks, Vectors
@@ -238,7 +238,7 @@ def measure(arguments: argparse.Namespace, width: int) -> list[Any]:
 class _Training:
     def __init__(self, config: Config, layers: int, width: int, layer_s: float) -> None:
         self.first_forward: dict[int, float] = {}
-        self.job = join(config, probe=self._reached)
+        self.job = connect_job(config, probe=self._reached)
         self.engine = layers_of(self.job)
         self.model = self.job.pipeline(Blocks(layers, width, layer_s), Vectors(SEQUENCE_LENGTH, width))
         self._optimizer = self.job.shard(optimizer_maker(config.optimizer), self.model, schedule=schedule_of(config))

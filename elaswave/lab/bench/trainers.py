@@ -21,14 +21,13 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_, clip_grads_with_norm_, get_total_norm
 from torch.utils.data import DataLoader, TensorDataset
 
-from elaswave import session
 from elaswave.config import Config, Numerics
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.based import build_model
 from elaswave.errors import BenchError
-from elaswave.job import layers_of
+from elaswave.job import join, layers_of
 from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
@@ -55,7 +54,7 @@ class LayersTrainer:
     """One worker; it stays in the job, since a node ends workers that have hung up."""
 
     def __init__(self, config: Config) -> None:
-        self.job = session.join(config)
+        self.job = join(config)
         self._model = self.job.pipeline(build_model(config.model, config.training.seed), build_dataset(config))
         self._optimizer = self.job.shard(optimizer_maker(config.optimizer), self._model, schedule=schedule_of(config))
         self._attempts = self.job.attempts()
@@ -186,7 +185,7 @@ def plain_loop(name: str, config: Config, rank: int, world: int) -> Iterator[Ste
 
 
 def elastic_loop(name: str, config: Config, workers: int) -> Iterator[StepFigures]:
-    job = session.join(config)
+    job = join(config)
     exact = config.training.numerics is Numerics.EXACT
     # on a CPU, fused kernels round by an element's place in memory, and so by the number of shards
     model, loader, optimizer = _build_loop(name, fused=not (exact and WORKLOADS[name] is _sharded))

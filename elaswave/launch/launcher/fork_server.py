@@ -40,7 +40,7 @@ from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, StartedScri
 
 TRAINING = (
     "torch",
-    "elaswave.session",
+    "elaswave.job",
     "elaswave.engines.loop.engine",
     "elaswave.engines.layers.handles",
     "elaswave.engines.layers.models.based",

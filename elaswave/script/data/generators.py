@@ -23,13 +23,13 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from elaswave.script.variables.objects import attributes_of, is_of_product
 from elaswave.state import rng
 from elaswave.state.rng import GENERATOR_TYPES, GLOBAL_GENERATORS, key_of, restoring, state_text
 
 LEAVES = (str, bytes, int, float, type(None), torch.Tensor, np.ndarray, np.generic, CodeType, ModuleType)
 ENTRIES_MAX = 256  # a longer container is taken to hold samples, unless one of so many entries leads to a generator
 OBJECTS_MAX = 200_000  # at most so many objects are looked into, the nearest first
-PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
@@ -86,13 +86,10 @@ def script_variables() -> dict[str, Any]:
     variables = dict[str, Any]()
     for frame, _ in reversed([*walk_stack(sys._getframe())]):
         code = frame.f_code
-        if not _is_installed(code.co_filename) and not _is_product(frame.f_globals.get("__name__")):
+        if not _is_installed(code.co_filename) and not is_of_product(frame.f_globals.get("__name__")):
             held = dict(_named_by(code, frame.f_globals))
             if code.co_flags & CO_OPTIMIZED:
-                local_variables = frame.f_locals
-                held |= local_variables
-                if sys.version_info < (3, 13):
-                    local_variables.clear()  # a copy that the frame keeps, and with it old values
+                held |= attributes_of(frame)
             variables |= {f"{code.co_qualname}:{name}": value for name, value in held.items()}
     return variables
 
@@ -136,7 +133,7 @@ def _entries(thing: Any, most: int) -> list[tuple[str | int, Any]]:
 def _parts(thing: Any) -> Iterator[tuple[str | int, Any]]:
     """What an object refers to, besides its entries: attributes, its class, and what its code uses."""
     kind = type(thing)
-    if kind in (dict, list, tuple) or _is_product(_module_of(kind)):
+    if kind in (dict, list, tuple) or is_of_product(_module_of(kind)):
         return
     if kind is FunctionType:
         yield from _parts_of_function(thing)
@@ -154,7 +151,7 @@ def _parts_of_function(function: FunctionType) -> Iterator[tuple[str | int, Any]
     code = function.__code__
     yield from zip(code.co_freevars, function.__closure__ or (), strict=True)
     yield "defaults", (function.__defaults__, function.__kwdefaults__, vars(function))
-    if _is_installed(code.co_filename) or _is_product(function.__module__):
+    if _is_installed(code.co_filename) or is_of_product(function.__module__):
         yield from _generators_among(function.__globals__)
     else:
         yield from _named_by(code, function.__globals__)
@@ -164,7 +161,7 @@ def _parts_of_class(kind: type) -> Iterator[tuple[str | int, Any]]:
     name = _module_of(kind)
     module = getattr(sys.modules.get(name), "__dict__", {})
     is_installed = name != "__main__" and _is_installed(module.get("__file__") or STANDARD_LIBRARY)
-    if not is_installed and not _is_product(name):
+    if not is_installed and not is_of_product(name):
         yield from [*vars(kind).items()]
     else:
         yield from _generators_among(vars(kind))
@@ -205,7 +202,3 @@ def _names_in(code: CodeType) -> list[str]:
 @cache
 def _is_installed(file: str) -> bool:
     return "-packages/" in file or file.startswith((STANDARD_LIBRARY, "<frozen"))
-
-
-def _is_product(module: Any) -> bool:
-    return type(module) is str and module.partition(".")[0] == PRODUCT

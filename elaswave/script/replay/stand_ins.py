@@ -22,8 +22,7 @@ def form_of(value: Any) -> Any:
 
 def forms_in(frame: FrameType) -> list[Any]:
     """Of a frame's own variables. It is quick, so that workers can compare them around every loop over batches."""
-    is_module = frame.f_code.co_name == "<module>"
-    return [*map(form_of, (frame.f_globals if is_module else attributes_of(frame)).values())]
+    return [*map(form_of, attributes_of(frame).values())]
 
 
 class Probes:

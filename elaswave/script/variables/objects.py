@@ -45,7 +45,7 @@ def is_of_script(module: str) -> bool:
 
 
 def is_of_product(module: Any) -> bool:
-    return str(module).partition(".")[0] == PRODUCT
+    return type(module) is str and module.partition(".")[0] == PRODUCT
 
 
 def running_frames() -> Iterator[tuple[str, types.FrameType]]:
@@ -107,7 +107,7 @@ def attributes_of(thing: Any) -> dict[str, Any]:
     if kind is types.FrameType:
         variables = thing.f_locals
         attributes = dict(variables)
-        if sys.version_info < (3, 13):
+        if thing.f_code.co_flags & CO_OPTIMIZED and sys.version_info < (3, 13):
             variables.clear()  # a copy that the frame keeps, and with it old values
         return attributes
     if kind is types.MethodType:

@@ -12,7 +12,7 @@ from elaswave.base.kernels.library import LOOPS, load
 from elaswave.config import Config
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
-from elaswave.job import join
+from elaswave.job import connect_job
 from elaswave.state.zero.adamw import AdamW
 
 CONFIG = Config.model_validate(
@@ -59,7 +59,7 @@ def modules() -> list[nn.Module]:
 
 
 def train(model: object, kind: type[torch.optim.Optimizer] = torch.optim.AdamW, **options: object) -> float:
-    with join(CONFIG) as job:
+    with connect_job(CONFIG) as job:
         trainee = job.pipeline(model, Points(), **options)  # type: ignore[arg-type]
         optimizer = job.shard(partial(kind, lr=1e-2), trainee)
         for attempt in job.attempts():
@@ -98,7 +98,7 @@ def test_layers_may_be_made_where_they_are_needed() -> None:
 
 
 def test_other_micro_batches_than_those_on_offer_are_refused() -> None:
-    with join(CONFIG) as job:
+    with connect_job(CONFIG) as job:
         trainee = job.pipeline(modules(), Points(), loss=loss)
         job.shard(partial(torch.optim.AdamW, lr=1e-2), trainee)
         attempt = next(job.attempts())
@@ -107,5 +107,5 @@ def test_other_micro_batches_than_those_on_offer_are_refused() -> None:
 
 
 def test_a_list_without_a_loss_is_refused() -> None:
-    with join(CONFIG) as job, pytest.raises(ConfigError, match="loss"):
+    with connect_job(CONFIG) as job, pytest.raises(ConfigError, match="loss"):
         job.pipeline(modules(), Points())

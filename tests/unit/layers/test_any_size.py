@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.utils.data import IterableDataset
 
 from elaswave.config import Config
-from elaswave.job import join
+from elaswave.job import connect_job
 from elaswave.run.events import Kind, Recorder
 
 BATCH, STEPS, WIDTH, SEQUENCE = 16, 4, 8, 4000
@@ -73,7 +73,7 @@ def trained(
     """Train the layers in a job; returns the steps that were computed again."""
     settings = {"steps": STEPS, "train_batch_size": BATCH, "micro_batch_size": 2, "clip_norm": 0.0, **training}
     again = Again()
-    with join(Config.model_validate({"training": settings}), recorder=Recorder((again,))) as job:
+    with connect_job(Config.model_validate({"training": settings}), recorder=Recorder((again,))) as job:
         model = job.pipeline(layers, Steps(x, y), loss=loss)
         schedule = partial(torch.optim.lr_scheduler.LambdaLR, lr_lambda=partial(rate, sizes=sizes))
         optimizer = job.shard(partial(torch.optim.SGD, lr=lr), model, schedule=schedule)

@@ -12,7 +12,7 @@ from torch.utils.data import TensorDataset
 from elaswave import LayerSpec
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.job import join
+from elaswave.job import connect_job
 
 STEPS, RATE = 4, 0.1
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
@@ -119,7 +119,7 @@ def by_hand(layers: Sequence[nn.Module], x: torch.Tensor) -> list[torch.Tensor]:
 
 def trained(layers: Sequence[nn.Module | LayerSpec], x: torch.Tensor) -> tuple[list[nn.Module], list[torch.Tensor]]:
     """Layers as the job built them before it began, and its parameters after the last step."""
-    with join(CONFIG) as job:
+    with connect_job(CONFIG) as job:
         model = job.pipeline(layers, TensorDataset(x, Y), loss=lambda output, y: mse_loss(output, y, reduction="sum"))
         first = [model.stage.layers.build(number) for number in range(len(layers))]
         constant = lambda optimizer: torch.optim.lr_scheduler.ConstantLR(optimizer, factor=1.0)  # noqa: E731

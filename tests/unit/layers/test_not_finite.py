@@ -10,7 +10,7 @@ from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
 from elaswave.errors import NumericsError
-from elaswave.job import join
+from elaswave.job import connect_job
 
 SAMPLES, BAD = 16, 11
 
@@ -24,7 +24,7 @@ class Scaled(nn.Linear):
 
 def train(x, y, layer, loss, numerics="exact"):
     training = {"steps": 2, "train_batch_size": SAMPLES, "micro_batch_size": 4, "numerics": numerics}
-    with join(Config.model_validate({"training": training, "optimizer": {"warmup_steps": 0}})) as job:
+    with connect_job(Config.model_validate({"training": training, "optimizer": {"warmup_steps": 0}})) as job:
         model = job.pipeline([layer], TensorDataset(x, y), loss=loss)
         optimizer = job.shard(partial(torch.optim.SGD, lr=0.1), model)
         for attempt in job.attempts():

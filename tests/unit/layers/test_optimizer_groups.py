@@ -23,7 +23,7 @@ from torch.utils.data import TensorDataset
 from elaswave.config import Config, Precision
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.errors import ConfigError
-from elaswave.job import join
+from elaswave.job import connect_job
 from elaswave.state.numerics.norm import learning_rate
 from elaswave.state.zero.adamw import AdamW
 
@@ -51,7 +51,7 @@ def config(steps: int = STEPS, **optimizer: object) -> Config:
 
 def in_a_job(own: Net, make: Any, settings: Config | None = None, **more: Any) -> list[torch.Tensor]:
     """Weights that a job ends with."""
-    with join(settings or config()) as job:
+    with connect_job(settings or config()) as job:
         model = job.pipeline(own, DATA, loss=loss)
         optimizer = job.shard(make, model, **more)
         for attempt in job.attempts():
@@ -153,7 +153,7 @@ def test_a_script_may_change_the_default_groups():
 
 
 def rates(settings: Config, lr: float = 0.1, **more: Any) -> Iterator[float]:
-    with join(settings) as job:
+    with connect_job(settings) as job:
         model = job.pipeline(net(), DATA, loss=loss)
         optimizer = job.shard(lambda groups: torch.optim.SGD(groups, lr=lr), model, **more)
         return iter([optimizer.rates(step)[0] for step in range(1, settings.training.steps + 1)])
@@ -241,7 +241,7 @@ REFUSED: dict[str, tuple[Callable[[Net], Any], dict[str, Any], str]] = {
 def test_what_cannot_be_kept_is_refused_before_training(case: str):
     make, more, text = REFUSED[case]
     own = net()
-    with join(config()) as job:
+    with connect_job(config()) as job:
         model = job.pipeline(own, DATA, loss=loss)
         with pytest.raises(ConfigError, match=text):
             job.shard(make(own), model, **more)
@@ -249,7 +249,7 @@ def test_what_cannot_be_kept_is_refused_before_training(case: str):
 
 def test_an_optimizer_may_have_the_parameters_of_layers_that_the_job_makes():
     layers = [LayerSpec(lambda: nn.Linear(4, 1), name="only")]
-    with join(config()) as job:
+    with connect_job(config()) as job:
         model = job.pipeline(layers, DATA, loss=loss)
         weight, bias = model.parameters()
         own = torch.optim.SGD([{"params": [weight]}, {"params": [bias], "lr": 0.0}], lr=0.1)

@@ -9,13 +9,13 @@ from torch.optim.lr_scheduler import StepLR
 from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
-from elaswave.job import join
+from elaswave.job import connect_job
 
 CONFIG = Config.model_validate({"training": {"steps": 6, "train_batch_size": 4, "micro_batch_size": 2}})
 
 
 def settings(make: Callable[[Any], torch.optim.Optimizer], gamma: float = 0.5) -> dict[str, str]:
-    with join(CONFIG) as job:
+    with connect_job(CONFIG) as job:
         loss = nn.MSELoss(reduction="sum")
         model = job.pipeline([nn.Linear(2, 1)], TensorDataset(torch.zeros(8, 2), torch.zeros(8, 1)), loss=loss)
         return job.shard(make, model, schedule=lambda own: StepLR(own, 3, gamma)).settings()

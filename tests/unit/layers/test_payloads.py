@@ -8,7 +8,7 @@ import torch
 from elaswave.config import Config, Optimizer
 from elaswave.engines.layers.build import optimizer_maker
 from elaswave.errors import ConfigError
-from elaswave.job import join
+from elaswave.job import connect_job
 from elaswave.lab.continual.binary import FieldAdam
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.lab.continual.ewc import ElasticSGD
@@ -55,7 +55,7 @@ def test_measuring_needs_single_samples():
         }
     )
     make = partial(ElasticSGD, per_sample=True, task_ends=(4,))
-    with join(config) as job:
+    with connect_job(config) as job:
         model = job.pipeline([torch.nn.Linear(8, 3)], Rows(), loss=torch.nn.functional.mse_loss)
         with pytest.raises(ConfigError, match="squared gradients per sample need 1"):
             job.shard(make, model)

@@ -17,7 +17,7 @@ from elaswave.config import Config
 from elaswave.engines.layers.handles import ModelHandle
 from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.errors import ConfigError
-from elaswave.job import Job, join
+from elaswave.job import Job, connect_job
 
 STEPS = 5
 X = torch.randn(32, 4, generator=torch.Generator().manual_seed(1))
@@ -56,7 +56,7 @@ def run(job: Job, model: ModelHandle, between: Between = lambda step, model: Non
 
 
 def train(layers: object, between: Between = lambda step, model: None, **training: object) -> tuple[float, ModelHandle]:
-    with join(config(**training)) as job:
+    with connect_job(config(**training)) as job:
         model = begin(job, layers)
         return run(job, model, between), model
 
@@ -96,7 +96,7 @@ def test_evaluating_shortens_no_rows_while_the_job_trains() -> None:
         return nn.Sequential(nn.Embedding(9, 4, max_norm=1.0), nn.Flatten(), nn.Linear(16, 1))
 
     def trained(module: nn.Sequential, between: Between) -> float:
-        with join(config(train_batch_size=8, micro_batch_size=2)) as job:
+        with connect_job(config(train_batch_size=8, micro_batch_size=2)) as job:
             data = TensorDataset(tokens, tokens.sum(1, keepdim=True).float())
             loss = lambda output, y: mse_loss(output, y, reduction="sum")  # noqa: E731
             return run(job, job.pipeline(module, data, loss=loss), between)
@@ -139,7 +139,7 @@ def test_layers_made_by_the_job_are_saved_and_loaded_by_the_names_of_checkpoints
     plain = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 1))
     plain.load_state_dict(state)
     torch.testing.assert_close(plain(X), model(X))
-    with join(config(steps=1)) as job:
+    with connect_job(config(steps=1)) as job:
         other = begin(job, specs())
         with pytest.raises(ConfigError, match=r"the state lacks 2\.weight"):
             other.load_state_dict({name: state[name] for name in ("0.weight", "0.bias", "2.bias")})
@@ -157,12 +157,12 @@ def test_weights_that_are_loaded_before_the_loop_count() -> None:
     other = net()
     other.load_state_dict(state)
     wanted, _ = train(other)
-    with join(config()) as job:
+    with connect_job(config()) as job:
         module = net()
         model = begin(job, module)
         module.load_state_dict(state)
         assert run(job, model) == wanted
-    with join(config()) as job:
+    with connect_job(config()) as job:
         model = begin(job, net())
         model.load_state_dict(state)
         assert run(job, model) == wanted

@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy, mse_loss
 from torch.nn.utils.rnn import pad_sequence
 
 from elaswave.config import Config
-from elaswave.job import join
+from elaswave.job import connect_job
 from elaswave.lab.continual.ewc import ElasticSGD
 from elaswave.run.events import Kind, Recorder
 
@@ -78,7 +78,7 @@ def train(net, loss, *, clip=0.0, data=None, make=partial(torch.optim.SGD, lr=0.
         {"training": sizes, "optimizer": {"warmup_steps": 0, "schedule": "constant", "lr": 0.5}}
     )
     events = Events()
-    with join(config, recorder=Recorder((events,))) as job:
+    with connect_job(config, recorder=Recorder((events,))) as job:
         model = job.pipeline(net, data or Sentences(), loss=loss)
         optimizer = job.shard(make, model)
         for attempt in job.attempts():

@@ -8,10 +8,10 @@ from support.checkpoint_parts import part_of
 
 from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
+from elaswave.core.session import check_resume
 from elaswave.errors import ConfigError
 from elaswave.launch import exit_report
 from elaswave.run.events import Recorder
-from elaswave.session import check_resume
 from elaswave.state.checkpoint import folders
 
 NAME = "20260102-000000-a"

@@ -1,4 +1,4 @@
-"""`elaswave.join`: joins a job, and sets up its events, progress output and fault injection from the environment."""
+"""What a process sets up from its environment before it joins: run folder, events, progress output."""
 
 import contextlib
 import os
@@ -9,13 +9,9 @@ from pathlib import Path
 from elaswave.base.plugins import import_named
 from elaswave.config import Config
 from elaswave.core import joining
-from elaswave.core.member import Probe
 from elaswave.errors import ConfigError
-from elaswave.faults.injector import Injector
-from elaswave.faults.scenario import FAULTS, load
-from elaswave.job import Job
 from elaswave.launch import bootstrap, exit_report
-from elaswave.launch.launch_settings import FOLLOWED, as_launched
+from elaswave.launch.launch_settings import FOLLOWED
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras
@@ -35,37 +31,6 @@ from elaswave.state.checkpoint.folders import AUTO
 FIRST = "ELASWAVE_FIRST_RUN_FOLDER"
 """In a later training: the run folder of the first one, which has the faults and the launcher's records."""
 _resumed: set[tuple[str, str]] = set()
-
-
-def join(
-    config: Config | None = None,
-    *,
-    loggers: Sequence[Logger | Callable[[], Logger]] = (),
-    callbacks: Sequence[object] = (),
-) -> Job:
-    """Connect this process to its job; without a launcher, create a job of one process.
-
-    A script may train several times, one after another. Each training has a run folder of its own; the later ones lie
-    beside the first.
-
-    Events are written to the run folder if there is one. Progress is printed unless the launcher prints it.
-
-    Args:
-        config: the whole run, the same on every worker; the defaults when None.
-        loggers: receive the numbers of every step, on one worker: objects with `log(values, step=...)`, or functions
-            that create one, such as `wandb.init`.
-        callbacks: objects with methods such as `on_step_committed(event)`, called on every worker.
-
-    Raises:
-        AuthenticationError: this process does not know the job's secret.
-        ConfigError: the config does not fit, such as a checkpoint of another training.
-        DeadlineExceeded: the node's service did not answer in time.
-    """
-    prepare()
-    config = as_launched(config or Config(), os.environ)
-    check_resume(config, joining.next_training())
-    recorder = open_recorder(config, loggers, callbacks)
-    return Job(joining.join(config, recorder=recorder, probe=open_probe(recorder)))
 
 
 def prepare() -> None:
@@ -118,12 +83,3 @@ def open_recorder(
         known = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         sinks.append(PlainProgress(config.training.steps if known else 0))
     return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()})
-
-
-def open_probe(recorder: Recorder) -> Probe | None:
-    path = os.environ.get(FAULTS)
-    folder = os.environ.get(VARIABLE)
-    if not folder:
-        return None
-    rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731
-    return Injector(load(path) if path else None, Path(os.environ.get(FIRST, folder)), rank, recorder)
