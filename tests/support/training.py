@@ -21,6 +21,9 @@ __all__ = ["ROOT", "SECRET", "TINY", "MiniJob", "Starter", "as_soon_as", "digest
 LOOK_S = 0.01
 """Between two looks at a job."""
 
+LONG_LEASE_S = 10.0
+"""Where no process is stopped, nothing waits for a lease to end, and a busy machine must not let one run out."""
+
 ROOT = Path(__file__).parents[2]
 TINY = """
 [model]
@@ -45,7 +48,8 @@ class Starter(miniature.Starter):
 
     def __init__(self, *modules: str) -> None:
         path = [str(ROOT), str(ROOT / "tests"), os.environ.get("PYTHONPATH", "")]
-        super().__init__("elaswave.state.checkpoint.tensors", "support.text", *modules, PYTHONPATH=":".join(path))
+        always = ("elaswave.state.checkpoint.tensors", "support.text")
+        super().__init__(*always, *modules, "support.guards", PYTHONPATH=":".join(path))
 
 
 class MiniJob(miniature.MiniJob):
@@ -55,6 +59,8 @@ class MiniJob(miniature.MiniJob):
         self, starter: Starter, folder: Path, *, steps: int = 6, config: str | None = None, **options: object
     ) -> None:
         text = TINY.format(steps=steps) if config is None else config
+        if '"stop"' not in str(options.get("faults")):
+            options.setdefault("suspicion_s", LONG_LEASE_S)
         super().__init__(starter, folder, config=text, **options)  # type: ignore[arg-type]
 
     def await_loss(self, kind: Kind) -> None:

@@ -51,12 +51,18 @@ def is_sealed() -> bool:
     return _rules is not None
 
 
-def begin(job_paths: Sequence[str], before_creating: Callable[[], None] = lambda: None) -> None:
-    """From now on this process changes no file that exists; see `Rules` for the arguments."""
-    global _rules, _is_installed
+def install_guards() -> None:
+    """Replace the functions that change files, once; they work as before while the process isn't sealed."""
+    global _is_installed
     if not _is_installed:
         _is_installed = True
         AfterImport([*REPLACED], _guard).begin()
+
+
+def begin(job_paths: Sequence[str], before_creating: Callable[[], None] = lambda: None) -> None:
+    """From now on this process changes no file that exists; see `Rules` for the arguments."""
+    global _rules
+    install_guards()
     _rules = Rules(tuple(map(os.path.realpath, job_paths)), before_creating)
     _hide_output()
 
