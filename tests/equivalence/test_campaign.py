@@ -25,7 +25,7 @@ def check(starter: Starter, folder: Path, seed: int, *, faults: int, steps: int)
 
 
 @pytest.mark.parametrize(
-    ("seed", "faults", "steps"), [(2, 4, 9), pytest.param(9, 4, 9, marks=pytest.mark.slow), (659, 3, 6)]
+    ("seed", "faults", "steps"), [(659, 3, 6), *(pytest.param(seed, 4, 9, marks=pytest.mark.slow) for seed in (2, 9))]
 )
 def test_a_few_wounds(starter: Starter, folder: Path, seed: int, faults: int, steps: int) -> None:
     check(starter, folder, seed, faults=faults, steps=steps)

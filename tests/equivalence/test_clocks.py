@@ -7,6 +7,7 @@ import sys
 import time
 from pathlib import Path
 
+import pytest
 from support.training import TINY, MiniJob, Starter, digests, fault
 
 from elaswave.run.monitor.history import Clock, History
@@ -68,6 +69,7 @@ def test_what_is_refused_is_chosen_around(starter: Starter, folder: Path, refere
     assert len({clock.reason for clock in last.values()}) == 1
 
 
+@pytest.mark.slow
 def test_clocks_that_are_left_alone(starter: Starter, folder: Path, reference: dict[int, str]) -> None:
     history = wounded(starter, folder, "--dvfs.backend", "off")
     assert digests(history) == reference

@@ -100,15 +100,15 @@ COMMANDS = {"launch": ["launch", "configs/train/gpt_tiny.toml", "--workers", "3"
 
 
 MOMENTS = {"import": "starting 3 workers", "formation": "view 1: 3 workers", "training": r"step \d+/"}
-RARE = {("launch", "formation"), ("launch", "training"), ("demo", "import"), ("demo", "formation")}
-"""Between two others; and the demo is launched as other jobs are: each moment once is enough."""
+USUAL = ("launch", "import")
+"""The test of a second Ctrl-C interrupts a training; and the demo is launched as other jobs are."""
 
 
 @pytest.mark.parametrize(
     ("command", "shown"),
     [
         pytest.param(
-            words, shown, id=f"{command}-{moment}", marks=[pytest.mark.slow] if (command, moment) in RARE else []
+            words, shown, id=f"{command}-{moment}", marks=[] if (command, moment) == USUAL else [pytest.mark.slow]
         )
         for command, words in COMMANDS.items()
         for moment, shown in MOMENTS.items()

@@ -36,10 +36,10 @@ def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[in
 @pytest.mark.parametrize(
     ("workers", "settings"),
     [
-        (2, []),
+        pytest.param(2, [], marks=pytest.mark.slow),
         (3, ["--parallelism.zero_layout=contiguous"]),
         (4, ["--parallelism.stages=2", "--snapshot.mode=gradient"]),
-        (3, ["--parallelism.stages=3"]),
+        pytest.param(3, ["--parallelism.stages=3"], marks=pytest.mark.slow),
     ],
 )
 def test_any_number_of_workers(starter, folder, alone, workers, settings):
@@ -63,6 +63,7 @@ def test_workers_that_are_killed_in_a_step_that_is_computed_again(starter, folde
     assert run(starter, folder, *settings, workers=4, faults=faults) == alone
 
 
+@pytest.mark.slow
 def test_bfloat16(starter, folder, tmp_path):
     settings = ["--training.precision=bf16"]
     wounded = run(starter, folder, *settings, faults=fault([1], "forward", 1, nth=4, until=1))

@@ -3,7 +3,9 @@
 Sums, importances, anchors and fields are optimizer state: they are cut, copied, moved and restored like any other.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable
+from functools import cache
+from importlib.util import find_spec
 from itertools import product
 from pathlib import Path
 
@@ -22,46 +24,43 @@ from elaswave.run.monitor.history import History, config_toml
 GRID = Grid(stages=2, replicas=2)
 EWC_FIRST = ["ewc", *(pytest.param(name, marks=pytest.mark.slow) for name in payloads.NAMES if name != "ewc")]
 """One payload in every run of the tests, the others with the slow ones."""
-USUAL = {("backward", "binary"), ("step", "classp"), ("commit", "ewc")}
+USUAL = {("backward", "binary"), ("commit", "ewc")}
 """When a replica of which payload dies in every run of the tests."""
 
 
 @pytest.fixture(autouse=True)
 def _scikit_learn() -> None:
-    pytest.importorskip("sklearn")
+    if find_spec("sklearn") is None:  # to import it takes seconds, and only its files are needed
+        pytest.skip("needs scikit-learn")
 
 
 def toml(config: Config) -> str:
     return config_toml(config.model_dump(mode="json"))
 
 
-@pytest.fixture(scope="module")
-def starter() -> Iterator[Starter]:
-    process = Starter("sklearn.datasets")
-    yield process
-    process.close()
+Alone = Callable[[str], History]
 
 
 @pytest.fixture(scope="module")
-def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> dict[str, History]:
-    """The unharmed run of one worker of each payload."""
-    found = {}
-    for name in payloads.NAMES:
+def alone(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Alone:
+    """Gives the unharmed run of one worker of a payload."""
+
+    @cache
+    def history_of(name: str) -> History:
         folder = tmp_path_factory.mktemp("alone") / name
         with MiniJob(starter, folder, workers=1, config=toml(payloads.short(name))) as job:
-            found[name] = job.wait()
-    return found
+            return job.wait()
+
+    return history_of
 
 
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (4, 6))])
 @pytest.mark.parametrize("name", EWC_FIRST)
-def test_kills_hangs_leaves_and_joins(
-    starter: Starter, folder: Path, alone: dict[str, History], name: str, seed: int
-) -> None:
+def test_kills_hangs_leaves_and_joins(starter: Starter, folder: Path, alone: Alone, name: str, seed: int) -> None:
     config = payloads.short(name)
     schedule = random_faults(seed, GRID.workers, config.training.steps, faults=5)
     case = Case(seed=seed, grid=GRID, model=name, config=config, schedule=schedule)
-    played = run_case(starter, folder, case, alone[name], timeout_s=200)
+    played = run_case(starter, folder, case, alone(name), timeout_s=200)
     assert not played.failure, f"{name}, seed {seed}\n{played.failure}"
     assert played.mismatches == 0
     assert played.tally["faults"]
@@ -75,13 +74,13 @@ def test_kills_hangs_leaves_and_joins(
     ],
 )
 def test_a_replica_dies_at_the_end_of_a_task(
-    starter: Starter, folder: Path, alone: dict[str, History], name: str, phase: str
+    starter: Starter, folder: Path, alone: Alone, name: str, phase: str
 ) -> None:
     """Where importances have been measured in part, and where springs are moored; nobody takes the lost places."""
     faults = fault([1], phase, payloads.FIRST - 1) + fault([0], phase, payloads.FIRST)
     with MiniJob(starter, folder, config=toml(payloads.short(name)), faults=faults, replace=False) as job:
         history = job.wait()
-    assert digests(history) == digests(alone[name])
+    assert digests(history) == digests(alone(name))
     assert len(history.faults) == 2
 
 
@@ -95,6 +94,7 @@ class Forgetful(CLASSP):
                 state["grad_sum"].zero_()
 
 
+@pytest.mark.slow
 def test_without_its_sums_the_first_task_is_lost() -> None:
     config = payloads.lesson("classp")
     options = config.optimizer.options
@@ -105,6 +105,7 @@ def test_without_its_sums_the_first_task_is_lost() -> None:
     assert kept[1][0] >= lost[1][0] + 0.15
 
 
+@pytest.mark.slow
 def test_elastic_weights_hold_the_first_task() -> None:
     config = payloads.lesson("ewc")
     held = payloads.learned(config)
@@ -116,6 +117,7 @@ def test_elastic_weights_hold_the_first_task() -> None:
     assert held[1][1] >= 0.85
 
 
+@pytest.mark.slow
 def test_fields_learn_both_tasks() -> None:
     first, second = payloads.learned(payloads.lesson("binary"))
     assert first[0] >= 0.8
@@ -123,16 +125,15 @@ def test_fields_learn_both_tasks() -> None:
     assert second[0] >= 0.3
 
 
-@pytest.mark.parametrize("name", EWC_FIRST)
-def test_every_ready_config_runs_under_torchrun_and_survives_a_kill(
-    tmp_path: Path, alone: dict[str, History], name: str
-) -> None:
+@pytest.mark.slow
+@pytest.mark.parametrize("name", payloads.NAMES)
+def test_every_ready_config_runs_under_torchrun_and_survives_a_kill(tmp_path: Path, alone: Alone, name: str) -> None:
     faults = tmp_path / "faults.toml"
     faults.write_text(fault([1], "backward", payloads.FIRST - 2))
     job = TrainJob(tmp_path / "job", {FAULTS: str(faults)}, toml(payloads.short(name)))
     try:
         job.torchrun(4)
-        job.finish(digests(alone[name]), [0])
+        job.finish(digests(alone(name)), [0])
     finally:
         job.close()
     assert [event["target_rank"] for event in job.events if event["kind"] == "fault"] == [1]

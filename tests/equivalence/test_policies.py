@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from support.combinations import every_second
+from support.combinations import only
 from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import PolicyName
@@ -16,8 +16,8 @@ def overrides(policy: PolicyName) -> list[str]:
     return ["--parallelism.stages", "2", "--planner.policy", str(policy)]
 
 
-@pytest.mark.parametrize("policy", every_second(PolicyName))
-@pytest.mark.parametrize("stage", every_second(["commit", "backward"]))
+@pytest.mark.parametrize("policy", only(PolicyName.RECYCLE, of=PolicyName))
+@pytest.mark.parametrize("stage", only("commit", of=["commit", "backward"]))
 def test_a_loss_and_a_return(
     starter: Starter, folder: Path, reference: dict[int, str], policy: PolicyName, stage: str
 ) -> None:
@@ -28,7 +28,7 @@ def test_a_loss_and_a_return(
     assert len(history.faults) == 1
 
 
-@pytest.mark.parametrize("policy", PolicyName)
+@pytest.mark.parametrize("policy", only(PolicyName.TORCHFT, PolicyName.OOBLECK, of=PolicyName))
 def test_a_loss_for_good(starter: Starter, folder: Path, reference: dict[int, str], policy: PolicyName) -> None:
     faults, words = fault([2], "backward", 3), overrides(policy)
     with MiniJob(starter, folder, workers=WORKERS, faults=faults, overrides=words, replace=False) as job:
@@ -38,7 +38,10 @@ def test_a_loss_for_good(starter: Starter, folder: Path, reference: dict[int, st
     assert ("1 idle" in plan) is (policy in (PolicyName.TORCHFT, PolicyName.RESTART))
 
 
-@pytest.mark.parametrize(("policy", "lost"), [(PolicyName.TORCHFT, [1, 2]), (PolicyName.RESTART, [1, 2, 3])])
+@pytest.mark.parametrize(
+    ("policy", "lost"),
+    [(PolicyName.RESTART, [1, 2, 3]), pytest.param(PolicyName.TORCHFT, [1, 2], marks=pytest.mark.slow)],
+)
 def test_an_end_where_no_replica_is_whole(starter: Starter, folder: Path, policy: PolicyName, lost: list[int]) -> None:
     faults, words = fault(lost, "backward", 3), [*overrides(policy), "--snapshot.copies", "3"]
     with (

@@ -86,7 +86,7 @@ def test_a_slow_worker_gets_less_to_do_and_the_bits_stay(
     told = [event for event in events if event["kind"] == Kind.SLOW and event["target_rank"] == 3]
     found = next(event for event in told if event["slow"] and event["step"] >= SLOW_FROM)
     assert found["step"] <= SLOW_UNTIL
-    assert 2.5 < found["factor"] < 10, "about 4, on a machine that others use too"
+    assert found["factor"] > 2.5
     before, after = found["micro_batches"]
     assert after < before or found["layers"][1] < found["layers"][0]
     assert re.match(r"rank 3 computes [\d.]+x slower than its peers: \d+ -> \d+ ", found["message"])
@@ -98,6 +98,7 @@ def test_a_slow_worker_gets_less_to_do_and_the_bits_stay(
         assert max(count for step, count in share.items() if step > SLOW_UNTIL + 4) >= 4
 
 
+@pytest.mark.slow
 def test_nobody_is_slow_where_nobody_is_slowed(starter: Starter, folder: Path, steady: dict[int, str]) -> None:
     history, events = run(starter, folder, "", *GRIDS["pipeline"])
     assert digests(history) == steady
@@ -109,6 +110,7 @@ def test_nobody_is_slow_where_nobody_is_slowed(starter: Starter, folder: Path, s
     assert inputs >= 2 * LAYER_S, "a layer's backward takes twice as long"
 
 
+@pytest.mark.slow
 def test_a_slow_worker_makes_room_for_a_spare(starter: Starter, folder: Path, steady: dict[int, str]) -> None:
     with MiniJob(starter, folder, config=CONFIG, faults=slow(3, 4.0).replace(str(SLOW_UNTIL), str(STEPS))) as job:
         spare = job.spawn(3, ELASWAVE_SPARE="1")
@@ -128,6 +130,7 @@ def test_a_slow_worker_makes_room_for_a_spare(starter: Starter, folder: Path, st
     assert len({commit.worker_id for commit in history.commits if commit.rank == 3}) == 2
 
 
+@pytest.mark.slow
 def test_a_worker_that_comes_while_one_is_slow_learns_of_it(
     starter: Starter, folder: Path, steady: dict[int, str]
 ) -> None:

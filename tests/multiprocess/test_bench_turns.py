@@ -70,9 +70,10 @@ def measured(tmp_path, *words):
     return overhead.run(parser.parse_args(["--config", str(path), "--repetitions", "1", "--steps", "1", *words]))
 
 
-def test_all_contenders_train_the_same(tmp_path):
+@pytest.mark.parametrize("with_fsdp", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_all_contenders_train_the_same(tmp_path, with_fsdp):
     sharded = [f"{name}, {FSDP_MODEL}" for name in (f"{EXACT}, loop", "torch FSDP2")]
-    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B, *sharded]
+    names = [EXACT, FAST + BARE, DDP, ZERO, ONE_F_ONE_B, *(sharded if with_fsdp else ())]
     result = measured(tmp_path, "--contenders", *names)  # refuses losses that differ
     assert list(result.contenders) == names
     assert all(metrics["step_ms"].n == 1 for metrics in result.contenders.values())
@@ -80,6 +81,7 @@ def test_all_contenders_train_the_same(tmp_path):
     assert result.contenders[EXACT]["snapshots_mib"].median > bare > 0
 
 
+@pytest.mark.slow
 def test_parts_of_steps_are_told(tmp_path):
     result = measured(tmp_path, "--parts", "--contenders", EXACT, DDP)
     for metrics in result.contenders.values():

@@ -11,7 +11,7 @@ GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
 CASE = throughput.Case(name="2x2", grid=GRID, lost=1)
 
 
-@pytest.mark.parametrize("schedule", [Schedule.SPLIT, Schedule.ONE_F_ONE_B])
+@pytest.mark.parametrize("schedule", [Schedule.SPLIT, pytest.param(Schedule.ONE_F_ONE_B, marks=pytest.mark.slow)])
 def test_all_policies_take_their_time(schedule: Schedule) -> None:
     rows = emulate(GRID, [1], schedule, Overheads(message=0.25, update=1.0), unit_s=0.001)
     assert set(rows) == {"elaswave", "torchft", "recycle", "oobleck", "restart"}

@@ -7,6 +7,11 @@ from typing import Any
 import pytest
 
 
+def only(*usual: Any, of: Iterable[Any]) -> list[Any]:
+    """All values of one factor; all but the usual ones are run on purpose only, with `-m slow`."""
+    return [pytest.param(value, marks=[] if value in usual else [pytest.mark.slow]) for value in of]
+
+
 def every_second(*factors: Iterable[Any], start: int = 0) -> list[Any]:
     """All combinations, one value of each factor; every second one is run on purpose only, with `-m slow`.
 

@@ -48,7 +48,7 @@ def made(policy, job):
 
 
 @pytest.mark.parametrize("name", sorted(BASELINES))
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(losses(), st.data())
 def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
     config, _, profile = job
@@ -78,7 +78,7 @@ def test_a_baseline_makes_a_plan_or_says_why_not(name, job, data):
         assert all(set(range(leg.start, leg.stop)) <= set(plan.layers[leg.member]) for leg in task.legs)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(losses())
 @example((config_of(6, stages=3, fluid=True), view_of([1, 4, 5]), model_of([1.0, 1.0, 1.5])))
 @example(

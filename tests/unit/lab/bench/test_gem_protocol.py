@@ -19,6 +19,7 @@ pytest.importorskip("mlxtend")
 PERMUTED = BENCHMARKS["gem, permuted"]
 
 
+@pytest.mark.slow
 def test_every_method_learns_and_gem_forgets_less_than_its_sgd():
     stream = mnist.stream(mnist.permutation, 3, tasks=2)
     methods = {**PERMUTED.methods, "SGD": replace(PERMUTED.methods[ONLINE], lr=PERMUTED.methods[GEM].lr)}

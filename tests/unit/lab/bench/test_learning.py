@@ -202,6 +202,7 @@ TINY = language.Scale(
 )
 
 
+@pytest.mark.slow
 def test_language_models_of_a_tiny_size(monkeypatch):
     monkeypatch.setattr(language, "EWC_STRENGTH", 1e5)  # at this size only very stiff springs show
     found = language.run(0, TINY)

@@ -14,6 +14,7 @@ def _scikit_learn():
     pytest.importorskip("sklearn")
 
 
+@pytest.mark.slow
 def test_two_teachers_and_what_theory_says_of_them():
     scale = binary_nets.Scale(width=40, runs=3, first_steps=150, second_steps=150)
     cells = binary_nets.run(1, scale, ((-0.5, 0.5), (0.5, 0.5), (0.5, 1.0)))
@@ -41,6 +42,7 @@ def test_metaplasticity_holds_large_weights_that_would_shrink():
     assert weight.detach().tolist() == pytest.approx([2.0, 2.1, -0.09], abs=1e-3)
 
 
+@pytest.mark.slow
 def test_every_objective_is_judged_even_before_anything_is_learned():
     scale = styles.Scale(encoder_steps=15, generator_steps=2, judge_steps=30)
     looks, variation_loss = styles.run(1, scale, steps=2)

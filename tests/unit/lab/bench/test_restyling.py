@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import pytest
 import torch
 from support.restyling import WORDS, Painter, Reader
 
@@ -28,6 +29,7 @@ def moved(objective: Objective) -> tuple[float, Painter]:
     return float((change @ (after - before)).mean()), adapted
 
 
+@pytest.mark.slow
 def test_images_move_as_the_words_do_and_springs_hold_the_weights() -> None:
     free = Objective(elastic=0.0)
     towards, adapted = moved(free)

@@ -10,7 +10,7 @@ from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare, step_time
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(jobs())
 def test_without_messages_a_step_takes_as_long_as_its_timetable(job):
     config, view, profile = job

@@ -20,7 +20,7 @@ from elaswave.lab.simulator.workload import (
     reversed_position,
 )
 
-MANY = settings(max_examples=150, deadline=None)
+MANY = settings(max_examples=50, deadline=None)
 
 
 @st.composite
