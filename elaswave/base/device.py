@@ -153,6 +153,17 @@ def choose(wanted: str, local_rank: int) -> torch.device:
     raise ConfigError("training.device", wanted, problem)
 
 
+def check_placement(used: Iterable[torch.device], chosen: torch.device, local_workers: int) -> None:
+    """Raise ConfigError if a worker whose device is `chosen` keeps parameters on that of another worker of its node."""
+    for device in used:
+        if device.type == chosen.type != CPU.type and device.index != chosen.index and device.index < local_workers:
+            why = (
+                f"is the GPU of another worker, and this one has {chosen}; `.cuda()` and `.to('cuda')` mean GPU 0 in "
+                "every process: use `model.to(job.device)`, and the same for batches"
+            )
+            raise ConfigError("job.keep", f"a parameter on {device}", why)
+
+
 def visible_device_name(visible: str, count: int, local_rank: int) -> str:
     """The only device that a worker is to see, of the `visible` ones or of all; shared if there are too few."""
     names = [name.strip() for name in visible.split(",")] if visible else [str(number) for number in range(count)]

@@ -3,7 +3,7 @@
 import os
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Unpack
@@ -163,6 +163,13 @@ class Member:
         device.enter(chosen, exactly=self.is_exact, replaces=replaces)
         if chosen.type in in_torch.KINDS and (why := in_torch.why_not(chosen)):
             self.recorder.emit(Error, message=f"sums and digests take longer on {chosen} than necessary: {why}")
+
+    def check_placement(self, parameters: Iterable[torch.Tensor]) -> None:
+        """Raise ConfigError for parameters on another worker's device; only for a worker that has a rank."""
+        if used := {parameter.device for parameter in parameters} - {device.CPU}:
+            local_rank, _ = self.client.wait_for_local_rank()
+            chosen = device.choose(self.config.training.device, local_rank)
+            device.check_placement(used, chosen, int(os.environ.get("LOCAL_WORLD_SIZE", "1")))
 
     def await_device(self) -> None:
         """Wait until the device has finished its queued work; messages are handled meanwhile."""

@@ -98,7 +98,7 @@ class Group:
         self.wait(self.irecv(tensor, src, tag))
 
     def shift(self, sends: Messages, receives: Messages) -> None:
-        """Send tensors to some members, and receive from some; all members call this.
+        """Send tensors to some members, and receive from some; in a process group, all members call this.
 
         Tensors between the same two members arrive in order. Each has the size and dtype of the one that it fills.
         """

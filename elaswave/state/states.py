@@ -323,6 +323,25 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     """Send the value of member `source` to all; tensors on a device there come to `device`. Raises PeerLost."""
     if group.size == 1:
         return value
+    return _transfer(group, value, source, device, lambda message: group.broadcast(message, source))
+
+
+def send_to(group: Group, value: Any, source: int, receivers: Sequence[int]) -> Any:
+    """As `broadcast`, to some members; only these and `source` call this."""
+
+    def pass_on(message: torch.Tensor) -> None:
+        if group.rank == source:
+            group.shift([(rank, message) for rank in receivers], [])
+        else:
+            group.shift([], [(source, message)])
+
+    return _transfer(group, value, source, CPU, pass_on)
+
+
+def _transfer(
+    group: Group, value: Any, source: int, device: torch.device, pass_on: Callable[[torch.Tensor], None]
+) -> Any:
+    """`pass_on` fills a tensor of each receiver with that of the source."""
     tensors = list[torch.Tensor]()
     buffers = list[tuple[torch.Tensor, bool]]()
     size = torch.zeros(1, dtype=torch.int64)
@@ -330,12 +349,12 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     if group.rank == source:
         data = torch.frombuffer(bytearray(json.dumps(pack(value, tensors)).encode()), dtype=torch.uint8)
         size[0] = len(data)
-    group.broadcast(size, source)
+    pass_on(size)
     if not 0 < int(size) <= SKELETON_BYTES_MAX:
         raise ProtocolError(f"a member sent a state of {int(size)} bytes beside its tensors")
     if group.rank != source:
         data = torch.empty(int(size), dtype=torch.uint8)
-    group.broadcast(data, source)
+    pass_on(data)
     skeleton = json.loads(data.numpy().tobytes())
     if group.rank != source:
         buffers = _buffers_for(skeleton)
@@ -343,7 +362,7 @@ def broadcast(group: Group, value: Any, source: int, device: torch.device = CPU)
     for parts in _messages(tensors):
         host_parts = group.mesh.read(parts)
         message = host_parts[0] if len(host_parts) == 1 else torch.cat(host_parts)
-        group.broadcast(message, source)
+        pass_on(message)
         if group.rank != source and len(host_parts) > 1:
             torch._foreach_copy_(host_parts, list(message.split([len(part) for part in host_parts])))
     if group.rank == source:

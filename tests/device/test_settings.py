@@ -63,3 +63,19 @@ def test_with_fast_sums_the_script_chooses_all_kernels(capfd: pytest.CaptureFixt
         assert not torch.are_deterministic_algorithms_enabled()
     finally:
         torch.backends.cudnn.benchmark = False
+
+
+def test_parameters_on_the_gpu_of_another_worker_are_refused(monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("elaswave.base.device.choose", lambda wanted, local_rank: torch.device("pretend", local_rank))
+    monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    model = nn.Linear(4, 2).to("pretend")
+    loader = torch.utils.data.DataLoader(torch.ones(8, 4))
+
+    def begin() -> None:
+        with ew.join(ew.load_config(None, [*CONFIG])) as job:
+            job.keep(model)
+            next(job.steps(loader, batches_per_step=4))
+
+    with pytest.raises(ConfigError, match=r"pretend:0.* is the GPU of another worker.*job\.device"):
+        begin()

@@ -8,6 +8,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 from transformers.trainer_utils import EvalLoopOutput
 
+from elaswave.base.device import bring, fetch
 from elaswave.integrations.trl.metrics import metric_lists
 from elaswave.job import Job, loop_of
 from elaswave.script.replay.replay import Kind
@@ -42,7 +43,10 @@ def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
     predictions = deque[Any]()
 
     def next_prediction(model: Any, inputs: Any, loss_only: bool, ignore_keys: Any = None) -> Any:
-        """The first call computes all batches, and processes logits before they are sent."""
+        """The first call computes all batches, and processes logits before they are sent.
+
+        Results wait on the host: the device gets each when the Trainer asks for it, which may move it back at once.
+        """
         metrics = metric_lists(trainer, "eval")
         if not predictions:
             shared = job.share(loader)
@@ -50,13 +54,13 @@ def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
                 loss, logits, labels = predict(model, batch, loss_only, ignore_keys=ignore_keys)
                 if process_logits is not None and logits is not None:
                     logits = process_logits(logits, labels)
-                shared.collect(((loss, logits, labels), dict(metrics)))
+                shared.collect((fetch((loss, logits, labels)), dict(metrics)))
                 metrics.clear()
             predictions.extend(shared.collected)
         prediction, metrics_of_batch = predictions.popleft()
         for name, values in metrics_of_batch.items():
             metrics.setdefault(name, []).extend(values)
-        return prediction
+        return bring(prediction, trainer.args.device)
 
     trainer.prediction_step = next_prediction
     trainer.preprocess_logits_for_metrics = None

@@ -200,7 +200,7 @@ class Admission:
         world = self._member.world()
         source = self._source()
         joins = world.rank in joining
-        self._pass_state(joins=joins)
+        self._pass_state(joining)
         if compares_scripts:
             survivors = [world.members.index(worker_id) for worker_id in workers.ids]
             loop.script.compare(world, survivors, joining, self._member.device)
@@ -214,19 +214,26 @@ class Admission:
         if joins and workers.own_id not in admitted:
             raise Differs(f"has other data in training loop {loop.index + 1} than the other workers. {DIFFERS}")
 
-    def _pass_state(self, *, joins: bool) -> None:
+    def _pass_state(self, joining: Sequence[int]) -> None:
+        """Only those that join get the state; the others have it, or aren't ready for it."""
         engine = self._loop.engine
         workers = self._workers
         world = self._member.world()
+        source = self._source()
+        denormals = states.broadcast(world, self._member.config.training.denormals.value, source)
         if workers.has_state:
             with engine.whole_state():
-                states.broadcast(world, engine.state_to_send() if workers.is_first else None, self._source())
+                if workers.is_first:
+                    states.send_to(world, engine.state_to_send(), source, joining)
             return
-        state = states.broadcast(world, None, self._source())
-        choose_denormals(self._member, Denormals(state["denormals"]))
-        if joins:
+        choose_denormals(self._member, Denormals(denormals))
+        agreements = 0
+        if world.rank in joining:
+            state = states.send_to(world, None, source, joining)
             engine.adopt_state(state)
-        workers.agreements = workers.agreements_at_joining = state["agreed"] if joins else 0
+            agreements = state["agreed"]
+        workers.agreements = agreements
+        workers.agreements_at_joining = agreements
 
 
 def _signal() -> torch.Tensor:

@@ -367,6 +367,7 @@ class Loop:
         request = self.request
         older_values = self.inherited.get("changes")
         self.replay.end()
+        self.member.check_placement(self.kept.parameters())
         self.boundaries.begin_loop(lambda: self._begin_with_state(position))
         unmark_denormals(self.kept.optimizers)
         self.files.catch_up()
