@@ -84,4 +84,5 @@ class RowSaver(checkpoints.StateSaver):
             manifest=replace(self._manifest(int(digest or "0", 16), state), num_parts=snapshot.layout.num_shards),
             files={folders.KEPT_FILE: partial(torch.save, states.storable(state))},
         )
-        return partial(write, part, {MASTER: snapshot.shards[snapshot.own_part]})
+        # only the writer waits for a shard that a device is still copying
+        return lambda path: write(part, {MASTER: snapshot.shards[snapshot.own_part]}, path)

@@ -24,6 +24,7 @@ from elaswave.engines.sharded.checkpoints import RowSaver
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
 from elaswave.engines.sharded.guards import UnkeptTensors
 from elaswave.engines.sharded.kept import RoundAssignment, ShardedGradients, ShardedKept
+from elaswave.engines.sharded.neighbours import Neighbours
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.rows import CommittedRows
 from elaswave.engines.sharded.shards import split_state
@@ -32,6 +33,7 @@ from elaswave.engines.sharded.torch_fsdp import Unit
 from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group, GroupSpec
+from elaswave.links.spans import Messages
 from elaswave.run.run_folder import began
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.engine import LoopEngine
@@ -64,6 +66,7 @@ class ShardedEngine(LoopEngine):
         self.has_begun = False
         self.is_lost = False
         self.rows = CommittedRows(self)
+        self.neighbours = Neighbours(self)
         self.whole_tensors = WholeTensors(self, self.kept)
         self.unkept = UnkeptTensors(self.kept, lambda: loop.is_in_step and self.is_live)
         self.meshes = torch_fsdp.Meshes()
@@ -73,7 +76,6 @@ class ShardedEngine(LoopEngine):
             member, self.kept, self.rows.committed, lambda: script_state_of(loop), lambda: loop.weights_digest
         )
         self._keep_calls: list[tuple[Any, int | None]] = []
-        self._digest_parts: list[int] = []  # each worker's part of the digest of the weights after the last step
         self._first_step = 0  # of this worker in the present loop
 
         # until the job has begun, the rows of a spare must be the right ones
@@ -182,7 +184,7 @@ class ShardedEngine(LoopEngine):
 
     def digest_weights(self) -> Digests:
         digests = Digests()
-        digests.note("", sum(self._digest_parts))
+        digests.note("", self.rows.committed().weights_digest)
         return digests
 
     # -- the course of a step ----------------------------------------------------------------------------------
@@ -296,11 +298,10 @@ class ShardedEngine(LoopEngine):
     def _copy_new_rows(self, step: Step) -> None:
         loop = self.loop
         loop.comparison.commit()
-        digest_part = self.kept.digest(self.member.mesh.read) if loop.compares_weights(step.number) else 0
-        self._digest_parts = loop.workers.gather(f"has ended step {step.number}", digest_part)
+        weights = self.kept.start_digest(self.member.mesh.read) if loop.compares_weights(step.number) else None
         loop.next_batch = step.epoch, step.batches.stop
         self.member.step = step.number
-        self.rows.hold()
+        self.rows.hold(f"has ended step {step.number}", weights)
 
     def _recover_behind_step(self) -> None:
         loop = self.loop
@@ -342,6 +343,11 @@ class ShardedEngine(LoopEngine):
         self.check_not_ended("its forward")
         self.exchange(run)
         return self.is_live
+
+    def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
+        """Queue sends and receives between devices, which count after `confirm_results` and a vote; raises PeerLost."""
+        group = self.loop.workers.group
+        self.member.carrier.order(group, self._carried_groups(), device, lambda via: via(group).shift(sends, receives))
 
     def _carried_groups(self) -> list[Group]:
         return [self.group_along(axes) for axes in ("shards", "replicas shards", ALL)]

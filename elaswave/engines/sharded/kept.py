@@ -109,8 +109,8 @@ class ShardedKept(Kept):
         partner = self.grid.place(self.rank)[2]
         return self.is_first_replica and (not partner or leaf_of(tensor, self.grid.partners).is_divided)
 
-    def digest(self, read: Read = fetch_all) -> int:
-        """This worker's part of the digest of all weights."""
+    def start_digest(self, read: Read = fetch_all) -> Digests:
+        """Its `total` is this worker's part of the digest of all weights."""
         digests = Digests(read)
         _, index, partner = self.grid.place(self.rank)
         for name, parameter in self._of_modules().items():
@@ -124,7 +124,7 @@ class ShardedKept(Kept):
             rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
             start = rows * math.prod(leaf.part[1:])
             digests.add(name, ((start, start + len(local)),), {name: local.float()})
-        return digests.total
+        return digests
 
 
 class ShardedGradients(Gradients):

@@ -2,12 +2,14 @@
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
 
+from elaswave.base.device import CPU, finish_reads
 from elaswave.core.carrier import gather_json
 from elaswave.core.ending import note_departure
 from elaswave.core.views import wait
@@ -16,42 +18,42 @@ from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.shards import (
+    ShardRows,
     Snapshot,
+    SplitState,
+    Transfer,
     copy_to_neighbours,
-    holders,
     layout,
     newest,
     packed,
     split_state,
-    unpacked,
+    transfers_of,
 )
 from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
 from elaswave.script.loop.state import load_state, state_of
 from elaswave.state import states
+from elaswave.state.numerics.digests import Digests, combine
 from elaswave.state.states import Leaf, marked_leaves, replace_marks
 from elaswave.state.zero import ring
-from elaswave.state.zero.layout import Layout, supply
+from elaswave.state.zero.layout import supply
 from elaswave.state.zero.remap import Part, Remap
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
 
 
-class SplitState(NamedTuple):
-    """The state of a loop: `unsharded` has marks in place of the sharded `tensors`, which `leaves` describe."""
-
-    unsharded: Any
-    tensors: list[DTensor]
-    leaves: tuple[Leaf, ...]
+SENDS_MAX = 2  # of stale copies between devices in one step; if they still differ then, the hosts exchange them
 
 
 class CommittedRows:
-    """Attributes:
-    copies: of each worker's rows, on others.
-    cut_for: ids of the workers for which the script's tensors are cut now.
-    is_within_batches: this worker recovers within its loop over batches, and could go on with them.
-    is_restored: it could not, and its rows are restored already when the abandoned step ends.
-    is_stranded: a member was lost in something that can't be repeated.
+    """What this worker goes back to after a loss, and how it gets there.
+
+    Attributes:
+        copies: of each worker's rows, on others.
+        cut_for: ids of the workers for which the script's tensors are cut now.
+        is_within_batches: this worker recovers within its loop over batches, and could go on with them.
+        is_restored: it could not, and its rows are restored already when the abandoned step ends.
+        is_stranded: a member was lost in something that can't be repeated.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
@@ -80,7 +82,7 @@ class CommittedRows:
         return [tensor for tensor, _ in self._versions]
 
     def present_state(self) -> SplitState:
-        return SplitState(*split_state(state_of(self._loop), self._engine.grid.partners))
+        return split_state(state_of(self._loop), self._engine.grid.partners)
 
     def has_changed(self, state: SplitState) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
@@ -96,31 +98,68 @@ class CommittedRows:
 
     # -- after a step ------------------------------------------------------------------------------------------
 
-    def hold(self) -> None:
-        """Copy the state after the last step, here and on neighbours; all members with the state call this."""
+    def hold(self, activity: str = "begins its steps", weights: Digests | None = None) -> None:
+        """Copy the state after the last step, here and on neighbours; all members with the state call this.
+
+        `activity`: where they are in their scripts; `weights`: has this worker's part of the digest of all weights.
+        """
         state = self.present_state()
+        weights = weights or Digests()
         cut = self._committed.cut if self._committed else 0
-        self._exchange_copies(state.unsharded, packed(state.tensors), layout(state.leaves, self._engine.grid), cut)
+        if state.device == CPU or not self._hold_on_devices(state, cut, activity, weights):
+            self._engine.neighbours.forget()
+            weights_digest = combine(self._loop.workers.gather(activity, weights.total))
+            self._hold_on_hosts(state.unsharded, packed(state.tensors), state.leaves, cut, weights_digest)
         self._versions = [(tensor, tensor._version) for tensor in state.tensors]
         self._engine.whole_tensors.receivers.clear()
 
-    def _exchange_copies(self, unsharded: Any, own_shard: torch.Tensor, cut_as: Layout, cut: int) -> None:
+    def _hold_on_hosts(
+        self, unsharded: Any, own_shard: torch.Tensor, leaves: tuple[Leaf, ...], cut: int, weights_digest: int
+    ) -> None:
         """A state counts when all have their copies: then some member passes the barrier."""
-        workers = self._loop.workers
-        group = workers.group
+        group = self._loop.workers.group
         grid = self._engine.grid
-        kept_by = holders(workers.domains_of(workers.ids), self.copies, grid)
-        shards = copy_to_neighbours(group, own_shard, cut_as, grid, kept_by)
-        self._arriving = Snapshot(
+        shards = copy_to_neighbours(group, own_shard, layout(leaves, grid), grid, self._transfers())
+        self._arriving = self._snapshot_of(unsharded, leaves, shards, cut)
+        group.barrier()
+        self._commit(self._arriving, weights_digest)
+
+    def _hold_on_devices(self, state: SplitState, cut: int, activity: str, weights: Digests) -> bool:
+        """A state counts when some member has learnt that all copies have their owners' digests; false if never."""
+        engine = self._engine
+        neighbours = engine.neighbours
+        read = self._member.mesh.read
+        shards = neighbours.begin_commit(state, self._transfers())
+        self._arriving = self._snapshot_of(state.unsharded, state.leaves, shards, cut)
+        for _ in range(SENDS_MAX + 1):
+            finish_reads([*neighbours.start_digests(read), *weights.pending_reads()], read)
+            engine.confirm_results()
+            reports = self._loop.workers.gather(activity, {**neighbours.report(), "weights": weights.total})
+            if not neighbours.send_stale(reports):
+                self._commit(self._arriving, combine(report["weights"] for report in reports))
+                neighbours.end_commit(shards)
+                return True
+        return False
+
+    def _transfers(self) -> tuple[Transfer, ...]:
+        workers = self._loop.workers
+        return transfers_of(workers.domains_of(workers.ids), self.copies, self._engine.grid)
+
+    def _snapshot_of(
+        self, unsharded: Any, leaves: tuple[Leaf, ...], shards: Mapping[int, torch.Tensor], cut: int
+    ) -> Snapshot:
+        grid = self._engine.grid
+        return Snapshot(
             step=self._member.step,
             cut=cut,
-            layout=cut_as,
-            own_part=grid.part(group.rank),
+            layout=layout(leaves, grid),
+            own_part=grid.part(self._loop.workers.group.rank),
             unsharded=unsharded,
             shards=shards,
         )
-        group.barrier()
-        self._committed = self._arriving
+
+    def _commit(self, snapshot: Snapshot, weights_digest: int) -> None:
+        self._committed = replace(snapshot, weights_digest=weights_digest)
         self._arriving = None
 
     def note_first_batch(self) -> None:
@@ -150,7 +189,8 @@ class CommittedRows:
         engine = self._engine
         _, first_unit = engine.kept.units[0]
         device = first_unit.fsdp_params[0].sharded_param.device
-        rows = [part.to(device) for part in unpacked(shard, leaves, engine.grid, self._loop.workers.group.rank)]
+        shard_rows = ShardRows(shard, leaves, engine.grid, self._loop.workers.group.rank)
+        rows = [shard_rows.copy_of(number).to(device) for number in range(len(leaves))]
         state = replace_marks(unsharded, lambda number, leaf: torch_fsdp.cut_as(rows[number], leaf, self._tensor_specs))
         load_state(self._loop, state)
 
@@ -159,6 +199,7 @@ class CommittedRows:
     def recut(self) -> None:
         """Restore the newest state that the members have together, cut for their present number."""
         loop = self._loop
+        self._engine.neighbours.forget()
         self._part_from_partners()
         if self._committed is None and loop.is_founder:
             self._committed = self._as_script_made_it()
@@ -167,6 +208,7 @@ class CommittedRows:
         is_outside_steps = bool(self.cut_for) and self.have_copies and not is_inside_step
         reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
         decision = self._choose_state(reports)
+        weights_digest = self._adopt_decision(decision, reports)
         unsharded, own_shard = self._fetch(decision, reports)
 
         step_before = self._member.step
@@ -174,7 +216,7 @@ class CommittedRows:
         leaves = marked_leaves(unsharded)
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         try:
-            self._exchange_copies(unsharded, own_shard, layout(leaves, self._engine.grid), max(0, newest_cut + 1))
+            self._hold_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
         except PeerLost:
             self._member.step = step_before
             raise
@@ -239,6 +281,7 @@ class CommittedRows:
             "within": self.is_within_batches,
             "stranded": is_outside_steps and (self.is_stranded or has_lost_receiver or self.has_changed(own_state)),
             "agreed": self._committed and self._committed.key,
+            "weights": self._committed and self._committed.weights_digest,
             "has": [snapshot.row for snapshot in self._candidates().values()],
         }
         return gather_json(workers.group, own_report)
@@ -251,6 +294,14 @@ class CommittedRows:
             why = "a worker was lost together with all that had copies of its rows"
             raise Unrecoverable(f"{why}. {self._member.checkpoints.advice()}")
         return decision
+
+    def _adopt_decision(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> int:
+        """Others may have agreed on the state that was still arriving here; returns the digest of its weights."""
+        key = decision.version, decision.layout_epoch
+        weights_digest = next(report["weights"] for report in reports if report["agreed"] == [*key])
+        if (snapshot := self._candidates().get(key)) is not None:
+            self._commit(snapshot, weights_digest)  # so that it outlasts a further loss in this recovery
+        return weights_digest
 
     def _fetch(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> tuple[Any, torch.Tensor]:
         """The unsharded part of a state, and this worker's shard of it in the present grid."""

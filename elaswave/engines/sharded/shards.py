@@ -10,25 +10,38 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
-from typing import Any
+from typing import Any, NamedTuple, Self
 
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
 
+from elaswave.base.device import CPU
 from elaswave.config import ZeroLayout
 from elaswave.engines.sharded.grid import Grid
-from elaswave.engines.sharded.torch_fsdp import leaf_of, rows_of
+from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, place_in_memory, rows_of
 from elaswave.links.group import Group
 from elaswave.state import states
 from elaswave.state.states import Leaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
 
-TAG = 0x5A07
+
+class SplitState(NamedTuple):
+    """The state of a loop: `unsharded` has marks in place of the sharded `tensors`, which `leaves` describe."""
+
+    unsharded: Any
+    tensors: list[DTensor]
+    leaves: tuple[Leaf, ...]
+
+    @property
+    def device(self) -> torch.device:
+        """The one that has all rows; the CPU if they are on several."""
+        devices = {tensor.device for tensor in self.tensors}
+        return devices.pop() if len(devices) == 1 else CPU
 
 
-def split_state(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Leaf, ...]]:
+def split_state(state: Any, partners: int) -> SplitState:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
     tensors = list[DTensor]()
     leaves = list[Leaf]()
@@ -40,7 +53,8 @@ def split_state(state: Any, partners: int) -> tuple[Any, list[DTensor], tuple[Le
         leaves.append(leaf_of(tensor, partners))
         return leaves[-1].mark(len(leaves) - 1)
 
-    return states.copy_state(state, of), tensors, tuple(leaves)
+    unsharded = states.copy_state(state, of)
+    return SplitState(unsharded, tensors, tuple(leaves))
 
 
 @lru_cache(maxsize=4)
@@ -66,25 +80,67 @@ def layout(leaves: tuple[Leaf, ...], grid: Grid) -> Layout:
     )
 
 
+def _as_bytes(rows: torch.Tensor) -> torch.Tensor:
+    return rows.reshape(-1).view(torch.uint8) if rows.numel() else rows.new_empty(0, dtype=torch.uint8)
+
+
 def packed(tensors: Sequence[DTensor]) -> torch.Tensor:
     """This worker's rows as one flat shard on the host."""
-    pieces = [
-        tensor._local_tensor.detach().reshape(-1).view(torch.uint8)
-        for tensor in tensors
-        if tensor._local_tensor.numel()
-    ]
+    pieces = [_as_bytes(rows) for rows in map(own_rows, tensors) if rows.numel()]
     shard = torch.empty(sum(map(len, pieces)), dtype=torch.uint8)
     if pieces:
         torch._foreach_copy_(list(shard.split([*map(len, pieces)])), pieces)
     return shard
 
 
-def unpacked(shard: torch.Tensor, leaves: Sequence[Leaf], grid: Grid, rank: int) -> list[torch.Tensor]:
-    """The rows of each tensor in a flat shard, in memory of their own."""
+def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    """The same on the device of the tensors, of which there is at least one."""
+    return torch.cat([_as_bytes(own_rows(tensor)) for tensor in tensors])
+
+
+def _shapes_of_rows(leaves: Sequence[Leaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
     index = grid.place(rank)[1]
-    sizes = [(len(rows_of(leaf.part[0], grid.shards, index)), *leaf.part[1:]) for leaf in leaves]
-    pieces = shard.split([math.prod(size) * leaf.dtype.itemsize for size, leaf in zip(sizes, leaves, strict=True)])
-    return [piece.clone().view(leaf.dtype).view(size) for piece, size, leaf in zip(pieces, sizes, leaves, strict=True)]
+    return [(len(rows_of(shape[0], grid.shards, index)), *shape[1:]) for shape in (leaf.part for leaf in leaves)]
+
+
+def _bytes_of_rows(leaves: Sequence[Leaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:
+    return [math.prod(shape) * leaf.dtype.itemsize for leaf, shape in zip(leaves, shapes, strict=True)]
+
+
+class ShardRows:
+    """The rows of each tensor in the flat `shard` of the worker with some rank, by number of the tensor."""
+
+    def __init__(self, shard: torch.Tensor, leaves: Sequence[Leaf], grid: Grid, rank: int) -> None:
+        self.shard = shard
+        self._leaves = leaves
+        self._shapes = _shapes_of_rows(leaves, grid, rank)
+        self._pieces = shard.split_with_sizes(_bytes_of_rows(leaves, self._shapes))
+        self._views = dict[int, torch.Tensor]()
+
+    @classmethod
+    def empty(cls, leaves: Sequence[Leaf], grid: Grid, rank: int, device: torch.device) -> Self:
+        num_bytes = sum(_bytes_of_rows(leaves, _shapes_of_rows(leaves, grid, rank)))
+        return cls(torch.empty(num_bytes, dtype=torch.uint8, device=device), leaves, grid, rank)
+
+    def __getitem__(self, number: int) -> torch.Tensor:
+        """In the shard's memory; but a copy where torch can't, as behind an odd number of narrower elements."""
+        if number not in self._views:
+            if self._pieces[number].storage_offset() % self._leaves[number].dtype.itemsize:
+                return self.copy_of(number)
+            self._views[number] = self._typed(number, self._pieces[number])
+        return self._views[number]
+
+    def copy_of(self, number: int) -> torch.Tensor:
+        return self._typed(number, self._pieces[number].clone())
+
+    def _typed(self, number: int, piece: torch.Tensor) -> torch.Tensor:
+        return piece.view(self._leaves[number].dtype).view(self._shapes[number])
+
+    def store(self, number: int, rows: torch.Tensor) -> None:
+        """Put rows into the shard, unless they are there, or don't fit."""
+        is_there = number in self._views and place_in_memory(rows) == place_in_memory(self._views[number])
+        if not is_there and (rows.shape, rows.dtype) == (self._shapes[number], self._leaves[number].dtype):
+            self._pieces[number].copy_(_as_bytes(rows))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +153,8 @@ class Snapshot:
         layout: of the shards.
         own_part: number of this worker's shard.
         unsharded: the state with marks.
-        shards: by number, this worker's shard and copies of others.
+        shards: by number, this worker's shard and copies of others, on the host.
+        weights_digest: of all weights; 0 if workers have not compared them after this step.
     """
 
     step: int
@@ -106,6 +163,7 @@ class Snapshot:
     own_part: int
     unsharded: Any
     shards: Mapping[int, torch.Tensor]
+    weights_digest: int = 0
 
     @property
     def key(self) -> tuple[int, int]:
@@ -149,20 +207,39 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
     ]
 
 
+class Transfer(NamedTuple):
+    """The ranks of a worker, and of one that keeps a copy of its shard."""
+
+    owner: int
+    holder: int
+
+
+@lru_cache(maxsize=4)
+def transfers_of(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[Transfer, ...]:
+    """All copies, see `holders`; nobody gets a shard that it has already, as that of a replica."""
+    present = {(rank, grid.part(rank)) for rank in range(grid.size)}
+    transfers = list[Transfer]()
+    for owner, its_holders in enumerate(holders(domains, copies, grid)):
+        for holder in its_holders:
+            if (holder, grid.part(owner)) not in present:
+                present.add((holder, grid.part(owner)))
+                transfers.append(Transfer(owner, holder))
+    return tuple(transfers)
+
+
 def copy_to_neighbours(
-    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, holders: Sequence[Sequence[int]]
+    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, transfers: Sequence[Transfer]
 ) -> dict[int, torch.Tensor]:
-    """Exchange copies of shards; returns all that this worker has. `holders`: per worker, who keeps copies."""
-    shards = {grid.part(group.rank): own_shard}
-    wanted = [owner for owner, others in enumerate(holders) if group.rank in others]
-    rooms = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in wanted}
-    with group.exposing([own_shard]) as shown:
-        if shown is not None:
-            for owner, room in rooms.items():
-                if len(room):
-                    address = int(shown.tables[owner][0][0])
-                    shown.copy(owner, np.array([[address, len(room)]]), np.array([[room.data_ptr(), len(room)]]))
-            return shards | {grid.part(owner): room for owner, room in rooms.items()}
-    handles = [group.isend(own_shard, holder, TAG) for holder in holders[group.rank]]
-    group.wait([*handles, *(group.irecv(room, owner, TAG) for owner, room in rooms.items())])
-    return shards | {grid.part(owner): room for owner, room in rooms.items()}
+    """Exchange copies of shards on the host; returns all that this worker has."""
+    owners = [owner for owner, holder in transfers if holder == group.rank]
+    copies = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in owners}
+    shards = {grid.part(owner): shard for owner, shard in ({group.rank: own_shard} | copies).items()}
+    with group.exposing([own_shard]) as exposed:
+        if exposed is not None:
+            for owner, copy in copies.items():
+                if len(copy):
+                    address = int(exposed.tables[owner][0][0])
+                    exposed.copy(owner, np.array([[address, len(copy)]]), np.array([[copy.data_ptr(), len(copy)]]))
+            return shards
+    group.shift([(holder, own_shard) for owner, holder in transfers if owner == group.rank], [*copies.items()])
+    return shards

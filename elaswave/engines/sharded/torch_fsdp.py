@@ -362,10 +362,14 @@ def all_tensors() -> list[torch.Tensor]:
     return [thing for thing in gc.get_objects() if type(thing) in kinds and not isinstance(thing, nn.Parameter)]
 
 
+def place_in_memory(tensor: torch.Tensor) -> tuple[int, int]:
+    """Where a plain tensor begins; unlike its address, this tells empty ones apart."""
+    return tensor.untyped_storage()._cdata, int(tensor.storage_offset())
+
+
 def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
     """The same for all names of a sharded tensor, also on a worker that has none of its rows."""
-    rows = _ROWS.__get__(tensor)
-    return rows.untyped_storage()._cdata, rows.storage_offset(), tensor.shape
+    return *place_in_memory(_ROWS.__get__(tensor)), tensor.shape
 
 
 def point_to(tensor: Any, other: Any) -> None:

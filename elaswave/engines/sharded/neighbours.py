@@ -1,0 +1,164 @@
+"""Copies of other workers' rows on this worker's device, and how they are kept equal to those of their owners.
+
+A step changes weights and moments, but all of it follows from the gradient, which is a third as large. So owners send
+only that, and holders step their copies with the script's own optimizer, see `twins`. Whether that has led to the same
+bits is never taken on trust: before a step counts, digests are compared, segment by segment, and what differs is sent.
+So a script may change its rows in any other way, too; it only takes longer.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from elaswave.base import ranges
+from elaswave.base.device import PendingRead, Read
+from elaswave.engines.sharded.pinned_shards import ArrivingShards, PinnedMemory
+from elaswave.engines.sharded.shards import ShardRows, SplitState, Transfer, layout, packed_on_device
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.states import Leaf
+
+if TYPE_CHECKING:
+    from elaswave.engines.sharded.engine import ShardedEngine
+
+SEGMENTS = 16  # of a shard, each with a digest of its own
+ALIGNMENT = 512  # in bytes, of segments
+Report = Mapping[str, Any]  # see `Neighbours.report`
+
+
+def segments_of(num_bytes: int) -> list[ranges.Range]:
+    length = ALIGNMENT * max(1, -(-num_bytes // (SEGMENTS * ALIGNMENT)))
+    return [(start, min(start + length, num_bytes)) for start in range(0, num_bytes, length)]
+
+
+def stale_ranges(
+    reports: Sequence[Report], transfers: Sequence[Transfer], sizes: Sequence[int]
+) -> dict[Transfer, ranges.Ranges]:
+    """The bytes of each copy that differ from the owner's; `reports` and `sizes` of shards are by rank."""
+    stale = dict[Transfer, ranges.Ranges]()
+    for transfer in transfers:
+        segments = segments_of(sizes[transfer.owner])
+        of_owner = reports[transfer.owner]["digests"][str(transfer.owner)]
+        of_holder = reports[transfer.holder]["digests"].get(str(transfer.owner), [None] * len(segments))
+        differing = [
+            segment for segment, right, held in zip(segments, of_owner, of_holder, strict=True) if right != held
+        ]
+        if differing:
+            stale[transfer] = ranges.join(differing)
+    return stale
+
+
+class Neighbours:
+    """The copies that this worker holds on its device, and those that others hold of its rows.
+
+    All members call each method at the same point, and have the same `are_current`.
+
+    Attributes:
+        are_current: the copies were equal to their owners' rows when the last step ended.
+    """
+
+    def __init__(self, engine: "ShardedEngine") -> None:
+        self._engine = engine
+        self.are_current = False
+        self._leaves: tuple[Leaf, ...] = ()
+        self._transfers: tuple[Transfer, ...] = ()
+        self._copies = dict[int, ShardRows]()  # by rank of the owner
+        self._are_filled = False
+        self._own_shard: torch.Tensor | None = None
+        self._digests = Digests()
+        self._pinned: PinnedMemory | None = None
+
+    @property
+    def _rank(self) -> int:
+        return self._engine.kept.rank
+
+    def forget(self) -> None:
+        """The members have changed: the next step ends with sending whole shards."""
+        self._drop_copies()
+        self._own_shard = None
+        if self._pinned is not None:
+            self._pinned.release()
+
+    def _drop_copies(self) -> None:
+        self.are_current = False
+        self._are_filled = False
+        self._copies = {}
+
+    # -- when a step ends --------------------------------------------------------------------------------------
+
+    def begin_commit(self, state: SplitState, transfers: tuple[Transfer, ...]) -> ArrivingShards:
+        """Returns the shards of this state that this worker has, which are right once no copy is stale."""
+        grid = self._engine.grid
+        device = state.device
+        self._pinned = self._pinned or PinnedMemory(device)
+        # A copy: the script may change its rows at any time, also while they are on their way to the host.
+        self._own_shard = packed_on_device(state.tensors)
+        if not self.are_current or (state.leaves, transfers) != (self._leaves, self._transfers):
+            self._drop_copies()
+            self._leaves = state.leaves
+            self._transfers = transfers
+            self._copies = {owner: ShardRows.empty(state.leaves, grid, owner, device) for owner in self._owners()}
+        self.are_current = False
+        return ArrivingShards({grid.part(rank): shard for rank, shard in self._shards().items()})
+
+    def _owners(self) -> list[int]:
+        return [transfer.owner for transfer in self._transfers if transfer.holder == self._rank]
+
+    def _holders(self) -> list[int]:
+        return [transfer.holder for transfer in self._transfers if transfer.owner == self._rank]
+
+    def _shards(self) -> dict[int, torch.Tensor]:
+        """By rank of the owner; the own one is first."""
+        assert self._own_shard is not None
+        return {self._rank: self._own_shard} | {owner: copy.shard for owner, copy in self._copies.items()}
+
+    def _compared_shards(self) -> dict[int, torch.Tensor]:
+        shards = self._shards() if self._transfers else {}
+        return {owner: shard for owner, shard in shards.items() if self._are_filled or owner == self._rank}
+
+    def start_digests(self, read: Read) -> list[PendingRead]:
+        """Returns what `report` needs from the device."""
+        self._digests = Digests(read)
+        for owner, shard in self._compared_shards().items():
+            for start, stop in segments_of(len(shard)):
+                word = torch.uint8 if (stop - start) % torch.int32.itemsize else torch.int32
+                self._digests.add((owner, start), None, {"": shard[start:stop].view(word)})
+        return self._digests.pending_reads()
+
+    def report(self) -> Report:
+        """What the others need to know, as a JSON value: by owner, the digests of segments."""
+        results = self._digests.results()
+        digests = {
+            str(owner): [results[owner, start] for start, _ in segments_of(len(shard))]
+            for owner, shard in self._compared_shards().items()
+        }
+        return {"digests": digests}
+
+    def send_stale(self, reports: Sequence[Report]) -> bool:
+        """Queue the sending of all that differs in any copy; false if nothing does."""
+        grid = self._engine.grid
+        cut_as = layout(self._leaves, grid)
+        stale = stale_ranges(reports, self._transfers, [cut_as.size(grid.part(rank)) for rank in range(grid.size)])
+        if not stale:
+            return False
+        shards = self._shards()
+        pieces = [(transfer, slice(*piece)) for transfer, stale_pieces in stale.items() for piece in stale_pieces]
+        sends = [(holder, shards[owner][piece]) for (owner, holder), piece in pieces if owner == self._rank]
+        receives = [(owner, shards[owner][piece]) for (owner, holder), piece in pieces if holder == self._rank]
+        assert self._pinned is not None
+        self._pinned.order_device_behind_copy()
+        self._engine.shift(shards[self._rank].device, sends, receives)
+        self._are_filled = True
+        return True
+
+    def end_commit(self, shards: ArrivingShards) -> None:
+        """The step counts: copy its shards to the host while the next one is computed."""
+        grid = self._engine.grid
+        checkpoints = self._engine.member.checkpoints
+        assert self._pinned is not None
+        if checkpoints.is_writing:
+            self._pinned.set_aside(grid.part(self._rank), checkpoints.started_step)
+        self._pinned.start_copy(shards, {grid.part(owner): len(shard) for owner, shard in self._shards().items()})
+        self._own_shard = None
+        self._are_filled = True
+        self.are_current = True
