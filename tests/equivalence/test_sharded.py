@@ -148,10 +148,12 @@ def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
     agent = job.torchrun(2, command=[str(ROOT / "tests/support/sharded_budget.py")], environment=environment)
     assert job.ended(agent) == 0, job.story()
     (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
-    batches, units, tensors, elements = 2, 3, 12, 3 * (32 * 32 + 3 * 32)
+    batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
     assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
     assert costs["bytes of gathers"] == 2 * batches * 4 * elements
     assert costs["bytes of reductions"] == batches * 8 * elements
-    assert costs["agreements"] <= 5, "none in a batch"
-    assert costs["hidden waits"] <= 3 * tensors, "for the copy of weights and moments, and none in a batch"
-    assert costs["bytes to the host"] <= 12 * elements // 2 + (2 << 10)
+    assert (costs["sends"], costs["bytes of sends"]) == (1, 4 * elements // 2), "the gradient, and none of the state"
+    assert costs["agreements"] <= 4, "the vote, the norm, the commit, and who comes and goes"
+    assert costs["waits"] <= 3, "for the first three of these"
+    assert "hidden waits" not in costs
+    assert costs["bytes to the host"] <= 12 * elements + (2 << 10), "the state of both, behind the next step"

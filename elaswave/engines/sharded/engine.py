@@ -269,7 +269,10 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        self.kept.by_row.begin(optimizer)
+        end_twins = None
+        if self.loop.is_in_step and self.neighbours.are_current:
+            end_twins = self.exchange(lambda: self.neighbours.join_step(optimizer))
+        self.kept.by_row.begin(optimizer, end_twins)
 
     def agree_on_step(self) -> StepResult | None:
         """A step counts when all copies of its rows are complete."""

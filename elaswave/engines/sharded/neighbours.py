@@ -6,15 +6,19 @@ bits is never taken on trust: before a step counts, digests are compared, segmen
 So a script may change its rows in any other way, too; it only takes longer.
 """
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
+from torch import nn
 
 from elaswave.base import ranges
 from elaswave.base.device import PendingRead, Read
 from elaswave.engines.sharded.pinned_shards import ArrivingShards, PinnedMemory
 from elaswave.engines.sharded.shards import ShardRows, SplitState, Transfer, layout, packed_on_device
+from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of
+from elaswave.engines.sharded.twins import StepDigests, Twins, add_digest, outvoted, trained_parameters
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.states import Leaf
 
@@ -55,12 +59,19 @@ class Neighbours:
 
     Attributes:
         are_current: the copies were equal to their owners' rows when the last step ended.
+        verifies_steps: also compare what optimizers are given and what they return, which reads the rows twice more.
+        wrong_steppers: ids of the workers whose optimizers were then outvoted in the last step; the same on all.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self.are_current = False
+        self.verifies_steps = False
+        self.wrong_steppers: tuple[str, ...] = ()
         self._leaves: tuple[Leaf, ...] = ()
+        self._tensors: Sequence[torch.Tensor] = ()  # so that no other one gets the memory of these
+        self._numbers = dict[Hashable, list[int]]()
+        self._verified = list[tuple[list[int], Digests]]()  # for each call of an optimizer, the ranks of the owners
         self._transfers: tuple[Transfer, ...] = ()
         self._copies = dict[int, ShardRows]()  # by rank of the owner
         self._are_filled = False
@@ -75,6 +86,8 @@ class Neighbours:
     def forget(self) -> None:
         """The members have changed: the next step ends with sending whole shards."""
         self._drop_copies()
+        self._tensors = ()
+        self._verified = []
         self._own_shard = None
         if self._pinned is not None:
             self._pinned.release()
@@ -83,6 +96,61 @@ class Neighbours:
         self.are_current = False
         self._are_filled = False
         self._copies = {}
+
+    # -- in a step ---------------------------------------------------------------------------------------------
+
+    def join_step(self, optimizer: torch.optim.Optimizer) -> Callable[[], None] | None:
+        """An optimizer is about to step: let it step the copies, too. Returns what to call afterwards."""
+        parameters = trained_parameters(optimizer)
+        if not (parameters and self._transfers):
+            return None
+        gradients = self._exchange_gradients([parameter.grad for parameter in parameters if parameter.grad is not None])
+        assert self._pinned is not None
+        self._pinned.order_device_behind_copy()
+        twins = Twins(optimizer, self._numbers, self._copies, gradients)
+        if not self.verifies_steps:
+            return twins.remove
+        return self._verify(optimizer, {self._rank: dict(enumerate(parameters)), **twins.parameters}, twins.remove)
+
+    def _exchange_gradients(self, own_gradients: Sequence[torch.Tensor]) -> dict[int, ShardRows]:
+        """Returns those of the owners of the copies, by rank."""
+        grid = self._engine.grid
+        leaves = [leaf_of(gradient, grid.partners) for gradient in own_gradients]
+        own_shard = packed_on_device(own_gradients)
+        gradients = {owner: ShardRows.empty(leaves, grid, owner, own_shard.device) for owner in self._copies}
+        sends = [(holder, own_shard) for holder in self._holders()]
+        self._engine.shift(own_shard.device, sends, [(owner, rows.shard) for owner, rows in gradients.items()])
+        return gradients
+
+    def _verify(
+        self,
+        optimizer: torch.optim.Optimizer,
+        parameters: Mapping[int, Mapping[int, nn.Parameter]],
+        remove_twins: Callable[[], None],
+    ) -> Callable[[], None]:
+        """Digest the `parameters` of each owner now, and in the function that is returned."""
+        digests = Digests(self._engine.member.mesh.read)
+        self._verified.append(([*parameters], digests))
+        for owner, its_parameters in parameters.items():
+            add_digest(digests, (owner, "inputs"), optimizer, its_parameters, with_gradients=True)
+
+        def end() -> None:
+            for owner, its_parameters in parameters.items():
+                add_digest(digests, (owner, "outputs"), optimizer, its_parameters, with_gradients=False)
+            remove_twins()
+
+        return end
+
+    def _step_digests(self) -> list[StepDigests]:
+        part_of = self._engine.grid.part
+        step_digests = list[StepDigests]()
+        for call, (owners, digests) in enumerate(self._verified):
+            results = defaultdict(int, digests.results())  # a worker may have no rows
+            step_digests += [
+                StepDigests(call, part_of(owner), results[owner, "inputs"], results[owner, "outputs"])
+                for owner in owners
+            ]
+        return step_digests
 
     # -- when a step ends --------------------------------------------------------------------------------------
 
@@ -99,6 +167,10 @@ class Neighbours:
             self._transfers = transfers
             self._copies = {owner: ShardRows.empty(state.leaves, grid, owner, device) for owner in self._owners()}
         self.are_current = False
+        self._tensors = state.tensors
+        self._numbers = defaultdict(list)
+        for number, tensor in enumerate(state.tensors):
+            self._numbers[memory_of(tensor)].append(number)
         return ArrivingShards({grid.part(rank): shard for rank, shard in self._shards().items()})
 
     def _owners(self) -> list[int]:
@@ -123,16 +195,17 @@ class Neighbours:
             for start, stop in segments_of(len(shard)):
                 word = torch.uint8 if (stop - start) % torch.int32.itemsize else torch.int32
                 self._digests.add((owner, start), None, {"": shard[start:stop].view(word)})
-        return self._digests.pending_reads()
+        all_digests = [self._digests, *(digests for _, digests in self._verified)]
+        return [pending for digests in all_digests for pending in digests.pending_reads()]
 
     def report(self) -> Report:
-        """What the others need to know, as a JSON value: by owner, the digests of segments."""
+        """What the others need to know, as a JSON value: the digests of segments by owner, and of optimizer steps."""
         results = self._digests.results()
         digests = {
             str(owner): [results[owner, start] for start, _ in segments_of(len(shard))]
             for owner, shard in self._compared_shards().items()
         }
-        return {"digests": digests}
+        return {"digests": digests, "steps": self._step_digests()}
 
     def send_stale(self, reports: Sequence[Report]) -> bool:
         """Queue the sending of all that differs in any copy; false if nothing does."""
@@ -151,7 +224,7 @@ class Neighbours:
         self._are_filled = True
         return True
 
-    def end_commit(self, shards: ArrivingShards) -> None:
+    def end_commit(self, shards: ArrivingShards, reports: Sequence[Report]) -> None:
         """The step counts: copy its shards to the host while the next one is computed."""
         grid = self._engine.grid
         checkpoints = self._engine.member.checkpoints
@@ -159,6 +232,9 @@ class Neighbours:
         if checkpoints.is_writing:
             self._pinned.set_aside(grid.part(self._rank), checkpoints.started_step)
         self._pinned.start_copy(shards, {grid.part(owner): len(shard) for owner, shard in self._shards().items()})
+        ranks = outvoted([[StepDigests(*row) for row in report["steps"]] for report in reports])
+        self.wrong_steppers = tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))
+        self._verified = []
         self._own_shard = None
         self._are_filled = True
         self.are_current = True

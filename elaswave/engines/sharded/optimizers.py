@@ -4,7 +4,7 @@ torch would dispatch each operation for sharded tensors, which takes longer than
 members have just changed. Optimizers whose results depend on more than a row are refused, so the bits are the same.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -20,13 +20,14 @@ class ByRow:
     """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open: list[list[tuple[nn.Parameter, nn.Parameter]]] = []
+        self._open = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], Callable[[], None] | None]]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
         self._hook.remove()
 
-    def begin(self, optimizer: torch.optim.Optimizer) -> None:
+    def begin(self, optimizer: torch.optim.Optimizer, at_end: Callable[[], None] | None = None) -> None:
+        """`at_end`: is called when the optimizer has its sharded parameters again."""
         pairs = list[tuple[nn.Parameter, nn.Parameter]]()
         for group in optimizer.param_groups:
             for index, sharded in enumerate(group["params"]):
@@ -38,7 +39,7 @@ class ByRow:
                 pairs.append((sharded, plain))
                 if state := optimizer.state.pop(sharded, None):
                     optimizer.state[plain] = {name: _plain(value) for name, value in state.items()}
-        self._open.append(pairs)
+        self._open.append((pairs, at_end))
 
     @contextmanager
     def of(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
@@ -52,9 +53,8 @@ class ByRow:
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._open:
             return
-        sharded_of = {
-            id(plain): sharded for sharded, plain in self._open.pop()
-        }  # none within a step that another one calls
+        pairs, at_end = self._open.pop()  # none within a step that another one calls
+        sharded_of = {id(plain): sharded for sharded, plain in pairs}
         for group in optimizer.param_groups:
             for index, plain in enumerate(group["params"]):
                 if (sharded := sharded_of.get(id(plain))) is None:
@@ -64,6 +64,8 @@ class ByRow:
                     optimizer.state[sharded] = {
                         name: _as_sharded(value, plain, sharded) for name, value in state.items()
                     }
+        if at_end is not None:
+            at_end()
 
 
 def _plain(value: Any) -> Any:

@@ -137,7 +137,7 @@ class CommittedRows:
             reports = self._loop.workers.gather(activity, {**neighbours.report(), "weights": weights.total})
             if not neighbours.send_stale(reports):
                 self._commit(self._arriving, combine(report["weights"] for report in reports))
-                neighbours.end_commit(shards)
+                neighbours.end_commit(shards, reports)
                 return True
         return False
 

@@ -1,0 +1,143 @@
+"""Parameters that stand for the rows of neighbours in one step of an optimizer, which steps them with the own ones.
+
+An optimizer's result for a row depends on that row alone, see `optimizer_trials.steps_by_row`. So a twin gets the bits
+that its owner gets, and the script's settings, schedules and subclasses apply to both without anybody knowing them.
+"""
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import nn
+
+from elaswave.engines.sharded.shards import ShardRows
+from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows
+from elaswave.script.kept import is_sharded
+from elaswave.state import states
+from elaswave.state.numerics.digests import Digests, flat
+
+Numbers = Mapping[Hashable, Sequence[int]]  # by `memory_of` a sharded tensor: its places in a state, several if tied
+WEIGHTS = None  # in place of a name in the state of an optimizer
+
+
+class Twin(NamedTuple):
+    """`numbers`: of its weights and the tensors of its state in the `copy` of its owner's shard."""
+
+    parameter: nn.Parameter
+    copy: ShardRows
+    numbers: Mapping[str | None, Sequence[int]]
+
+
+def trained_parameters(optimizer: torch.optim.Optimizer) -> list[nn.Parameter]:
+    """The sharded parameters that its next step changes."""
+    parameters = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    return [parameter for parameter in parameters if is_sharded(parameter) and parameter.grad is not None]
+
+
+class Twins:
+    """Adds twins to an optimizer, until `remove`.
+
+    Args:
+        numbers: of the tensors of the state that the copies are of.
+        copies: by rank of the owner.
+        gradients: likewise, of `trained_parameters`.
+
+    Attributes:
+        parameters: by rank of the owner, the twins of `trained_parameters` by their number there.
+    """
+
+    def __init__(
+        self,
+        optimizer: torch.optim.Optimizer,
+        numbers: Numbers,
+        copies: Mapping[int, ShardRows],
+        gradients: Mapping[int, ShardRows],
+    ) -> None:
+        self._optimizer = optimizer
+        self._twins = list[Twin]()
+        self.parameters = {owner: dict[int, nn.Parameter]() for owner in copies}
+        group_of = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
+        for index, parameter in enumerate(trained_parameters(optimizer)):
+            state = optimizer.state.get(parameter, {})
+            its_numbers = {name: numbers.get(memory_of(tensor), ()) for name, tensor in _sharded(parameter, state)}
+            if not all(its_numbers.values()):
+                continue  # the script has replaced a tensor, which the owner will send
+            for owner, copy in copies.items():
+                twin = self._make(parameter, state, copy, its_numbers)
+                twin.grad = gradients[owner][index]
+                group_of[id(parameter)]["params"].append(twin)
+                self.parameters[owner][index] = twin
+
+    def _make(
+        self, like: nn.Parameter, state: Mapping[str, Any], copy: ShardRows, numbers: Mapping[str | None, Sequence[int]]
+    ) -> nn.Parameter:
+        parameter = nn.Parameter(copy[numbers[WEIGHTS][0]], requires_grad=like.requires_grad)
+        if state:
+            self._optimizer.state[parameter] = {
+                name: copy[numbers[name][0]] if name in numbers else states.copy_state(value, torch.Tensor.clone)
+                for name, value in state.items()
+            }
+        self._twins.append(Twin(parameter, copy, numbers))
+        return parameter
+
+    @torch.no_grad()
+    def remove(self) -> None:
+        """The step has ended; what it has not changed in place goes back into the copies."""
+        twin_ids = {id(twin.parameter) for twin in self._twins}
+        for group in self._optimizer.param_groups:
+            group["params"][:] = [parameter for parameter in group["params"] if id(parameter) not in twin_ids]
+        for parameter, copy, numbers in self._twins:
+            tensors = {WEIGHTS: parameter.detach(), **self._optimizer.state.pop(parameter, {})}
+            for name, its_numbers in numbers.items():
+                for number in its_numbers if isinstance(tensors.get(name), torch.Tensor) else ():
+                    copy.store(number, tensors[name])
+
+
+def _sharded(parameter: nn.Parameter, state: Mapping[str, Any]) -> Iterator[tuple[str | None, torch.Tensor]]:
+    yield WEIGHTS, parameter
+    yield from ((name, value) for name, value in state.items() if isinstance(value, torch.Tensor) and is_sharded(value))
+
+
+# -- whether all have stepped alike --------------------------------------------------------------------------------
+
+
+class StepDigests(NamedTuple):
+    """What a worker has given an optimizer for one shard, and what it has got."""
+
+    call: int  # number of the call of an optimizer within the step
+    part: int
+    inputs: int
+    outputs: int
+
+
+def add_digest(
+    digests: Digests,
+    key: Hashable,
+    optimizer: torch.optim.Optimizer,
+    parameters: Mapping[int, nn.Parameter],
+    *,
+    with_gradients: bool,
+) -> None:
+    """Of the rows of parameters and of their state, which is the same for sharded ones and for their twins."""
+    tensors = dict[str, torch.Tensor]()
+    for index, parameter in parameters.items():
+        named = {"weights": parameter, "gradient": parameter.grad if with_gradients else None}
+        named |= {f"state.{name}": value for name, value in optimizer.state.get(parameter, {}).items()}
+        for name, value in named.items():
+            if isinstance(value, torch.Tensor) and value.shape == parameter.shape:
+                tensors[f"{index}.{name}"] = flat(own_rows(value) if is_sharded(value) else value)
+    digests.add(key, None, tensors)
+
+
+def outvoted(digests_by_rank: Sequence[Sequence[StepDigests]]) -> set[int]:
+    """Ranks whose outputs differ from those of most others with the same inputs; without a majority, all of these."""
+    votes = defaultdict[tuple[int, int, int], dict[int, int]](dict)
+    for rank, its_digests in enumerate(digests_by_rank):
+        for call, part, inputs, outputs in its_digests:
+            votes[call, part, inputs][rank] = outputs
+    ranks = set[int]()
+    for outputs_by_rank in votes.values():
+        results = [*outputs_by_rank.values()]
+        ranks |= {rank for rank, outputs in outputs_by_rank.items() if 2 * results.count(outputs) <= len(results)}
+    return ranks
