@@ -18,7 +18,7 @@ FADING = 0.9  # share of a slow member's excess time that is left after each ste
 DRIFT = 1.1
 """The planner's costs are replaced when one of them has changed by more than this factor, relative to the others."""
 GRAIN = 20  # slowdowns are rounded to multiples of 1 / GRAIN
-NEWS = 1.25  # a slowdown must change by more than this factor before a better plan is looked for
+NEWS_FACTOR = 1.25  # a slowdown must change by more than this factor before a better plan is looked for
 REPORTS_MIN = 2  # reports of a layer that are needed before measured costs are used
 
 Pass = str  # a kind of pass, and the layer, such as F12
@@ -52,7 +52,7 @@ class Suspicion:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Agreed:
+class AgreedCosts:
     """What members know after a report, and what the last plan was made from; equal after equal reports."""
 
     profile: Profile
@@ -72,7 +72,7 @@ class Agreed:
         return _digest(self.history, self.costs, *slow, self.relieved)
 
 
-def fold(agreed: Agreed, step: int, reports: Sequence[Report], rules: Rules) -> Agreed:
+def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[Report], rules: Rules) -> AgreedCosts:
     """Take in the reports of all members from the commit of a step, and forget former members.
 
     If all members are slow, none counts as slow; times of a slow member do not make its layers seem more expensive.
@@ -85,13 +85,13 @@ def fold(agreed: Agreed, step: int, reports: Sequence[Report], rules: Rules) -> 
         for kind, ns in zip(KINDS, times, strict=True)
         if work > 0 and ns > 0
     ]
-    before = {worker: each for worker, each in agreed.suspicions.items() if worker in members}
+    before = {worker: suspicion for worker, suspicion in agreed.suspicions.items() if worker in members}
     suspicions = _judge(agreed.paces, before, rows, rules)
     paces = dict(agreed.paces)
     for worker, key, seconds, work in rows:
         pace = seconds / work / _excess(suspicions[worker], rules)
         paces[key] = (*paces.get(key, ()), pace)[-WINDOW:]
-    links = {worker: known for worker, known in agreed.links.items() if worker in members}
+    links = {worker: link_paces for worker, link_paces in agreed.links.items() if worker in members}
     for report in reports:
         took_ns, work = report.messages
         if work > 0:
@@ -122,7 +122,7 @@ def _judge(
         usual[worker] = usual.get(worker, 0.0) + expected[key] * work
     if not took:
         return dict(before)
-    judged = {worker: each if worker in took else _faded(each) for worker, each in before.items()}
+    judged = {worker: suspicion if worker in took else _faded(suspicion) for worker, suspicion in before.items()}
     ratios = {worker: took[worker] / usual[worker] for worker in took}
     ordinary = median_low(ratios.values())
     for worker, ratio in ratios.items():
@@ -152,7 +152,7 @@ def _faded(before: Suspicion) -> Suspicion:
     return replace(before, slowdown=slowdown, recent=(slowdown,) * len(before.recent))
 
 
-def freeze(agreed: Agreed) -> Agreed:
+def freeze(agreed: AgreedCosts) -> AgreedCosts:
     """Fix costs and slowdowns for the next plan; costs only change by `DRIFT` or more, so that layers rarely move."""
     used = agreed.costs or agreed.profile.costs
     measured = _measured(agreed)
@@ -161,7 +161,7 @@ def freeze(agreed: Agreed) -> Agreed:
     return replace(agreed, costs=measured if changed else agreed.costs, slowdowns=slow, considered=slow)
 
 
-def message_of(agreed: Agreed) -> float:
+def message_of(agreed: AgreedCosts) -> float:
     """Duration of a message, in units of the planner's costs; 0 until messages and all layers were measured."""
     took = message_s(agreed)
     measured = _measured(agreed)
@@ -170,32 +170,32 @@ def message_of(agreed: Agreed) -> float:
     return took * len(KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
 
 
-def slowdowns(agreed: Agreed) -> dict[str, float]:
+def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
     """Rounded slowdown of slow members; it fades while one has no work, so that it is measured again."""
-    slow = sorted((worker, each.slowdown) for worker, each in agreed.suspicions.items() if each.slow)
+    slow = sorted((worker, suspicion.slowdown) for worker, suspicion in agreed.suspicions.items() if suspicion.slow)
     return {worker: round(times * GRAIN) / GRAIN for worker, times in slow}
 
 
-def has_news(agreed: Agreed) -> bool:
+def has_news(agreed: AgreedCosts) -> bool:
     now = slowdowns(agreed)
     if now.keys() != agreed.considered.keys():
         return True
-    return any(_apart(now[worker], agreed.considered[worker]) > NEWS for worker in now)
+    return any(_ratio(now[worker], agreed.considered[worker]) > NEWS_FACTOR for worker in now)
 
 
-def pass_times(agreed: Agreed) -> list[list[float | None]]:
+def pass_times(agreed: AgreedCosts) -> list[list[float | None]]:
     """Per layer, seconds per unit of work for each kind of pass; None if not measured."""
     times = {key: median(measured) for key, measured in agreed.paces.items()}
     return [[times.get(f"{kind}{layer}") for kind in KINDS] for layer in range(agreed.profile.num_layers)]
 
 
-def message_s(agreed: Agreed) -> float | None:
+def message_s(agreed: AgreedCosts) -> float | None:
     """Seconds per unit of work for a message to an ordinary member; None if not measured."""
-    known = [median(paces) for paces in agreed.links.values()]
-    return median(known) if known else None
+    link_paces = [median(paces) for paces in agreed.links.values()]
+    return median(link_paces) if link_paces else None
 
 
-def _measured(agreed: Agreed) -> tuple[float, ...] | None:
+def _measured(agreed: AgreedCosts) -> tuple[float, ...] | None:
     """Per layer, seconds per unit of work for all passes; None until every layer was reported often enough."""
     times = [[agreed.paces.get(f"{kind}{layer}", ()) for kind in KINDS] for layer in range(agreed.profile.num_layers)]
     if any(len(measured) < REPORTS_MIN for layer in times for measured in layer):
@@ -207,10 +207,10 @@ def _drift(used: Sequence[float], measured: Sequence[float]) -> float:
     """The largest factor by which a cost has changed, relative to the median change."""
     ratios = [new / old for old, new in zip(used, measured, strict=True)]
     usual = median(ratios)
-    return max(_apart(ratio, usual) for ratio in ratios)
+    return max(_ratio(ratio, usual) for ratio in ratios)
 
 
-def _apart(first: float, second: float) -> float:
+def _ratio(first: float, second: float) -> float:
     return max(first / second, second / first)
 
 

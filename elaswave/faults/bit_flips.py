@@ -58,7 +58,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
                 Region(f"weights of unit {unit}", None, version, {"weights": part})
                 for unit, version in weights.versions.items()
                 if (values := weights.unit(unit)) is not None
-                for _, part in weights.shown(unit, version) or (((0, 0), values),)
+                for _, part in weights.device_parts(unit, version) or (((0, 0), values),)
             ]
 
 

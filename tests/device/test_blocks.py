@@ -13,9 +13,9 @@ from torch import nn
 
 import elaswave as ew
 from elaswave.base.device import CPU, pinned
-from elaswave.engines.layers.pipeline.table import Buckets, Slot, tabulate
+from elaswave.engines.layers.gathering import gather_weights
+from elaswave.engines.layers.pipeline.table import Buckets, ParameterUse, tabulate
 from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights
-from elaswave.engines.layers.step import gather_weights
 from elaswave.errors import PeerLost
 from elaswave.links import device_group
 from elaswave.links.device_group import DeviceGroup, HostStaging
@@ -138,7 +138,7 @@ def test_who_waits_for_a_block_hears_of_a_lost_member(hanging: Callable[[], None
 
 
 def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str], monkeypatch: pytest.MonkeyPatch):
-    table = tabulate([(Slot("weight", (10, 20)),) for _ in range(4)], list("0123"))
+    table = tabulate([(ParameterUse("weight", (10, 20)),) for _ in range(4)], list("0123"))
     layout, key = cut(table.unit_sizes(), 2, chunk=1), (0, 1, 2, 3)
     weights = Weights(Buckets(table, [key]), torch.float32, partial(pinned, device=DEVICE))
     weights.begin()
@@ -156,7 +156,9 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
             told.append("gathered")
 
     group = Everything(told)
-    stage = SimpleNamespace(device=DEVICE, weights=weights, show=lambda: shown.refresh(weights), bind=lambda: None)
+    stage = SimpleNamespace(
+        device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
+    )
     job = SimpleNamespace(
         holding=SimpleNamespace(layout=layout, index=0, optimizer=None),
         stage=stage,

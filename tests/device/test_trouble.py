@@ -81,7 +81,7 @@ def test_a_recovery_that_waits_for_a_device_hears_of_a_newer_view():
         new = shard.step(torch.ones(64, device=job.device), 1.0)
         _hang(heard)
         with pytest.raises(PeerLost):
-            shard.land(job.member.mesh.await_device)
+            shard.await_arrival(job.member.mesh.await_device)
         pretend.hang(hangs=False)
         assert torch.equal(shard.state(new.version).tensors[MASTER], shard.made(new).tensors[MASTER].cpu())
     os.close(heard)

@@ -200,7 +200,7 @@ def sums_of(stages: Iterable[Stage]) -> Sums:
             place = stage.weights.buckets.of_unit(unit)
             part = stage.gradients.sums[place.bucket].buffer[place.start : place.stop]
             found[unit] = found[unit] + part if unit in found else part.clone()
-        for unit, part in stage.gradients.aside.items():
+        for unit, part in stage.gradients.set_aside.items():
             found[unit] = found[unit] + part if unit in found else part.clone()
     return found
 

@@ -37,7 +37,7 @@ class EngineSpeeds(Speeds):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self.know(WHOLE)
+        self.set_profile(WHOLE)
         self._took_s = 0.0
         self._computed = 0
 
@@ -45,28 +45,28 @@ class EngineSpeeds(Speeds):
         self._took_s = self._took_s + seconds
         self._computed = self._computed + 1
 
-    def report(self, job: Member, step: int) -> list[int]:
+    def report(self, member: Member, step: int) -> list[int]:
         """This worker's report for the commit of a step; empty in most steps."""
         if not self.due(step):
             return []
         took = [round(1e9 * self._took_s), self._computed]
         self._took_s = 0.0
         self._computed = 0
-        return [*speeds.row(job, step), *took]
+        return [*speeds.spares_report(member, step), *took]
 
-    def learn(self, job: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
+    def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
         self.standby = None
         if not rows[0]:
             return
         reports = [
             Report(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
-            for worker_id, row in zip(job.world().members, rows, strict=True)
+            for worker_id, row in zip(member.world().members, rows, strict=True)
         ]
-        self.fold(job, step, [row[: speeds.WORDS] for row in rows], reports)
+        self.add_reports(member, step, [row[: speeds.SPARES_WORDS] for row in rows], reports)
 
-    def relieved(self, job: Member, batch: Batch) -> str | None:
+    def worker_to_relieve(self, member: Member, batch: Batch) -> str | None:
         """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
-        members = job.world().members
+        members = member.world().members
         if self.standby is None:
             return None
 
@@ -74,7 +74,7 @@ class EngineSpeeds(Speeds):
             shares = [len(batch.share(rank, len(members))) for rank in range(len(members))]
             return max(share * slow.get(worker_id, 1.0) for worker_id, share in zip(members, shares, strict=True))
 
-        found = self.swap(job, step_time, step_time)
+        found = self.worker_to_swap(member, step_time, step_time)
         self._agreed = replace(self.agreed, considered=slowdowns(self.agreed))  # those still slow next time may go
         return found
 
@@ -223,11 +223,11 @@ class Training(Engine):
         return _shares(self.batch, self.member.size)
 
     def costs_version(self) -> list[int]:
-        return self.speeds.known()
+        return self.speeds.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
         """An engine's plan does not depend on it."""
-        self.speeds.settle(self.member, versions)
+        self.speeds.share_newest(self.member, versions)
         return False
 
     def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
@@ -292,7 +292,7 @@ class Training(Engine):
 
     def worker_to_relieve(self) -> str | None:
         assert self.batch is not None
-        return self.speeds.relieved(self.member, self.batch)
+        return self.speeds.worker_to_relieve(self.member, self.batch)
 
     def note_relieved(self, rank: int) -> None:
         self.speeds.relieve(rank)

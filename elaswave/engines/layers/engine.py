@@ -15,11 +15,12 @@ from elaswave.core.identity import everything, shapes_identity
 from elaswave.core.member import Member
 from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
+from elaswave.engines.layers.governor import Governor, location_of
 from elaswave.engines.layers.holding import Holding, Migration, ShardedState, make_thread
-from elaswave.engines.layers.pacing import Governor, Pacing, here
+from elaswave.engines.layers.pacing import Pacing
 from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.pipeline.table import Key
+from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
@@ -128,8 +129,8 @@ class LayersEngine(Engine):
 
     def identity(self) -> dict[str, str]:
         optimizer = {} if self.optimizer is None else self.optimizer.settings()
-        own = optimizer | shapes_identity(self.stage.layers.table.shapes())
-        return everything(self.member.config, self.member.corpus, own)
+        settings = optimizer | shapes_identity(self.stage.layers.table.shapes())
+        return everything(self.member.config, self.member.corpus, settings)
 
     def prepare(self) -> None:
         if self.member.device_kind != str(device.CPU):  # raises Dismissed, which the next line would not
@@ -137,7 +138,7 @@ class LayersEngine(Engine):
 
     def begin(self) -> None:
         self.stage.place(self.member.device)
-        self.governor.open(here(self.member.rank, self.member.device))
+        self.governor.open(location_of(self.member.rank, self.member.device))
 
     # -- used by the parts of a step ---------------------------------------------------------------------------
 
@@ -162,18 +163,18 @@ class LayersEngine(Engine):
     def migration(self) -> Migration:
         return self.state.migration
 
-    def buckets(self) -> list[tuple[int, Key, Group]]:
+    def buckets(self) -> list[tuple[int, BucketKey, Group]]:
         """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
         member = self.member
         plan = self.plan
-        mine = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
+        own_buckets = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
         return [
             (number, bucket.units, member.world() if is_all else member.mesh.group(bucket_group(number)))
-            for number, bucket in sorted(mine, key=lambda item: (item[0] % 2, item[0] % 4, item[0]))
+            for number, bucket in sorted(own_buckets, key=lambda item: (item[0] % 2, item[0] % 4, item[0]))
             for is_all in [len(bucket.members) == len(plan.worker_ids)]
         ]
 
-    def look_up(self) -> None:
+    def poll(self) -> None:
         """Called between operations: make progress on messages, and detect lost members."""
         self.member.mesh.poll()
         self.migration.progress()
@@ -248,15 +249,15 @@ class LayersEngine(Engine):
         }
 
     def costs_version(self) -> list[int]:
-        return self.pacing.known()
+        return self.pacing.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        return self.pacing.settle(self.member, versions)
+        return self.pacing.share_newest(self.member, versions)
 
     def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
         member = self.member
         with member.phase(Phase.RESTORE, times):
-            self._land()
+            self._await_device_state()
             restored = restore(self, calm=calm)
         try:
             with member.phase(Phase.MIGRATE, times):
@@ -265,7 +266,7 @@ class LayersEngine(Engine):
                 if not member.config.elasticity.background_migration:
                     restored.migration.arrive()
                 # a step counts as committed only with all its copies, so that further workers may be lost after it
-                digests = self._await_layout(restored.held, restored.migration) if restored.commits else None
+                digests = self._await_layout(restored.holding, restored.migration) if restored.commits else None
             with member.phase(Phase.RESUME, times):
                 if not restored.calm:
                     member.world().barrier()
@@ -279,30 +280,30 @@ class LayersEngine(Engine):
         self._warn_at_risk(restored)
         return self._outcome(restored)
 
-    def _await_layout(self, held: Holding, migration: Migration) -> tuple[int, ...]:
+    def _await_layout(self, holding: Holding, migration: Migration) -> tuple[int, ...]:
         """Wait until all members have their shards and copies in a new layout; returns the digests of the shards."""
         migration.arrive()
-        held.pool.finish()
+        holding.pool.finish()
         return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
 
-    def _land(self) -> None:
+    def _await_device_state(self) -> None:
         """Wait until the host has all state that the device has made; a device that hangs may be lost next."""
         wait = self.member.mesh.await_device
         self.saver.await_arrival(wait)
-        self.stage.weights.land(wait)
-        for held in self.state.holdings():
-            held.optimizer.land(wait)
+        self.stage.weights.await_arrival(wait)
+        for holding in self.state.holdings():
+            holding.optimizer.await_arrival(wait)
 
     def _warn_at_risk(self, restored: Restored) -> None:
         view = self.member.view
         plan = self.plan
         assert view is not None
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
-        found = at_risk(plan.domains, restored.held.pool.holders) if wanted else ()
+        members_at_risk = at_risk(plan.domains, restored.holding.pool.holders) if wanted else ()
         before = self._at_risk
-        self._at_risk = found
-        if found and found != before and restored.held.index == 0:
-            ranks = ", ".join(str(view.members[member].rank) for member in found)
+        self._at_risk = members_at_risk
+        if members_at_risk and members_at_risk != before and restored.holding.index == 0:
+            ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers to hold copies"
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
 
@@ -314,8 +315,8 @@ class LayersEngine(Engine):
             "recomputed": restored.salvage.recomputed,
             "recomputed_share": restored.salvage.recomputed_share,
             "bytes_moved": restored.bytes_moved,
-            "keeps": sorted(view.members[shard].rank for shard in restored.held.pool.copies),
-            **_part(plan, self.member.index),
+            "keeps": sorted(view.members[shard].rank for shard in restored.holding.pool.copies),
+            **_describe_share(plan, self.member.index),
         }
 
     # -- between two steps -------------------------------------------------------------------------------------
@@ -324,7 +325,7 @@ class LayersEngine(Engine):
         self.holding.pool.finish()
 
     def worker_to_relieve(self) -> str | None:
-        return self.pacing.relieved(self.member)
+        return self.pacing.worker_to_relieve(self.member)
 
     def note_relieved(self, rank: int) -> None:
         self.pacing.relieve(rank)
@@ -333,7 +334,7 @@ class LayersEngine(Engine):
         """Redistribute work if a member became slow or fast; without a recovery if only micro-batches move."""
         member = self.member
         before = self.plan
-        plan = self.pacing.better(member)
+        plan = self.pacing.better_plan(member)
         if plan is None:
             return None
         if (plan.layers, plan.buckets, plan.stages) != (before.layers, before.buckets, before.stages):
@@ -386,7 +387,7 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
     """All members have what they need: start to compute in the new layout."""
     if engine.state.entered and restored.version == engine.member.step + 1:
         record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
-    engine.state.enter(restored.held, restored.migration, restored.digest, restored.truth, restored.source)
+    engine.state.enter(restored.holding, restored.migration, restored.digest, restored.truth, restored.source)
     engine.member.step = restored.version
     engine.stage.bind()
     engine.open_step.resume(restored.salvage.spent, keeps_sums=not restored.salvage.forget)
@@ -394,7 +395,7 @@ def resume(engine: LayersEngine, restored: Restored) -> None:
     engine.set_tasks(restored.salvage.tasks)
 
 
-def _part(plan: Plan, member: int) -> RecoveryFields:
+def _describe_share(plan: Plan, member: int) -> RecoveryFields:
     layers = plan.layers[member]
     starts = [layer for layer in layers if layer - 1 not in layers]
     stops = [layer + 1 for layer in layers if layer + 1 not in layers]

@@ -18,7 +18,7 @@ from elaswave.engines.layers.data.torch_dataset import adapted
 from elaswave.engines.layers.engine import LayersEngine
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.executor import Executor
-from elaswave.engines.layers.pipeline.weights import ELSEWHERE, TOO_LATE, Replica
+from elaswave.engines.layers.pipeline.mirror import ELSEWHERE, TOO_LATE, Replica
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero import schema
@@ -66,14 +66,14 @@ class ModelHandle:
         weights since the last step, and PeerLost, between passes, if a member was lost.
         """
         engine = self._engine
-        member = self._engine.member
-        step = self._engine.open_step
+        member = engine.member
+        step = engine.open_step
         if tuple(micro_batches) != step.micro_batches:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
         self._check_weights()
         self.stage.drop_passes()
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.measures(member.step + 1))
-        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.look_up, step.spent)
+        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.spent)
         executor.run(step.operations)
         engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it
         return sum(self.losses.values())
@@ -81,19 +81,19 @@ class ModelHandle:
     def _check_weights(self) -> None:
         stage = self.stage
         engine = self._engine
-        member = self._engine.member
+        member = engine.member
         collected = self._collected
         self._collected = None
         if member.began:
             stage.layers.listed.forget_initial()
         if not stage.layers.listed.modules:
             return
-        if stage.mirror.refrozen():
+        if stage.mirror.has_other_frozen():
             why = "the script changed requires_grad of a parameter; do so before job.pipeline()"
             raise ConfigError("model", f"step {member.step}", why)
         moved, written = stage.mirror.written()
         truth = engine.state.truth  # without digests it is unknown whether the script restored the old values
-        if written and not (truth and not stage.weights.damaged(member.step, truth, Digests(member.mesh.read))):
+        if written and not (truth and not stage.weights.damaged_units(member.step, truth, Digests(member.mesh.read))):
             why = "the script wrote into weights that the job is training; load weights before job.attempts()"
             raise ConfigError("model", f"step {member.step}", why)
         if moved or collected:
@@ -122,17 +122,17 @@ class ModelHandle:
         if every worker has all weights anyway.
         """
         engine = self._engine
-        member = self._engine.member
-        plan = self._engine.plan
+        member = engine.member
+        plan = engine.plan
         assert plan.worker_ids, "attempts() begins the job"
         everywhere = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
         if everywhere and self.stage.weights.dtype is torch.float32:
             return
         engine.migration.finish()  # a recovery moves parts of the state in the background
         layout = engine.holding.layout
-        own = engine.holding.optimizer.state(member.step).tensors[MASTER]
+        shard_weights = engine.holding.optimizer.state(member.step).tensors[MASTER]
         flat = torch.empty(layout.num_elements, dtype=torch.float32)
-        member.world().all_gather(own, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
+        member.world().all_gather(shard_weights, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
         self._collected = member.step, flat
         self.stage.mirror.fill(self._values())
 
@@ -169,7 +169,7 @@ class ModelHandle:
 
     def named_parameters(self) -> Iterator[tuple[str, nn.Parameter]]:
         """Every weight once, by the names that checkpoints use; read-only. Raises as `state_dict` does."""
-        replica = self._bound()
+        replica = self._bound_replica()
         table = self.stage.layers.table
         return ((parameter.name, replica.parameters[index]) for index, parameter in enumerate(table.parameters))
 
@@ -178,9 +178,9 @@ class ModelHandle:
 
     def __call__(self, x: Any) -> Any:
         """Evaluate: input of the first layer -> output of the last. Dropout is always off."""
-        return self._bound()(x)
+        return self._bound_replica()(x)
 
-    def _bound(self) -> Replica:
+    def _bound_replica(self) -> Replica:
         values = self._values()
         if self._replica is None:
             self._replica = Replica(self.stage.layers, self.stage.mirror.__contains__)
@@ -232,23 +232,27 @@ class OptimizerHandle:
         if is_made(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
-        found = schema.discover(make, chosen.options)
-        options = self._options(make, chosen, found, schedule or shape_of(config))
-        self.rule = Rule(make=make, groups=chosen, schema=found, options=options)
+        state_schema = schema.discover(make, chosen.options)
+        options = self._options(make, chosen, state_schema, schedule or shape_of(config))
+        self.rule = Rule(make=make, groups=chosen, schema=state_schema, options=options)
         self.measures = getattr(tiny(make, chosen), "measures", None)
         if self.measures is not None:
             check_squares(config)
             model.stage.measure(self.measures, config.training.train_batch_size)
-        self._settings = self._told()
+        self._settings = self._describe_settings()
         engine.optimizer = self
 
     def _options(
-        self, make: Make, groups: Groups, found: Schema, schedule: Callable[[torch.optim.Optimizer], object] | None
+        self,
+        make: Make,
+        groups: Groups,
+        state_schema: Schema,
+        schedule: Callable[[torch.optim.Optimizer], object] | None,
     ) -> Callable[[int], Options]:
         if schedule is None:
-            options = options_of(tiny(make, groups), found.group_scalars)
+            options = options_of(tiny(make, groups), state_schema.group_scalars)
             return lambda step: options
-        without = set(found.group_scalars) - {"lr"}
+        without = set(state_schema.group_scalars) - {"lr"}
         return Scheduled(partial(tiny, make, groups), schedule, self._engine.member.config.training.steps, without).at
 
     @property
@@ -262,20 +266,20 @@ class OptimizerHandle:
         """Everything of the optimizer that decides the bits of a run, by dotted key; compared between members."""
         return dict(self._settings)
 
-    def _told(self) -> dict[str, str]:
+    def _describe_settings(self) -> dict[str, str]:
         steps = self._engine.member.config.training.steps
         groups = self.rule.groups
-        found = option_texts(tiny(self.rule.make, groups))
+        texts = option_texts(tiny(self.rule.make, groups))
         if groups.chosen:
             for index, number in enumerate(groups.members):
-                found[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
-        begun = self.rule.options(1)
+                texts[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
+        first_options = self.rule.options(1)
         for step in sorted({min(step, steps) for step in COMPARED_STEPS}):
             for index, options in enumerate(self.rule.options(step)):
                 for name, value in options.items():
-                    if name == "lr" or text_of(value) != text_of(begun[index].get(name)):
-                        found[f"optimizer.steps.{step}.groups.{index}.{name}"] = text_of(value)
-        return found
+                    if name == "lr" or text_of(value) != text_of(first_options[index].get(name)):
+                        texts[f"optimizer.steps.{step}.groups.{index}.{name}"] = text_of(value)
+        return texts
 
     def lr(self, step: int) -> float:
         return self.rates(step)[0]
@@ -285,33 +289,34 @@ class OptimizerHandle:
         finish_step(self._engine.member)
 
 
-def groups_given(own: torch.optim.Optimizer, model: ModelHandle) -> Groups:
+def groups_given(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
     """The groups of an optimizer made for parameters of the model; raises ConfigError if it has others."""
     layers = model.stage.layers
     table = model.stage.layers.table
-    places: dict[int, int] = {}
+    index_of: dict[int, int] = {}
     for number in range(layers.num_layers):
         given = dict(layers.given(number))
-        places |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
-    parameters = [(number, one) for number, group in enumerate(own.param_groups) for one in group["params"]]
-    if any(id(one) not in places for _, one in parameters):
-        places |= {id(one): index for index, one in enumerate(model.parameters())}
+        index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
+    parameters = [
+        (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]
+    ]
+    if any(id(parameter) not in index_of for _, parameter in parameters):
+        index_of |= {id(parameter): index for index, parameter in enumerate(model.parameters())}
     numbers: list[int | None] = [None] * len(table.parameters)
-    for number, one in parameters:
-        if id(one) not in places:
-            why = (
-                f"group {number} has a parameter of shape {tuple(one.shape)} that the model lacks; make the optimizer "
-            )
-            why += "of parameters of the modules given to job.pipeline, or of what that returned"
-            raise ConfigError("optimizer", type(own).__name__, why)
-        numbers[places[id(one)]] = number if one.requires_grad else None
-    return schema.grouped(table.parameters, numbers, options_of(own))
+    for number, parameter in parameters:
+        if id(parameter) not in index_of:
+            problem = f"group {number} has a parameter of shape {tuple(parameter.shape)} that the model lacks"
+            remedy = "make the optimizer of parameters of the modules given to job.pipeline, or of what that returned"
+            why = f"{problem}; {remedy}"
+            raise ConfigError("optimizer", type(optimizer).__name__, why)
+        numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
+    return schema.grouped(table.parameters, numbers, options_of(optimizer))
 
 
-def _schedule_given(own: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
+def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
     if is_made(schedule):
-        return moved(schedule, own, tiny(maker_of(own), groups))
-    if schedule is None and any("initial_lr" in group for group in own.param_groups):
+        return moved(schedule, optimizer, tiny(maker_of(optimizer), groups))
+    if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):
         why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
         raise ConfigError("schedule", None, why)
     return schedule

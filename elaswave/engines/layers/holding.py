@@ -19,7 +19,7 @@ from elaswave.base.ranges import Range, join
 from elaswave.config import Config, Snapshot, SnapshotMode
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.planner.plan import Plan
-from elaswave.engines.layers.vote import Finished, Vote
+from elaswave.engines.layers.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
 from elaswave.links.group import Group
 from elaswave.state.numerics.digests import Digests, combine, digest
@@ -430,8 +430,8 @@ def bring_together(
     bounds = stage.layers.table.unit_bounds
     ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in aside.items()}
     wanted = {worker_id: held.layout.ranges(i) for i, worker_id in enumerate(group.members)}
-    local_units = sorted(gradients.aside)
-    parts = [gradients.aside[unit] for unit in local_units]
+    local_units = sorted(gradients.set_aside)
+    parts = [gradients.set_aside[unit] for unit in local_units]
     source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
     extra = torch.zeros(held.layout.size(held.index), dtype=gradients.dtype)
     remap = Remap(
@@ -503,7 +503,7 @@ class ShardedState:
         self._digest = state_digest
         self.truth = truth
 
-    def commit(self, step: int, reports: Sequence[Finished]) -> int:
+    def commit(self, step: int, reports: Sequence[CommitReport]) -> int:
         """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
         held = self.holding
         held.optimizer.commit()
@@ -531,7 +531,7 @@ class ShardedState:
         if vote.damaged_copies:
             raise self._damage(step, f"{vote.damaged_copies} copies of shards of step {step} are damaged")
 
-    def check_commit(self, step: int, reports: Sequence[Finished]) -> None:
+    def check_commit(self, step: int, reports: Sequence[CommitReport]) -> None:
         """Check that no member made its new version from a damaged shard of `step`, the last committed one."""
         if wrong := [shard for shard, report in enumerate(reports) if report.spoiled]:
             raise self._damage(step, f"the live state of shards {wrong} of step {step} is not what was committed")

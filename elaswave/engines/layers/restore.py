@@ -22,17 +22,17 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.engines.layers.holding import Holding, Migration, bring_together, holders_of, prove
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
+from elaswave.engines.layers.salvage import Salvage, salvage
 from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
     align_weights,
     compare_impressions,
     damaged_holdings,
-    give_up_damaged_weights,
+    discard_damaged_weights,
+    gather_survey,
     load_buffers,
-    take,
 )
-from elaswave.engines.layers.vote import Salvage, salvage
 from elaswave.errors import ConfigError, CorruptState, PeerLost, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Error
@@ -50,7 +50,7 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
 
 
-def source(engine: "LayersEngine") -> Path | None:
+def find_checkpoint(engine: "LayersEngine") -> Path | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
     wanted = engine.member.config.checkpoint.resume
     if not wanted:
@@ -66,38 +66,39 @@ def source(engine: "LayersEngine") -> Path | None:
         return find_undamaged(engine.member.world(), newest)
     shapes = {name: tuple(shape) for name, shape in engine.stage.layers.table.shapes().items()}
 
-    def other(whole: Manifest) -> str:
-        same_model = {name: tuple(one) for name, one in whole.shapes.items()} == shapes
-        return why_other_training(engine.member, whole, optimizer_settings(engine.member), same_model=same_model)
+    def why_other(manifest: Manifest) -> str:
+        same_model = {name: tuple(shape) for name, shape in manifest.shapes.items()} == shapes
+        return why_other_training(engine.member, manifest, optimizer_settings(engine.member), same_model=same_model)
 
-    find = partial(folders.find_resumable, engine.member.config, engine.member.run_folder, other, 0)
+    find = partial(folders.find_resumable, engine.member.config, engine.member.run_folder, why_other, 0)
     return agree_on_origin(engine.member, find_undamaged(engine.member.world(), find))
 
 
-def load(engine: "LayersEngine", held: Holding, folder: Path) -> tuple[int, int | None]:
+def load_checkpoint(engine: "LayersEngine", holding: Holding, folder: Path) -> tuple[int, int | None]:
     """Fill this worker's new shard from a checkpoint, also a universal one of DeepSpeed; returns step and digest."""
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces, read_into
 
-    if (theirs := export.newest(str(folder))) is not None:
-        return _load_universal(engine, held, theirs), None
-    found = folders.read_manifest(folder)
+    if (universal := export.newest(str(folder))) is not None:
+        return _load_universal(engine, holding, universal), None
+    manifest = folders.read_manifest(folder)
     engine.member.checkpoints.origin = folder
-    choose_denormals(engine.member, Denormals(found.setting("training", "denormals")))
-    changed = folders.check_manifest(found, engine.member.config, folder)
-    if found.corpus != engine.member.corpus:
-        changed = (*changed, f"data.corpus = {engine.member.corpus!r}, was {found.corpus!r}")
-    for text in changed if held.index == 0 else ():
+    choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
+    changed = folders.check_manifest(manifest, engine.member.config, folder)
+    if manifest.corpus != engine.member.corpus:
+        changed = (*changed, f"data.corpus = {engine.member.corpus!r}, was {manifest.corpus!r}")
+    for text in changed if holding.index == 0 else ():
         engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
-    target = held.optimizer.staging()
+    target = holding.optimizer.staging()
     read_into(
-        folder, list(pieces(engine.stage.layers.table.named_spans(), held.layout.ranges(held.index), target.tensors))
+        folder,
+        list(pieces(engine.stage.layers.table.named_spans(), holding.layout.ranges(holding.index), target.tensors)),
     )
-    held.optimizer.adopt(found.step, found.scalars)
-    return found.step, int(found.digest, 16)
+    holding.optimizer.adopt(manifest.step, manifest.scalars)
+    return manifest.step, int(manifest.digest, 16)
 
 
-def _load_universal(engine: "LayersEngine", held: Holding, folder: Path) -> int:
+def _load_universal(engine: "LayersEngine", holding: Holding, folder: Path) -> int:
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces
 
@@ -108,14 +109,14 @@ def _load_universal(engine: "LayersEngine", held: Holding, folder: Path) -> int:
         raise ConfigError("checkpoint.resume", str(folder), why)
     flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
     choose_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
-    target = held.optimizer.staging()
+    target = holding.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()
-    export.read_universal_into(folder, list(pieces(spans, held.layout.ranges(held.index), target.tensors)))
+    export.read_universal_into(folder, list(pieces(spans, holding.layout.ranges(holding.index), target.tensors)))
     step = int(export.model_states(folder)["global_steps"])
     counted = {
         f"{group}.{name}": step for group in range(len(engine.optimizer.rule.groups.spans)) for name in schema.scalars
     }
-    held.optimizer.adopt(step, {FRESH: False, **counted})
+    holding.optimizer.adopt(step, {FRESH: False, **counted})
     return step
 
 
@@ -145,7 +146,7 @@ class Origin:
     calm: bool = False
 
 
-def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
+def choose_origin(engine: "LayersEngine", holding: Holding, calm: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
     """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
 
     When all is calm nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
@@ -153,24 +154,24 @@ def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Or
     """
     bad: set[ShardOffer] = set()
     while True:
-        survey = take(engine, held.number, bad)
-        found = set[ShardOffer]()
+        survey = gather_survey(engine, holding.number, bad)
+        damaged = set[ShardOffer]()
         decision = choose(survey.offers)
         if calm and survey.calm:
             assert isinstance(decision, RestorePlan)
-            return survey, replace(_origin(engine, decision, survey), calm=True), engine.state.truth
+            return survey, replace(_origin_in_members(engine, decision, survey), calm=True), engine.state.truth
         if isinstance(decision, LostState):
-            origin = _begin(engine, held, decision, survey)
+            origin = _origin_of_new_job(engine, holding, decision, survey)
         else:
-            align_buffers(engine.stage.layers, engine.member.world(), survey.given)
-            found = damaged_holdings(engine, decision, bad) if engine.member.config.snapshot.verify else found
-            origin = _origin(engine, decision, survey)
+            align_buffers(engine.stage.layers, engine.member.world(), survey.buffer_reports)
+            damaged = damaged_holdings(engine, decision, bad) if engine.member.config.snapshot.verify else damaged
+            origin = _origin_in_members(engine, decision, survey)
         served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
-        table = torch.tensor([len(found), *served], dtype=torch.int64)
+        table = torch.tensor([len(damaged), *served], dtype=torch.int64)
         engine.member.world().all_reduce(table)
         num_bad, total, *truth = table.tolist()
         if num_bad:
-            bad |= found
+            bad |= damaged
             continue
         if origin.announced not in (None, unsigned(total)):
             raise CorruptState(
@@ -180,7 +181,7 @@ def agree(engine: "LayersEngine", held: Holding, calm: bool) -> tuple[Survey, Or
         return survey, replace(origin, announced=unsigned(total)), tuple(map(unsigned, truth))
 
 
-def _begin(engine: "LayersEngine", held: Holding, lost: LostState, survey: Survey) -> Origin:
+def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState, survey: Survey) -> Origin:
     """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
     if lost.layout_epoch is not None and engine.member.began:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
@@ -198,35 +199,37 @@ def _begin(engine: "LayersEngine", held: Holding, lost: LostState, survey: Surve
     total = None
     name = "the initial weights"
     layers = engine.stage.layers
-    if (folder := source(engine)) is not None:
-        version, total = load(engine, held, folder)
+    if (folder := find_checkpoint(engine)) is not None:
+        version, total = load_checkpoint(engine, holding, folder)
         name = f"checkpoint {folder}"
         if not load_buffers(layers, folder):
-            align_buffers(layers, engine.member.world(), survey.given)
+            align_buffers(layers, engine.member.world(), survey.buffer_reports)
     else:
         choose_denormals(engine.member, Denormals.FLUSH)
-        align_buffers(layers, engine.member.world(), survey.given)
-        align_weights(layers, engine.member.world(), survey.given)
-        held.optimizer.initialise(_initial(layers, engine.member.world(), held.layout.ranges(held.index)))
+        align_buffers(layers, engine.member.world(), survey.buffer_reports)
+        align_weights(layers, engine.member.world(), survey.buffer_reports)
+        holding.optimizer.initialise(
+            _initial_shard(layers, engine.member.world(), holding.layout.ranges(holding.index))
+        )
     return Origin(
         version=version,
-        layout=held.layout,
+        layout=holding.layout,
         holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
         servers=engine.plan.worker_ids,
-        parts={held.index: held.part(held.index, version)},
-        scalars=held.optimizer.state(version).scalars,
+        parts={holding.index: holding.part(holding.index, version)},
+        scalars=holding.optimizer.state(version).scalars,
         announced=total,
         name=name,
         moved=True,
     )
 
 
-def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor:
+def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> torch.Tensor:
     """Initial values of this worker's shard, float32; layers are built one at a time."""
     pieces = list[torch.Tensor]()
     impressions = list[int]()
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
-        wanted = intersect(own, [(start, stop)])
+        wanted = intersect(ranges, [(start, stop)])
         values = layers.initial(unit) if wanted else torch.empty(0, dtype=torch.float32)
         pieces += [values[a - start : b - start] for a, b in wanted]
         impressions += impression(values)
@@ -234,8 +237,8 @@ def _initial(layers: Layers, group: Group, own: Sequence[Range]) -> torch.Tensor
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
-def _origin(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
-    source = next((held for held in engine.state.holdings() if held.number == decision.layout_epoch), None)
+def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
+    source = next((holding for holding in engine.state.holdings() if holding.number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
     if source is None:
         layout = layout_of(
@@ -286,7 +289,7 @@ class Restored:
         calm: members need not wait for each other, as all come to the same result.
     """
 
-    held: Holding
+    holding: Holding
     source: Holding | None
     version: int
     digest: int
@@ -335,14 +338,14 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
     """
     member = engine.member
     stage = engine.stage
-    held = _make_holding(engine)
-    for known in engine.state.holdings():
-        known.catch_up(engine.plan.worker_ids)
-    survey, origin, truth = agree(engine, held, calm)
+    holding = _make_holding(engine)
+    for earlier in engine.state.holdings():
+        earlier.catch_up(engine.plan.worker_ids)
+    survey, origin, truth = choose_origin(engine, holding, calm)
     index = member.index
-    spoiled = not origin.calm and give_up_damaged_weights(engine, origin.version, truth)
+    spoiled = not origin.calm and discard_damaged_weights(engine, origin.version, truth)
     scales = Scales.from_scalars(origin.scalars)
-    left = salvage(
+    salvaged = salvage(
         engine.plan,
         index,
         survey.done,
@@ -352,20 +355,20 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
         spoiled=spoiled,
         scales=scales,
     )
-    if left.forget:
+    if salvaged.forget:
         stage.gradients.begin()
     units = [bucket.units for bucket in engine.plan.buckets if index in bucket.members]
     stage.hold(engine.plan.layers[index], units, origin.version)
-    weight_bytes, aside = _fetch_weights(engine, origin)
+    weight_bytes, set_aside = _fetch_weights(engine, origin)
     assert origin.announced is not None
     return Restored(
-        held=held,
+        holding=holding,
         source=origin.source,
         version=origin.version,
         digest=origin.announced,
         truth=truth,
-        migration=_migrate(engine, held, origin, aside, weight_bytes),
-        salvage=left,
+        migration=_migrate(engine, holding, origin, set_aside, weight_bytes),
+        salvage=salvaged,
         commits=survey.lags_behind(origin.version),
         calm=origin.calm,
     )
@@ -382,38 +385,38 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
     stage = engine.stage
     weights = stage.weights
     bounds = stage.layers.table.unit_bounds
-    lacking = weights.lacking(origin.version)
-    reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.aside)])
+    lacking = weights.missing_units(origin.version)
+    reports = gather_json(engine.member.world(), [lacking, sorted(stage.gradients.set_aside)])
     rows = dict(zip(engine.plan.worker_ids, reports, strict=True))
-    aside = {worker_id: row[1] for worker_id, row in rows.items()}
+    set_aside = {worker_id: row[1] for worker_id, row in rows.items()}
     wanted = {worker_id: join(sorted(bounds[unit] for unit in row[0])) for worker_id, row in rows.items()}
     if not any(wanted.values()):
-        return 0, aside
-    mine = wanted[engine.member.client.worker_id]
-    target = Part(ranges=mine, tensors={"master": torch.empty(count(mine), dtype=weights.dtype)})
+        return 0, set_aside
+    own_ranges = wanted[engine.member.client.worker_id]
+    target = Part(ranges=own_ranges, tensors={"master": torch.empty(count(own_ranges), dtype=weights.dtype)})
     plan = supply(origin.layout, origin.holders, wanted)
     kinds = {"master": weights.dtype}
     remap = Remap(engine.member.world(), plan, origin.parts, target, kinds=kinds, tag=WEIGHTS_TAG)
     remap.start().finish()
-    at = 0
+    offset = 0
     for unit in lacking:
         size = bounds[unit][1] - bounds[unit][0]
-        weights.put(unit, target.tensors["master"][at : at + size], origin.version)
-        at += size
-    return remap.bytes_received, aside
+        weights.put(unit, target.tensors["master"][offset : offset + size], origin.version)
+        offset += size
+    return remap.bytes_received, set_aside
 
 
 # -- shards and sums: needed at the end of the step ------------------------------------------------------------
 
 
 def _migrate(
-    engine: "LayersEngine", held: Holding, origin: Origin, aside: Mapping[str, Sequence[int]], weight_bytes: int
+    engine: "LayersEngine", holding: Holding, origin: Origin, set_aside: Mapping[str, Sequence[int]], weight_bytes: int
 ) -> Migration:
     shards = None
     background = engine.member.config.elasticity.background_migration
     if not origin.moved:
-        plan = route(origin.layout, held.layout, origin.holders, engine.plan.worker_ids)
-        target = Part(ranges=held.layout.ranges(held.index), tensors=held.optimizer.staging().tensors)
+        plan = route(origin.layout, holding.layout, origin.holders, engine.plan.worker_ids)
+        target = Part(ranges=holding.layout.ranges(holding.index), tensors=holding.optimizer.staging().tensors)
         shards = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
-    sums, extra = bring_together(engine.stage, engine.member.world(), held, aside, SUMS_TAG)
-    return Migration(held, origin.version, engine.thread, origin.scalars, shards, sums, extra, weight_bytes)
+    sums, extra = bring_together(engine.stage, engine.member.world(), holding, set_aside, SUMS_TAG)
+    return Migration(holding, origin.version, engine.thread, origin.scalars, shards, sums, extra, weight_bytes)

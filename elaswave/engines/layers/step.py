@@ -5,43 +5,47 @@ gradient and the copies of the previous step are complete. A member with the res
 then on any survivor can finish the step or roll it back, until the next vote.
 """
 
-from bisect import bisect_right
-from collections.abc import Container, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-import numpy as np
 import torch
 
-from elaswave.base.device import CPU, Slot, bring, finish_reads, retain_freed_memory
+from elaswave.base.device import CPU, bring, finish_reads, retain_freed_memory
 from elaswave.base.ranges import count as num_elements
-from elaswave.base.ranges import intersect
-from elaswave.config import Numerics
-from elaswave.core.carrier import Carrying, Via, gather_rows
+from elaswave.core.carrier import Via
 from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
-from elaswave.engines.layers import vote as max_norm
+from elaswave.engines.layers import rescaling
+from elaswave.engines.layers.gathering import gather_weights
 from elaswave.engines.layers.holding import Proof, collect
-from elaswave.engines.layers.pipeline.table import Key
-from elaswave.engines.layers.vote import Finished, Pending, Vote, ballot, count
+from elaswave.engines.layers.vote import (
+    AcceptedStep,
+    Ballot,
+    CommitReport,
+    Vote,
+    VoteSize,
+    count_ballots,
+    encode_ballot,
+    encode_renormalized_rows,
+    renormalized_shard,
+)
 from elaswave.links.device_group import block_of
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages, blocks, spread
 from elaswave.run import event_fields
-from elaswave.run.event_fields import Ballot, Commit
+from elaswave.run.event_fields import Commit
 from elaswave.run.events import StepPart
-from elaswave.state.numerics import scales
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.numerics.flat_sums import to_float
 from elaswave.state.numerics.norm import clip_scale, limbs_of, norm_from_limbs, square_sums
 from elaswave.state.zero.optimizer import DeviceOptimizer
-from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
 
-
-NAMED = 3  # parameters that an event names
+BLOCK = 1 << 18
+"""Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
 class LayersStep:
@@ -49,12 +53,12 @@ class LayersStep:
 
     def __init__(self, engine: "LayersEngine") -> None:
         self._engine = engine
-        self._accepted: Pending | None = None
+        self._accepted: AcceptedStep | None = None
         self._gradient: torch.Tensor | None = None  # this member's shard of the sum
         self._gradient_scale = 1.0
         self._proof: Proof | None = None
         self._is_spoiled = False
-        self._reports: list[Finished] = []
+        self._reports: list[CommitReport] = []
         self._speed_reports: list[Sequence[int]] = []
 
     def reduce(self) -> None:
@@ -62,14 +66,18 @@ class LayersStep:
         member = engine.member
         step = member.step + 1
         gradient, vote = _reduce_and_vote(engine)
-        while _misfit(engine, vote):
-            _compute_again(engine)
+        while rescaling.needs_rescaling(engine, vote):
+            rescaling.rescale_and_compute_again(engine)
             gradient, vote = _reduce_and_vote(engine)
         clip_norm = member.config.training.clip_norm
         is_measured = engine.stage.measures(step)
-        norm, self._gradient_scale = _norm_and_scale(vote, clip_norm, _common_scale(engine), measured=is_measured)
+        norm, self._gradient_scale = _norm_and_scale(
+            vote, clip_norm, rescaling.common_exponent(engine), measured=is_measured
+        )
         assert engine.optimizer is not None
-        self._accepted = Pending(vote=vote, norm=norm, rates=engine.optimizer.rates(step), epoch=member.entered_epoch)
+        self._accepted = AcceptedStep(
+            vote=vote, norm=norm, rates=engine.optimizer.rates(step), epoch=member.entered_epoch
+        )
         self._gradient = gradient
 
     def update(self) -> None:
@@ -82,7 +90,7 @@ class LayersStep:
         assert gradient is not None
         assert self._accepted is not None
         with member.part(StepPart.STEP):
-            renormalised = max_norm.shortened(engine.stage, holding, self._accepted.vote)
+            renormalised = renormalized_shard(engine.stage, holding, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
             exchange = _UpdateExchange(engine) if member.carrier.expects_nccl() else None
             state, digest_before, self._proof = holding.step(
@@ -101,7 +109,7 @@ class LayersStep:
         assert self._proof is not None
         with member.part(StepPart.COMMIT):
             engine.holding.pool.finish()
-            own_report = Finished(
+            own_report = CommitReport(
                 digest=self._proof.state,
                 writing=engine.saver.is_busy,
                 spoiled=self._is_spoiled,
@@ -109,7 +117,7 @@ class LayersStep:
                 units=tuple(self._proof.units) if member.config.snapshot.verify_weights else (),
             ).to_row()
             rows = exchange_reports(member, member.world(), [*own_report, *engine.pacing.report(member, step)])
-            self._reports = [Finished.from_row(row[: len(own_report)]) for row in rows]
+            self._reports = [CommitReport.from_row(row[: len(own_report)]) for row in rows]
             self._speed_reports = [row[len(own_report) :] for row in rows]
             engine.state.check_commit(member.step, self._reports)
         return self.result(step, engine.state.commit(step, self._reports))
@@ -164,174 +172,8 @@ class LayersStep:
         engine.saver.save_if_due(is_anyone_busy=any(report.writing for report in self._reports))
         engine.governor.compare([report.mhz for report in self._reports], member.step)
         if engine.stage.layers.listed.modules:
-            engine.stage.weights.land()  # the script may read them from here on
+            engine.stage.weights.await_arrival()  # the script may read them from here on
         engine.pacing.learn(member, member.step, self._speed_reports)
-
-
-def _squared(engine: "LayersEngine") -> bool:
-    return engine.stage.measures(engine.member.step + 1)
-
-
-def _fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
-    if engine.member.config.training.numerics is Numerics.FAST:
-        return ()
-    largest = engine.stage.gradients.largest
-    exponents = engine.open_step.scales.of(squared=_squared(engine))
-    bound = scales.bound_of(engine.member.config.micro_batches)
-    num_parameters = len(engine.stage.layers.table.parameters)
-    return scales.encode(largest, exponents, bound, num_parameters)
-
-
-def _misfit(engine: "LayersEngine", vote: Vote) -> bool:
-    if not vote.fit:
-        return False
-    now = engine.open_step.scales
-    squared = _squared(engine)
-    found = scales.decode(vote.fit, now.of(squared=squared), squared=squared)
-    return scales.computes_again(*found, now.changes, engine.member.step + 1)
-
-
-def _compute_again(engine: "LayersEngine") -> None:
-    """Agree on scales that the gradients fit, and compute this worker's part of the whole step again.
-
-    If a member is lost meanwhile, members that have the new scales by then share them in the recovery.
-    """
-    stage = engine.stage
-    open_step = engine.open_step
-    squared = _squared(engine)
-    largest = stage.gradients.largest
-    parameters = stage.layers.table.parameters
-    row = [scales.top_of(largest.get(index, 0.0)) for index in range(len(parameters))]
-    tops = [max(column) for column in zip(*gather_rows(engine.member.world(), row), strict=True)]
-    before = open_step.scales
-    after = before.changed(tops, scales.bound_of(engine.member.config.micro_batches), squared=squared)
-    if engine.member.world().rank == 0:
-        old = before.of(squared=squared)
-        new = after.of(squared=squared)
-        changed = [index for index, top in enumerate(tops) if old.get(index, 0) != new.get(index, 0)]
-        names = [parameters[index].name for index in changed]
-        listed = ", ".join([*names[:NAMED], *([f"{len(names) - NAMED} more"] if len(names) > NAMED else [])])
-        highest = max((2.0 ** tops[index] for index in changed), default=0.0)
-        text = "computed again, as gradients"
-        engine.member.recorder.emit(
-            event_fields.Scales,
-            step=engine.member.step + 1,
-            epoch=engine.member.entered_epoch,
-            parameters=names,
-            changes=after.changes,
-            message=f"{text} of up to {highest:.2g} did not fit the scales of their sums: {listed}",
-        )
-    open_step.close()
-    open_step.scales = after
-    engine.set_tasks(engine.plan.tasks)
-    open_step.begin(stage)
-    engine.trainee.forward_backward(engine.open_step.micro_batches)
-
-
-def _common_scale(engine: "LayersEngine") -> int:
-    num_parameters = len(engine.stage.layers.table.parameters)
-    return engine.open_step.scales.common(num_parameters, squared=_squared(engine))
-
-
-def _scales(engine: "LayersEngine") -> list[tuple[int, int, int]]:
-    exponents = engine.open_step.scales.of(squared=_squared(engine))
-    held = engine.holding
-    if not exponents:
-        return []
-    bounds = [(one.start, one.stop) for one in engine.stage.layers.table.parameters]
-    found = list[tuple[int, int, int]]()
-    local = 0
-    stops = [stop for _, stop in bounds]
-    for start, stop in intersect(held.layout.ranges(held.index), bounds):
-        found.append((local, local + stop - start, exponents.get(bisect_right(stops, start), 0)))
-        local += stop - start
-    return found if any(exponent for *_, exponent in found) else []
-
-
-def gather_weights(engine: "LayersEngine", state: Slot, version: int) -> None:
-    """Gather the new weights from all members' shards, in place of those that the step was computed with."""
-    held = engine.holding
-    stage = engine.stage
-    buckets = engine.buckets()
-    places = dict(held.layout.pieces(held.index))
-    weights = stage.weights
-    master = state.tensors[MASTER]
-    whole = {
-        key: master[slice(*places[number][0])]
-        for number, key, group in buckets
-        if group.size == len(places[number]) == 1 and master.dtype is weights.dtype
-    }
-    weights.begin(whole)
-    stage.bind()  # frees the old weights before the new ones are allocated
-    work = partial(_bring_together, engine, state, version, set(whole))
-    carrier = engine.member.carrier
-    found = carrier.carry_on(engine.member.world(), stage.device, work) if carrier.is_on else work(lambda group: group)
-    for key, there in found.items():
-        if key in whole:
-            assert isinstance(held.optimizer, DeviceOptimizer)
-            stage.put(key, there, version, held.optimizer.arrival(state))
-        else:
-            assert stage.leaving is not None
-            stage.put(key, there, version, stage.leaving.begin([(weights.flat(key), there)]))
-
-
-def _bring_together(
-    engine: "LayersEngine", state: Slot, version: int, whole: Container[Key], via: Via
-) -> dict[Key, torch.Tensor]:
-    """Gather all buckets but those that are `whole` on the host already; returns weights gathered on the device."""
-    held = engine.holding
-    stage = engine.stage
-    found = dict[Key, torch.Tensor]()
-    places = dict(held.layout.pieces(held.index))
-    optimizer = held.optimizer
-    dtype = stage.weights.dtype
-    made = optimizer.made(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
-    for number, key, group in engine.buckets():
-        carrier = via(group)
-        spans = held.layout.spans(number)
-        on_host = carrier.device == CPU if group.size > 1 else made is None
-        if on_host:
-            if key not in whole:
-                _gather_here(engine, state, version, (number, key), carrier)
-            stage.weights.filled(key, version)
-            continue
-        mine = collect(state.tensors[MASTER] if made is None else made, places[number])
-        found[key] = mine = bring(mine, stage.device).to(dtype)
-        if group.size > 1:
-            found[key] = mine.new_empty(stage.weights.buckets.size(key))
-            carrier.all_gather(mine, found[key], spans)
-    return found
-
-
-def _gather_here(engine: "LayersEngine", state: Slot, version: int, bucket: tuple[int, Key], carrier: Carrying) -> None:
-    """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
-    held = engine.holding
-    stage = engine.stage
-    number, key = bucket
-    place = dict(held.layout.pieces(held.index))[number]
-    weights = stage.weights
-    spans = held.layout.spans(number)
-    master = state.tensors[MASTER]
-    if stage.device == CPU:
-        carrier.all_gather(collect(master, place).to(weights.dtype), weights.flat(key), spans)
-        return
-    size = block_of(carrier.size)
-    optimizer = held.optimizer
-    parts = blocks(spans, size)
-    own = blocks([place], size)
-    for index, part in enumerate(parts):
-        mine = own[index][0] if index < len(own) else []
-        if mine and isinstance(optimizer, DeviceOptimizer) and (arrived := optimizer.arrival(state, mine[-1][1])):
-            engine.member.mesh.await_device(arrived)
-        carrier.all_gather(collect(master, mine).to(weights.dtype), weights.flat(key), part)
-        to_come = [start for later in parts[index + 1 : index + 2] for member in later for start, _ in member[:1]]
-        there = min(to_come, default=weights.buckets.size(key))
-        weights.filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= there], version)
-        stage.show()
-
-
-BLOCK = 1 << 18
-"""Elements of each member that are reduced at a time, so that sums wider than float32 need little memory."""
 
 
 def _groups(engine: "LayersEngine") -> list[Group]:
@@ -359,12 +201,11 @@ class _UpdateExchange:
 
 
 def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
-    held = engine.holding
     with engine.member.part(StepPart.REDUCE):
-        work = partial(_add_up, engine, engine.migration.take_sums())
+        work = partial(_reduce_shard, engine, engine.migration.take_sums())
         gradient = engine.member.carrier.carry(engine.member.world(), _groups(engine), engine.stage.device, work)
     engine.migration.finish()
-    held.pool.finish()
+    engine.holding.pool.finish()
     engine.saver.await_arrival(engine.member.mesh.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
@@ -380,69 +221,89 @@ def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, measured: bo
     return norm, clip_scale(norm, clip_norm) * vote.correction
 
 
-def _add_up(engine: "LayersEngine", elsewhere: torch.Tensor | None, via: Via) -> torch.Tensor:
-    """This member's shard of the summed gradient, flat: float32, or fixed-point sums if it is the only contributor."""
-    held = engine.holding
+def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: Via) -> torch.Tensor:
+    """This member's shard of the summed gradient, flat: float32, or fixed-point sums if it is the only contributor.
+
+    `other_sums`: what members have computed for it that no longer hold its layers.
+    """
+    holding = engine.holding
     gradients = engine.stage.gradients
     buckets = engine.buckets()
-    exponents = _scales(engine)
-    on_device = isinstance(held.optimizer, DeviceOptimizer)
-    if len(buckets) == 1 and buckets[0][2].size == 1 and elsewhere is None and not exponents:
-        only = gradients.sums[buckets[0][1]]  # one owner: the shard is the bucket
-        return only.source if on_device else only.buffer
-    there = engine.stage.device if on_device else CPU
-    out = torch.empty(held.optimizer.num_elements, dtype=torch.float32, device=there)
-    places = dict(held.layout.pieces(held.index))
+    shard_scales = rescaling.scales_in_shard(engine)
+    steps_on_device = isinstance(holding.optimizer, DeviceOptimizer)
+    if len(buckets) == 1 and other_sums is None and not shard_scales:
+        ((_, key, group),) = buckets
+        if group.size == 1:  # the shard is the bucket
+            return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
+    device = engine.stage.device if steps_on_device else CPU
+    shard = torch.empty(holding.optimizer.num_elements, dtype=torch.float32, device=device)
+    is_float = gradients.dtype is shard.dtype
+    pieces = dict(holding.layout.pieces(holding.index))
     for number, key, group in buckets:
-        size = BLOCK if engine.stage.device == CPU else block_of(group.size)
-        parts = blocks(held.layout.spans(number), size)
-        own = blocks([places[number]], size)
-        with via(group).reducing(gradients.sums[key].source, parts) as reduce_next:
-            for (place,) in [*own, *[[()]] * (len(parts) - len(own))]:
-                direct = gradients.dtype is out.dtype
-                size = num_elements(place)
-                part = collect(out, place) if direct else torch.empty(size, dtype=gradients.dtype, device=there)
-                reduce_next(part)
-                if elsewhere is not None:
-                    part += bring(collect(elsewhere, place), there)
-                if direct:
-                    spread(part, place, out)
+        block_size = BLOCK if engine.stage.device == CPU else block_of(group.size)
+        all_blocks = blocks(holding.layout.spans(number), block_size)
+        own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
+        own_blocks += [()] * (len(all_blocks) - len(own_blocks))
+        with via(group).reducing(gradients.sums[key].source, all_blocks) as reduce_next:
+            for ranges in own_blocks:
+                if is_float:
+                    sums = collect(shard, ranges)
                 else:
-                    to_float(part, place, out, exponents or [(0, len(out), 0)])
-    return out
+                    sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
+                reduce_next(sums)
+                if other_sums is not None:
+                    sums += bring(collect(other_sums, ranges), device)
+                if is_float:
+                    spread(sums, ranges, shard)
+                else:
+                    to_float(sums, ranges, shard, shard_scales or [(0, len(shard), 0)])
+    return shard
 
 
 def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
-    held = engine.holding
+    member = engine.member
+    ballot = _fill_in_ballot(engine, gradient)
+    spans = sorted(ballot.gradient_spans.items())
+    member.recorder.emit(
+        event_fields.Ballot,
+        step=member.step + 1,
+        epoch=member.entered_epoch,
+        losses=sorted(ballot.losses),
+        gradients=[(micro_batch, *span) for micro_batch, layer_spans in spans for span in layer_spans],
+    )
+    size = VoteSize(
+        num_micro_batches=member.config.micro_batches,
+        num_layers=engine.stage.layers.num_layers,
+        num_shards=engine.holding.layout.num_shards,
+        num_fits=len(ballot.fit),
+        num_row_words=len(ballot.renormalized_rows),
+    )
+    total = encode_ballot(ballot, size)
+    member.world().all_reduce(total)
+    return count_ballots(total, size, engine.stage.loss.targets_per_step)
+
+
+def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
+    member = engine.member
+    holding = engine.holding
     stage = engine.stage
     gradients = stage.gradients
-    weights = stage.weights
-    checked = Digests(engine.member.mesh.read)
-    units = weights.digest(engine.member.step, checked) if engine.member.config.snapshot.verify_weights else []
-    squares = square_sums(gradient, held.layout.ranges(held.index))
-    if gradients.arriving:  # an attempt was interrupted before it read these losses
-        engine.member.await_device()
-        stage.take_losses(engine.member.step + 1)
-    owed = [*gradients.pending_reads(), *checked.pending_reads()]  # a single wait for the device
-    (squares,) = finish_reads(owed, engine.member.mesh.read, squares)
-    limbs = limbs_of(squares, _common_scale(engine))
-    sizes = (engine.member.config.micro_batches, stage.layers.num_layers)
-    damages = (
-        len(weights.differing(units, engine.state.truth, checked)),
-        engine.state.damaged_copies(engine.member.step),
+    digests = Digests(member.mesh.read)
+    units = stage.weights.digest(member.step, digests) if member.config.snapshot.verify_weights else []
+    squares = square_sums(gradient, holding.layout.ranges(holding.index))
+    if gradients.arriving_losses:  # an attempt was interrupted before it read these losses
+        member.await_device()
+        stage.take_losses(member.step + 1)
+    pending = [*gradients.pending_reads(), *digests.pending_reads()]  # a single wait for the device
+    (squares,) = finish_reads(pending, member.mesh.read, squares)
+    return Ballot(
+        losses=gradients.losses,
+        counts=gradients.counts,
+        gradient_spans=gradients.spans(),
+        limbs=limbs_of(squares, rescaling.common_exponent(engine)),
+        digests={holding.index: engine.state.arrived_digest},
+        damaged_weights=len(stage.weights.differing_units(units, engine.state.truth, digests)),
+        damaged_copies=engine.state.damaged_copies(member.step),
+        fit=rescaling.encode_fit(engine),
+        renormalized_rows=encode_renormalized_rows(stage),
     )
-    spans = gradients.spans()
-    fit = _fit(engine)
-    rows = max_norm.renormed_rows(stage)
-    engine.member.recorder.emit(
-        Ballot,
-        step=engine.member.step + 1,
-        epoch=engine.member.entered_epoch,
-        losses=sorted(gradients.losses),
-        gradients=[(micro_batch, *span) for micro_batch, parts in sorted(spans.items()) for span in parts],
-    )
-    counted = (gradients.losses, gradients.counts, spans)
-    digests = {held.index: engine.state.arrived_digest}
-    total = ballot(*counted, limbs, digests, *sizes, held.layout.num_shards, damages, fit, rows)
-    engine.member.world().all_reduce(total)
-    return count(total, *sizes, stage.loss.targets_per_step, len(fit), len(rows))

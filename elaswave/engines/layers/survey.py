@@ -19,7 +19,7 @@ from elaswave.core.denormals import choose_denormals
 from elaswave.engines.layers.pipeline.copies import as_bytes, digest_of_tensor
 from elaswave.engines.layers.pipeline.executor import passes_from_json, passes_to_json
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.vote import Done
+from elaswave.engines.layers.salvage import ComputedWork
 from elaswave.errors import ConfigError, CorruptState
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Error
@@ -41,34 +41,34 @@ layers without a module."""
 
 def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
     """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
-    given = layers.listed
+    listed = layers.listed
     shapes = [parameter.shape for parameter in layers.table.parameters]
     if not members[0][2]:
-        given.loaded = {}
-    elif not given.loaded:
-        given.loaded = {index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted()}
-    listed = [given.initial(parameter) for parameter in given.parameters()]
-    _spread(group, [*listed, *given.loaded.values()], 0)
+        listed.loaded = {}
+    elif not listed.loaded:
+        listed.loaded = {index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted()}
+    initial = [listed.initial(parameter) for parameter in listed.parameters()]
+    _broadcast_differing(group, [*initial, *listed.loaded.values()], 0)
 
 
 def align_buffers(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
     """Copy the job's buffers to all members; or the lowest rank's, when no member has the job's yet."""
-    given = layers.listed
-    source = next((member for member, (settled, *_) in enumerate(members) if settled), 0)
+    listed = layers.listed
+    source = next((member for member, (is_frozen, *_) in enumerate(members) if is_frozen), 0)
     if any(digest != members[source][1] for _, digest, _ in members):
-        _spread(group, list(given.buffers().values()), source)
-    if not given.settled:
-        given.settle()
+        _broadcast_differing(group, list(listed.buffers().values()), source)
+    if not listed.are_buffers_frozen:
+        listed.freeze_buffers()
 
 
-def compare_impressions(layers: Layers, group: Group, own: Sequence[int]) -> None:
+def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]) -> None:
     """Check that all members that built a layer from its LayerSpec got the same values; `own` has two words per unit.
 
     Small rounding differences between kinds of processors are allowed: each element is taken from one member only.
     """
     if group.size == 1:
         return
-    unit = first_difference(gather_rows(group, own))
+    unit = first_difference(gather_rows(group, impressions))
     if unit is not None:
         name = layers.names[layers.table.users[unit][0]]
         why = "its LayerSpec gives other values on each worker; draw them inside build, or list the module itself"
@@ -82,15 +82,15 @@ def load_buffers(layers: Layers, folder: Path) -> bool:
     buffers = layers.listed.buffers()
     if not buffers or export.newest(folder) is not None or not tensors.read_buffers(folder, buffers):
         return False
-    layers.listed.settle()
+    layers.listed.freeze_buffers()
     return True
 
 
 @torch.no_grad()
-def _spread(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
+def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
     if group.size == 1 or not tensors:
         return
-    rows = gather_rows(group, [signed(int(digest_of_tensor(one), 16)) for one in tensors])
+    rows = gather_rows(group, [signed(int(digest_of_tensor(tensor), 16)) for tensor in tensors])
     for tensor, digests in zip(tensors, zip(*rows, strict=True), strict=True):
         if len(set(digests)) == 1:
             continue
@@ -103,7 +103,7 @@ def _spread(group: Group, tensors: Sequence[torch.Tensor], source: int) -> None:
 DENORMALS = "what becomes of denormals"
 
 
-def named(offer: ShardOffer) -> str:
+def describe_offer(offer: ShardOffer) -> str:
     return f"{'own shard' if offer.owner else 'copy of shard'} {offer.shard} of step {offer.version}"
 
 
@@ -122,9 +122,9 @@ class Survey:
     layouts: Mapping[int, tuple[Bucket, ...]]
     totals: Mapping[int, int]
     scalars: Mapping[int, Scalars]
-    done: tuple[Done, ...]
+    done: tuple[ComputedWork, ...]
     damaged: tuple[str, ...]
-    given: tuple[BufferReport, ...]
+    buffer_reports: tuple[BufferReport, ...]
     calm: bool
 
     def lags_behind(self, version: int) -> bool:
@@ -132,15 +132,15 @@ class Survey:
         return any(offers and done.step < version for offers, done in zip(self.offers.values(), self.done, strict=True))
 
 
-def take(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
+def gather_survey(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
     """Report what this worker holds, except known bad shards, and gather the same from all."""
-    rows: list[dict[str, Any]] = gather_json(engine.member.world(), _row(engine, layout, bad))
+    rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout, bad))
     engine.member.began = engine.member.began or any(row["began"] for row in rows)
     engine.governor.set_offers([row["clocks"] for row in rows])
-    compare([row["rank"] for row in rows], [row["same"] for row in rows])
-    if known := next((row["same"][DENORMALS] for row in rows if DENORMALS in row["same"]), None):
-        choose_denormals(engine.member, Denormals(known))
-    known = {int(version): total for row in rows for version, total in row["totals"].items()}
+    check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
+    if denormals := next((row["same"][DENORMALS] for row in rows if DENORMALS in row["same"]), None):
+        choose_denormals(engine.member, Denormals(denormals))
+    totals = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
         offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
         layouts={
@@ -148,33 +148,38 @@ def take(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
             for row in rows
             for number, buckets in row["layouts"].items()
         },
-        totals=known,
+        totals=totals,
         scalars={int(version): values for row in rows for version, values in row["scalars"].items()},
         done=tuple(
-            Done(
+            ComputedWork(
                 step=row["step"],
-                spans={int(m): tuple((start, stop) for start, stop in spans) for m, spans in row["done"].items()},
+                spans={
+                    int(micro_batch): tuple((start, stop) for start, stop in spans)
+                    for micro_batch, spans in row["done"].items()
+                },
                 spent=passes_from_json(row["spent"]),
                 scales=Scales.from_scalars(row["scales"]),
             )
             for row in rows
         ),
         damaged=tuple(text for row in rows for text in row["damaged"]),
-        given=tuple((settled, digest, loaded) for settled, digest, loaded in (row["given"] for row in rows)),
+        buffer_reports=tuple(
+            (is_frozen, digest, loaded) for is_frozen, digest, loaded in (row["given"] for row in rows)
+        ),
         calm=all(row["calm"] for row in rows),
     )
 
 
-def compare(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> None:
-    known: dict[str, tuple[int, object]] = {}
+def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]]) -> None:
+    first_values: dict[str, tuple[int, object]] = {}
     for rank, values in zip(ranks, reports, strict=True):
         for name, value in values.items():
-            first, wanted = known.setdefault(name, (rank, value))
+            first, wanted = first_values.setdefault(name, (rank, value))
             if wanted != value:
                 raise CorruptState(f"members disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
 
 
-def _same(engine: "LayersEngine", layout: int) -> dict[str, object]:
+def _values_to_compare(engine: "LayersEngine", layout: int) -> dict[str, object]:
     plan = engine.plan
     stage = engine.stage
     step = engine.member.step + 1
@@ -187,30 +192,40 @@ def _same(engine: "LayersEngine", layout: int) -> dict[str, object]:
         "the settings or the corpus": engine.member.settings_digest,
         "the number of the new layout": layout,
         "the names and shapes of the model's buffers": stage.layers.listed.shapes(),
-        "who computes what": _short(plan.tasks),
-        "who holds which layers": _short((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
+        "who computes what": _short_digest(plan.tasks),
+        "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
         f"the samples of step {step}": samples,
-        f"the random draws of step {step}": _short(streams.mask(0, 0, (1, 256), 0.5).tolist()),
-        **{f"the digest of step {v}": combine(d) for held in engine.state.holdings() for v, d in held.digests.items()},
+        f"the random draws of step {step}": _short_digest(streams.mask(0, 0, (1, 256), 0.5).tolist()),
+        **{
+            f"the digest of step {version}": combine(digests)
+            for holding in engine.state.holdings()
+            for version, digests in holding.digests.items()
+        },
     }
 
 
-def _short(value: object) -> str:
+def _short_digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def _row(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> dict[str, Any]:
-    offers = [offer for held in engine.state.holdings() for offer in held.holdings() if offer not in bad]
-    given = engine.stage.layers.listed
+def _own_report(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> dict[str, Any]:
+    offers = [offer for holding in engine.state.holdings() for offer in holding.holdings() if offer not in bad]
+    listed = engine.stage.layers.listed
     return {
         "worker_id": engine.member.client.worker_id,
         "rank": engine.member.rank,
-        "same": _same(engine, layout),
-        "damaged": [f"{named(offer)} at rank {engine.member.rank}" for offer in sorted(bad, key=named)],
-        "given": (given.settled, given.digest(), bool(given.loaded)),
+        "same": _values_to_compare(engine, layout),
+        "damaged": [
+            f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(bad, key=describe_offer)
+        ],
+        "given": (listed.are_buffers_frozen, listed.digest(), bool(listed.loaded)),
         "offers": [asdict(offer) for offer in offers],
-        "layouts": {str(held.number): held.layout.buckets for held in engine.state.holdings()},
-        "totals": {str(version): combine(d) for held in engine.state.holdings() for version, d in held.digests.items()},
+        "layouts": {str(holding.number): holding.layout.buckets for holding in engine.state.holdings()},
+        "totals": {
+            str(version): combine(digests)
+            for holding in engine.state.holdings()
+            for version, digests in holding.digests.items()
+        },
         "step": engine.member.step,
         "done": {str(micro_batch): spans for micro_batch, spans in engine.stage.gradients.spans().items()},
         "spent": passes_to_json(engine.open_step.spent),
@@ -221,39 +236,39 @@ def _row(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> dict[str,
         and not engine.stage.gradients.layers,
         "clocks": engine.governor.offer(),
         "scalars": {
-            str(offer.version): held.state(offer.shard, offer.version).scalars
-            for held in engine.state.holdings()
-            for offer in held.holdings()
+            str(offer.version): holding.state(offer.shard, offer.version).scalars
+            for holding in engine.state.holdings()
+            for offer in holding.holdings()
         },
     }
 
 
-def damaged_holdings(engine: "LayersEngine", decision: RestorePlan, known: set[ShardOffer]) -> set[ShardOffer]:
-    """This worker's shards and copies at the decided version whose digest is wrong, except those already `known`."""
+def damaged_holdings(engine: "LayersEngine", decision: RestorePlan, known_bad: set[ShardOffer]) -> set[ShardOffer]:
+    """This worker's shards and copies at the decided version whose digest is wrong, except the `known_bad`."""
     bad = set()
-    for held in engine.state.holdings():
-        recorded = held.digests.get(decision.version)
-        if held.number != decision.layout_epoch or recorded is None:
+    for holding in engine.state.holdings():
+        recorded = holding.digests.get(decision.version)
+        if holding.number != decision.layout_epoch or recorded is None:
             continue
-        for offer in held.holdings():
-            if offer.version != decision.version or offer in known:
+        for offer in holding.holdings():
+            if offer.version != decision.version or offer in known_bad:
                 continue
-            if held.digest(offer.shard, offer.version) != recorded[offer.shard]:
+            if holding.digest(offer.shard, offer.version) != recorded[offer.shard]:
                 bad.add(offer)
-                what = "own shard" if offer.owner else "copy of shard"
-                text = f"{named(offer)} does not have the announced digest; not used"
-                engine.member.recorder.emit(Error, message=text, damaged=what, shard=offer.shard, step=offer.version)
+                kind = "own shard" if offer.owner else "copy of shard"
+                text = f"{describe_offer(offer)} does not have the announced digest; not used"
+                engine.member.recorder.emit(Error, message=text, damaged=kind, shard=offer.shard, step=offer.version)
     return bad
 
 
-def give_up_damaged_weights(engine: "LayersEngine", version: int, truth: Sequence[int]) -> bool:
+def discard_damaged_weights(engine: "LayersEngine", version: int, truth: Sequence[int]) -> bool:
     """Discard this worker's damaged weights; returns whether any member had some.
 
     Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
     """
     weights = engine.stage.weights
-    wrong = weights.damaged(version, truth, Digests(engine.member.mesh.read))
-    weights.give_up(wrong)
+    wrong = weights.damaged_units(version, truth, Digests(engine.member.mesh.read))
+    weights.invalidate(wrong)
     for unit in wrong:
         names = ", ".join(parameter.name for parameter in engine.stage.layers.table.of_unit(unit)[:1])
         text = f"weights of unit {unit} ({names}, ...) of step {version} do not match the shards; not used"

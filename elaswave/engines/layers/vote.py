@@ -1,4 +1,4 @@
-"""Every gradient counts once in a step: the vote at its end proves it, and after a fault only the rest is computed.
+"""Every gradient counts once in a step: the vote at its end proves it.
 
 The vote is a sum of integers, which also shows the norm of the gradients, and any damage.
 
@@ -11,8 +11,8 @@ addition.
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain, compress
-from typing import TYPE_CHECKING, Self
+from itertools import accumulate, pairwise
+from typing import TYPE_CHECKING, NamedTuple, Self
 
 import numpy as np
 import torch
@@ -20,14 +20,10 @@ import torch
 from elaswave.base.ranges import Range
 from elaswave.core.carrier import signed, unsigned
 from elaswave.engines.layers.pipeline.counting import Count
-from elaswave.engines.layers.pipeline.executor import Passes, again, everything
 from elaswave.engines.layers.pipeline.stage import Stage
-from elaswave.engines.layers.planner.dataflow import retask
-from elaswave.engines.layers.planner.plan import PASSES, Plan, Task
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
 from elaswave.state.numerics.norm import LIMBS
-from elaswave.state.numerics.scales import FIRST, Scales
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
@@ -49,7 +45,7 @@ class Vote:
         digests: of every shard as it arrived in a new layout, in [0, 2**64); 0 once the layout is proved complete.
         damaged_weights, damaged_copies: units of the weights used in the step, and copies of shards, of all members.
         fit: how gradients fit the scales of their sums, see `numerics.scales.encode`.
-        shortened: rows that micro-batches have renormalised, see `renormed_rows`.
+        renormalized_rows: of embeddings with `max_norm`, see `encode_renormalized_rows`.
     """
 
     losses: tuple[float, ...]
@@ -60,7 +56,7 @@ class Vote:
     damaged_weights: int = 0
     damaged_copies: int = 0
     fit: tuple[int, ...] = ()
-    shortened: tuple[int, ...] = ()
+    renormalized_rows: tuple[int, ...] = ()
 
     @property
     def loss(self) -> float:
@@ -72,7 +68,7 @@ class Vote:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Pending:
+class AcceptedStep:
     """A step that the members of a view (`epoch`) have accepted, until it is committed."""
 
     vote: Vote
@@ -82,7 +78,7 @@ class Pending:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Finished:
+class CommitReport:
     """What a member reports when it has made its new shard; with the reports of all members the step is committed.
 
     Attributes:
@@ -112,222 +108,152 @@ class Finished:
         )
 
 
-def ballot(
-    losses: Mapping[int, float],
-    counted: Mapping[int, Count],
-    contributions: Mapping[int, Collection[tuple[int, int]]],
-    limbs: Sequence[int],
-    digests: Mapping[int, int],
-    num_micro_batches: int,
-    num_layers: int,
-    num_shards: int,
-    damages: Sequence[int] = (0,) * DAMAGES,
-    fit: Sequence[int] | np.ndarray = (),
-    shortened: Sequence[int] | np.ndarray = (),
-) -> torch.Tensor:
-    """This worker's part of the sum: int64 values, see `_sections`. Overflow wraps around, which is right for bits.
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ballot:
+    """One worker's part of the vote; the attributes that `Vote` has, too, are described there.
 
-    Args:
-        counted: number and weight of the targets of micro-batches whose last layer this worker computed.
-        contributions: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
+    Attributes:
+        losses, counts: of the micro-batches whose last layer this worker has computed.
+        gradient_spans: per micro-batch, the (start, stop) layer ranges whose gradients are in this worker's sums.
         digests: of this worker's shard as it arrived, by its index; signed or unsigned, only the 64 bits matter.
     """
-    fixed = PER_MICRO_BATCH * num_micro_batches + num_layers + LIMBS + DAMAGES
-    values = np.zeros(fixed + len(fit) + len(shortened) + num_shards, np.int64)
-    times, bits, targets, weights, layers, micro_batches, squares, hurt, fits, short, arrived = _sections(
-        values, num_micro_batches, num_layers, len(fit), len(shortened)
-    )
-    ids = np.fromiter(losses, np.int64, len(losses))
-    times[ids] = 1
-    bits[ids] = np.fromiter(losses.values(), np.float64, len(losses)).view(np.int64)
-    targets[ids] = [counted[micro_batch].targets for micro_batch in losses]
-    weights[ids] = np.array([counted[micro_batch].weight for micro_batch in losses], np.float64).view(np.int64)
-    rows = [(micro_batch, *part) for micro_batch, parts in contributions.items() for part in parts]
-    ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
-    np.add.at(layers, ids, stops - starts)
-    edges = np.bincount(starts, minlength=num_layers + 1) - np.bincount(stops, minlength=num_layers + 1)
-    micro_batches[:] = np.cumsum(edges)[:num_layers]
-    squares[:] = limbs
-    hurt[:] = damages
-    fits[:] = fit
-    short[:] = shortened
-    for shard, digest in digests.items():
-        arrived[shard] = signed(unsigned(digest))
-    return torch.from_numpy(values)
+
+    losses: Mapping[int, float]
+    counts: Mapping[int, Count]
+    gradient_spans: Mapping[int, Collection[Range]]
+    limbs: Sequence[int]
+    digests: Mapping[int, int]
+    damaged_weights: int = 0
+    damaged_copies: int = 0
+    fit: Sequence[int] | np.ndarray = ()
+    renormalized_rows: Sequence[int] | np.ndarray = ()
 
 
-def count(
-    total: torch.Tensor,
-    num_micro_batches: int,
-    num_layers: int,
-    targets_per_step: float,
-    num_fits: int = 0,
-    num_shortened: int = 0,
-) -> Vote:
+class VoteSize(NamedTuple):
+    """What decides the length of the sections of a vote; the same on all members."""
+
+    num_micro_batches: int
+    num_layers: int
+    num_shards: int
+    num_fits: int = 0
+    num_row_words: int = 0
+
+
+class _Sections:
+    """The int64 values of a vote, zeros by default, with a view of each section."""
+
+    def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
+        lengths = [size.num_micro_batches] * PER_MICRO_BATCH
+        lengths += [size.num_layers, LIMBS, DAMAGES, size.num_fits, size.num_row_words, size.num_shards]
+        self.values = np.zeros(sum(lengths), np.int64) if values is None else values
+        views = iter(np.split(self.values, np.cumsum(lengths[:-1])))
+        self.num_losses = next(views)
+        self.loss_bits = next(views)
+        self.targets = next(views)
+        self.weight_bits = next(views)
+        self.layers_by_micro_batch = next(views)
+        self.micro_batches_by_layer = next(views)
+        self.limbs = next(views)
+        self.damages = next(views)
+        self.fit = next(views)
+        self.renormalized_rows = next(views)
+        self.digests = next(views)
+
+
+def encode_ballot(ballot: Ballot, size: VoteSize) -> torch.Tensor:
+    """This worker's part of the sum. Overflow wraps around, which is right for bits."""
+    sections = _Sections(size)
+    ids = np.fromiter(ballot.losses, np.int64, len(ballot.losses))
+    counts = [ballot.counts[micro_batch] for micro_batch in ballot.losses]
+    sections.num_losses[ids] = 1
+    sections.loss_bits[ids] = np.array([*ballot.losses.values()], np.float64).view(np.int64)
+    sections.targets[ids] = [count.targets for count in counts]
+    sections.weight_bits[ids] = np.array([count.weight for count in counts], np.float64).view(np.int64)
+    rows = [(micro_batch, *span) for micro_batch, spans in ballot.gradient_spans.items() for span in spans]
+    span_ids, starts, stops = np.array(rows, np.int64).reshape(-1, 3).T
+    np.add.at(sections.layers_by_micro_batch, span_ids, stops - starts)
+    edges = np.bincount(starts, minlength=size.num_layers + 1) - np.bincount(stops, minlength=size.num_layers + 1)
+    sections.micro_batches_by_layer[:] = np.cumsum(edges)[: size.num_layers]
+    sections.limbs[:] = ballot.limbs
+    sections.damages[:] = ballot.damaged_weights, ballot.damaged_copies
+    sections.fit[:] = ballot.fit
+    sections.renormalized_rows[:] = ballot.renormalized_rows
+    for shard, digest in ballot.digests.items():
+        sections.digests[shard] = signed(unsigned(digest))
+    return torch.from_numpy(sections.values)
+
+
+def count_ballots(total: torch.Tensor, size: VoteSize, targets_per_step: float) -> Vote:
     """Decode the sum of all ballots; raises CorruptState if a loss or gradient is missing, or there more than once."""
-    times, bits, targets, weights, layers, micro_batches, limbs, hurt, fits, short, arrived = _sections(
-        total.numpy(), num_micro_batches, num_layers, num_fits, num_shortened
-    )
-    rules = {
-        "losses of micro-batches must be there once each, but (id: times)": (times, 1),
-        f"micro-batches must pass {num_layers} layers each, but (id: layers)": (layers, num_layers),
-        f"layers must see {num_micro_batches} micro-batches each, but (layer: micro-batches)": (
-            micro_batches,
-            num_micro_batches,
-        ),
-    }
-    wrong = []
-    for rule, (found, wanted) in rules.items():
-        if bad := {int(index): int(found[index]) for index in np.flatnonzero(found != wanted)}:
-            wrong.append(f"{rule} {bad}")
-    if wrong:
-        raise CorruptState("; ".join(wrong))
-    weight = math.fsum(weights.copy().view(np.float64).tolist())
+    sections = _Sections(size, total.numpy())
+    _check_counted_once(sections, size)
+    weight = math.fsum(sections.weight_bits.copy().view(np.float64).tolist())
+    damaged_weights, damaged_copies = sections.damages.tolist()
     return Vote(
-        losses=tuple(bits.copy().view(np.float64).tolist()),
+        losses=tuple(sections.loss_bits.copy().view(np.float64).tolist()),
         correction=targets_per_step / weight if weight else 0.0,
-        targets=int(targets.sum()),
-        limbs=tuple(limbs.tolist()),
-        digests=tuple(map(unsigned, arrived.tolist())),
-        damaged_weights=int(hurt[0]),
-        damaged_copies=int(hurt[1]),
-        fit=tuple(fits.tolist()),
-        shortened=tuple(short.tolist()),
+        targets=int(sections.targets.sum()),
+        limbs=tuple(sections.limbs.tolist()),
+        digests=tuple(map(unsigned, sections.digests.tolist())),
+        damaged_weights=damaged_weights,
+        damaged_copies=damaged_copies,
+        fit=tuple(sections.fit.tolist()),
+        renormalized_rows=tuple(sections.renormalized_rows.tolist()),
     )
 
 
-def _sections(
-    values: np.ndarray, num_micro_batches: int, num_layers: int, num_fits: int, num_shortened: int
-) -> list[np.ndarray]:
-    """Views of `values`: per micro-batch the number of losses, bits of the loss, number of targets, bits of their
-    weight, and number of layers; per layer the number of micro-batches; limbs; damages; fit; renormalised rows;
-    digests.
-    """
-    sizes = [*[num_micro_batches] * PER_MICRO_BATCH, num_layers, LIMBS, DAMAGES, num_fits, num_shortened]
-    return np.split(values, np.cumsum(sizes))
+def _check_counted_once(sections: _Sections, size: VoteSize) -> None:
+    problems = list[str]()
+
+    def check(counts: np.ndarray, wanted: int, rule: str) -> None:
+        if wrong := {int(index): int(counts[index]) for index in np.flatnonzero(counts != wanted)}:
+            problems.append(f"{rule} {wrong}")
+
+    check(sections.num_losses, 1, "losses of micro-batches must be there once each, but (id: times)")
+    rule = f"micro-batches must pass {size.num_layers} layers each, but (id: layers)"
+    check(sections.layers_by_micro_batch, size.num_layers, rule)
+    rule = f"layers must see {size.num_micro_batches} micro-batches each, but (layer: micro-batches)"
+    check(sections.micro_batches_by_layer, size.num_micro_batches, rule)
+    if problems:
+        raise CorruptState("; ".join(problems))
 
 
-# Embeddings with `max_norm` renormalise rows while they compute; updates start from the renormalised weights.
+# -- embeddings with `max_norm`, see `state.max_norm` --------------------------------------------------------------
 
-PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members that have renormalised a row
+ROWS_PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members that have renormalised a row
 
 
-def renormed_rows(stage: Stage) -> Sequence[int] | np.ndarray:
-    """Renormalised rows, as this member's part of the vote; empty for models without such embeddings."""
-    limits = sorted(stage.layers.limits)
-    found = stage.gradients.shortened
-    parameters = stage.layers.table.parameters
-    if not limits:
+def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
+    """This member's part of the vote; empty for models without such embeddings."""
+    if not stage.layers.limits:
         return ()
-    counts = np.zeros(-(-sum(parameters[index].shape[0] for index in limits) // PER_WORD) * PER_WORD, np.uint16)
-    at = 0
-    for index in limits:
-        size = parameters[index].shape[0]
-        if index in found:
-            counts[at : at + size] = found[index].numpy()
-        at += size
+    bounds = _row_bounds(stage)
+    num_rows = max(stop for _, stop in bounds.values())
+    counts = np.zeros(num_rows + -num_rows % ROWS_PER_WORD, np.uint16)
+    for index, rows in stage.gradients.renormalized_rows.items():
+        counts[slice(*bounds[index])] = rows.numpy()
     return counts.view(np.int64)
 
 
-def shortened(stage: Stage, held: "Holding", vote: Vote) -> torch.Tensor | None:
+def renormalized_shard(stage: Stage, holding: "Holding", vote: Vote) -> torch.Tensor | None:
     """This member's shard of the weights with rows renormalised; None if no row was in the whole step."""
-    if not any(vote.shortened):
+    if not any(vote.renormalized_rows):
         return None
-    limits = stage.layers.limits
-    table = stage.layers.table
-    ranges = held.layout.ranges(held.index)
-    counts = np.array(vote.shortened, np.int64).view(np.uint16)
-    at = 0
-    master = held.optimizer.state().tensors[MASTER].clone()
-    for index in sorted(limits):
-        parameter = table.parameters[index]
-        rows = torch.from_numpy(np.flatnonzero(counts[at : at + parameter.shape[0]]))
-        at += parameter.shape[0]
+    ranges = holding.layout.ranges(holding.index)
+    counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
+    shard = holding.optimizer.state().tensors[MASTER].clone()
+    for index, (start, stop) in _row_bounds(stage).items():
+        parameter = stage.layers.table.parameters[index]
+        rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
-            renormalize_in_shard(master, ranges, (parameter.start, parameter.stop), weights, rows, limits[index])
-    return master
+            bounds = parameter.start, parameter.stop
+            renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.limits[index])
+    return shard
 
 
-# After a fault, gradients that some member still has are kept; all others are computed again.
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Done:
-    """What one member has computed of the step after its last committed one.
-
-    Attributes:
-        spans: by micro-batch, the ranges of layers whose gradients are in its sums.
-        spent: what it, and lost members, have computed of the step, kept or lost.
-    """
-
-    step: int
-    spans: Mapping[int, tuple[Range, ...]]
-    spent: Passes
-    scales: Scales = FIRST
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Salvage:
-    """What is left to do of the step after the restored version.
-
-    Attributes:
-        forget: discard this worker's gradient sums: they belong to a step that is rolled back or over.
-        recomputed_share: work that is repeated, as a share of a step's work. All tasks of lost members count as
-            repeated, as their progress is unknown.
-    """
-
-    tasks: tuple[Task, ...]
-    forget: bool
-    recomputed: int
-    recomputed_share: float
-    spent: Passes
-    scales: Scales = FIRST
-
-
-def salvage(
-    plan: Plan,
-    member: int,
-    reports: Sequence[Done],
-    version: int,
-    *,
-    costs: Sequence[float],
-    speeds: Sequence[float] | None,
-    spoiled: bool,
-    scales: Scales = FIRST,
-) -> Salvage:
-    """Distribute the part of the step for which no survivor has gradient sums.
-
-    `spoiled`: it was computed with damaged weights, so nothing of it is kept. `scales` are those of the restored
-    version. A member may have newer ones, if the step was about to be computed again with them; only sums in the newest
-    scales are kept.
-    """
-    num_layers = len(costs)
-    kept: dict[int, set[int]] = {task.micro_batch: set() for task in plan.tasks}
-    known = [done.scales for done in reports if done.step == version and not spoiled]
-    scales = max([scales, *known], key=lambda one: one.changes)
-    counts = [done.step == version and not spoiled and done.scales == scales for done in reports]
-    for done in compress(reports, counts):
-        for micro_batch, spans in done.spans.items():
-            layers = set(chain.from_iterable(range(start, stop) for start, stop in spans))
-            if kept[micro_batch] & layers:
-                raise CorruptState(f"layers {sorted(kept[micro_batch] & layers)} of {micro_batch} are held twice")
-            kept[micro_batch] |= layers
-    whole = set(range(num_layers))
-    missing = {micro_batch: whole - layers for micro_batch, layers in kept.items() if layers != whole}
-    tasks = retask(plan, missing, costs, speeds) if any(kept.values()) else plan.tasks
-    spent = Passes().union(*(done.spent for done in reports if done.step == version))
-    ahead = Passes().union(*(done.spent for done in reports if done.step > version))
-    twice = 0.0
-    if any(done.step > version for done in reports):
-        spent = everything(kept, num_layers)  # a whole step is rolled back, and the work on the next one is lost
-        twice = sum(again(plan.tasks, ahead, costs).values())
-    rows = again(tasks, spent, costs)
-    return Salvage(
-        tasks=tasks,
-        forget=not counts[member] or not any(reports[member].spans.values()),
-        recomputed=sum(task.legs[0].member == member for task in tasks if task.micro_batch in rows),
-        recomputed_share=(twice + sum(rows.values())) / (PASSES * sum(costs) * len(plan.tasks)),
-        spent=spent,
-        scales=scales,
-    )
+def _row_bounds(stage: Stage) -> dict[int, Range]:
+    """By index of the parameter, where its rows are among those of all embeddings with a limit."""
+    indices = sorted(stage.layers.limits)
+    sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
+    return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

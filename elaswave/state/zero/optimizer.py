@@ -150,7 +150,7 @@ class ShardedOptimizer:
         """The committed version on the host, and the event of its arrival; None if it has arrived."""
         return self.state(), None
 
-    def land(self, wait: Wait) -> None:
+    def await_arrival(self, wait: Wait) -> None:
         """Wait until the host has all bytes of all versions."""
 
     def make_room(self) -> None:
@@ -329,7 +329,7 @@ class DeviceOptimizer(ShardedOptimizer):
         wanted = self.num_elements if num_weights is None else num_weights
         return next((event for arrived, event in arrivals if arrived >= wanted), None)
 
-    def land(self, wait: Wait) -> None:
+    def await_arrival(self, wait: Wait) -> None:
         for index in list(self._landing):
             self._land(index, wait)
 

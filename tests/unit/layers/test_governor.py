@@ -11,7 +11,7 @@ from support.planning import plan_of
 
 from elaswave.config import Config, DvfsBackend, from_mapping
 from elaswave.engines.layers.dvfs.build import Simulated
-from elaswave.engines.layers.pacing import NOT_YET, Governor, Place, device_of
+from elaswave.engines.layers.governor import NOT_YET, Governor, WorkerLocation, device_of
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
 from elaswave.run.events import Kind, Recorder
@@ -43,7 +43,7 @@ class Workers:
         config = from_mapping({"dvfs": clocks, "parallelism": {"stages": 2}})
         self.all = [Governor(config, Recorder((self.kept,), {"rank": rank})) for rank in range(3)]
         for rank, governor in enumerate(self.all):
-            governor.open(Place(rank=rank, local_rank=rank, cores=CORES))
+            governor.open(WorkerLocation(rank=rank, local_rank=rank, cores=CORES))
 
     def begin(self) -> None:
         for governor in self.all:
@@ -164,7 +164,7 @@ def test_whose_clock_it_is(
     backend: DvfsBackend, named: dict[str, str], device: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())
-    assert device_of(backend, Place(rank=7, local_rank=3, **{"cores": [8, 9], **named})) == device
+    assert device_of(backend, WorkerLocation(rank=7, local_rank=3, **{"cores": [8, 9], **named})) == device
 
 
 @pytest.mark.parametrize(
@@ -181,14 +181,14 @@ def test_a_worker_without_a_clock_of_its_own_is_refused(
 ) -> None:
     monkeypatch.setitem(sys.modules, "pynvml", FakeNvml())
     with pytest.raises(ConfigError, match=told):
-        device_of(backend, Place(rank=7, local_rank=3, **{"cores": [8, 9], **named}))
+        device_of(backend, WorkerLocation(rank=7, local_rank=3, **{"cores": [8, 9], **named}))
 
 
 def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("elaswave.engines.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
+    monkeypatch.setattr("elaswave.engines.layers.governor.open_backend", lambda settings, devices: Simulated(settings))
     cores = os.sched_getaffinity(0)
     governor = Governor(from_mapping({"dvfs": {"backend": "cpufreq"}}), Recorder())
-    governor.open(Place(rank=0, local_rank=0, cores=sorted(cores)))
+    governor.open(WorkerLocation(rank=0, local_rank=0, cores=sorted(cores)))
     assert os.sched_getaffinity(0) == {min(cores)}
     governor.close()
     assert os.sched_getaffinity(0) == cores
@@ -196,7 +196,7 @@ def test_a_worker_computes_on_the_core_whose_clock_it_sets(monkeypatch: pytest.M
 
 def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
     governor = Governor(Config(), Recorder())
-    governor.open(Place(rank=0, local_rank=0, cores=CORES))
+    governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
     assert governor.offer() == []
     governor.begin(plan, 0, COSTS)
     assert governor.energy(1.0, 2.0) == {}
@@ -205,7 +205,7 @@ def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
 def test_a_clock_that_is_really_set_explains_how_slow_its_worker_is(
     plan: Plan, made: list[Workers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("elaswave.engines.layers.pacing.open_backend", lambda settings, devices: Simulated(settings))
+    monkeypatch.setattr("elaswave.engines.layers.governor.open_backend", lambda settings, devices: Simulated(settings))
     monkeypatch.setattr(os, "sched_setaffinity", lambda pid, cores: None)  # three workers are in this one process
     made.append(workers := Workers(plan, backend="cpufreq"))
     assert [governor.slower for governor in workers.all] == [1.0] * 3

@@ -61,7 +61,7 @@ def announce(monkeypatch: pytest.MonkeyPatch) -> None:
 def resume(job: Any, version: int, *, forget: bool = False, source: Any = None) -> Any:
     restored: Any = SimpleNamespace(
         version=version,
-        held=object(),
+        holding=object(),
         digest=77,
         truth=(),
         source=source,
@@ -80,7 +80,7 @@ def test_everybody_goes_on_from_what_was_restored():
     job = job_of(3, layout(whole=True))
     restored = resume(job, 2)
     assert (job.step, job.bound) == (2, [2])
-    assert (job.state.holding, job.state.migration) == (restored.held, restored.migration)
+    assert (job.state.holding, job.state.migration) == (restored.holding, restored.migration)
     assert job.tasks_set == [("some",)]
     assert not job.open_step.computing
 
@@ -102,7 +102,7 @@ def test_the_layout_that_the_state_comes_from_is_kept():
     whole, partial = layout(whole=True), layout(whole=False)
     job = job_of(2, partial, whole)
     restored = resume(job, 2, source=whole)
-    assert job.state.holdings() == [restored.held, whole]
+    assert job.state.holdings() == [restored.holding, whole]
 
 
 @pytest.mark.parametrize("forget", [False, True])

@@ -14,12 +14,12 @@ from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
 from elaswave.engines.layers.holding import bring_together
-from elaswave.engines.layers.pipeline.executor import everything
+from elaswave.engines.layers.pipeline.executor import all_passes
+from elaswave.engines.layers.pipeline.gradients import Gradients
 from elaswave.engines.layers.pipeline.table import Buckets
-from elaswave.engines.layers.pipeline.weights import Gradients
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.vote import Done, Salvage, salvage
+from elaswave.engines.layers.salvage import ComputedWork, Salvage, salvage
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
@@ -32,14 +32,14 @@ COSTS = (1.0, 2.0, 1.0, 4.0)
 
 def done(
     layers: Mapping[int, Sequence[int]], step: int = VERSION, begun: Sequence[int] = (), scales: Scales = FIRST
-) -> Done:
+) -> ComputedWork:
     """What a member tells: by micro-batch the layers in its sums."""
     spans = {m: ranges_of(numbers) for m, numbers in layers.items()}
-    return Done(step=step, spans=spans, spent=everything(begun, LAYERS), scales=scales)
+    return ComputedWork(step=step, spans=spans, spent=all_passes(begun, LAYERS), scales=scales)
 
 
 def plan_from(
-    members: Sequence[Done],
+    members: Sequence[ComputedWork],
     me: int = 0,
     plan: Plan | None = None,
     costs: Sequence[float] = COSTS,
@@ -117,7 +117,7 @@ def test_what_belongs_to_another_step_does_not_count_twice():
 @pytest.mark.parametrize(
     "mine", [done({0: [1]}, VERSION + 1), done({0: [1]}, VERSION - 1), done({}), done({0: []}), done({}, VERSION + 1)]
 )
-def test_sums_in_which_nothing_counts_are_forgotten_even_when_others_keep_theirs(mine: Done):
+def test_sums_in_which_nothing_counts_are_forgotten_even_when_others_keep_theirs(mine: ComputedWork):
     left = plan_from([mine, done({2: range(LAYERS)})])
     assert left.forget
     assert sorted(wanted(left)) == [0, 1, 3]
@@ -170,7 +170,7 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
         gradients = Gradients(Buckets(layers.table, ()), Accumulator)
         for unit in units:
             part = torch.arange(sizes[unit]) * (index + 2) + unit
-            gradients.aside[unit] = part
+            gradients.set_aside[unit] = part
             expected[unit] += part
         stage: Any = SimpleNamespace(gradients=gradients, layers=layers)
         held: Any = SimpleNamespace(layout=layout, index=index)

@@ -7,7 +7,7 @@ import pytest
 
 from elaswave.config import Snapshot
 from elaswave.engines.layers.holding import DAMAGES_MAX, GENERATION_BITS, ShardedState
-from elaswave.engines.layers.vote import Finished, Vote
+from elaswave.engines.layers.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
 from elaswave.state.numerics.digests import combine
 
@@ -23,7 +23,7 @@ class Held:
         self.committed = self.settled = 0
         self._copies = copies
         self.optimizer = SimpleNamespace(commit=self._commit)
-        self.pool = SimpleNamespace(settle=self._settle)
+        self.pool = SimpleNamespace(stop_transfer=self._settle)
 
     def _commit(self) -> None:
         self.committed += 1
@@ -64,9 +64,9 @@ def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) 
     return found
 
 
-def finished(digest: int = 0, units: tuple[int, ...] = (), *, spoiled: bool = False) -> Finished:
-    told = Finished(digest=digest, writing=False, spoiled=spoiled, mhz=1000, units=units)
-    assert Finished.from_row(told.to_row()) == told
+def finished(digest: int = 0, units: tuple[int, ...] = (), *, spoiled: bool = False) -> CommitReport:
+    told = CommitReport(digest=digest, writing=False, spoiled=spoiled, mhz=1000, units=units)
+    assert CommitReport.from_row(told.to_row()) == told
     return told
 
 

@@ -127,7 +127,7 @@ def test_a_loss_whose_mean_has_no_count_is_refused_unless_it_sums():
 
 def test_a_sample_that_is_measured_alone_is_divided_by_what_counts_in_it():
     loss = Loss(partial(F.mse_loss, reduction="sum"), 4 * 18)
-    loss.samples_per_step, loss.single = 4, True
+    loss.samples_per_step, loss.has_single_samples = 4, True
     part = loss.part(LOGITS[:2], ROWS[:2])
     torch.testing.assert_close(part, F.mse_loss(LOGITS[:2], ROWS[:2]) / 4)
     assert loss.to_nominal(part.item()) == pytest.approx(F.mse_loss(LOGITS[:2], ROWS[:2], reduction="sum").item() / 72)

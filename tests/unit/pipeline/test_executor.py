@@ -58,7 +58,7 @@ class Crew:
         self,
         tasks: tuple[Task, ...],
         turns: Turns | None = None,
-        look_up: Callable[[int, FakeGroup], None] = lambda member, group: group.network.progress(),
+        poll: Callable[[int, FakeGroup], None] = lambda member, group: group.network.progress(),
     ) -> None:
         """Compute tasks; every look-up between operations delivers what is on its way."""
 
@@ -69,7 +69,7 @@ class Crew:
                     group,  # type: ignore[arg-type]
                     1,
                     lambda stage, **fields: self._mark(member, stage, **fields),
-                    lambda: look_up(member, group),
+                    lambda: poll(member, group),
                 ).run(ops)
 
             return run
@@ -182,25 +182,25 @@ def test_for_what_has_arrived_nothing_is_pulled_forward():
 def test_every_member_looks_up_after_every_operation():
     crew, seen = crew_of(range(2), stages=2), [0, 0]
 
-    def look_up(member: int, group: FakeGroup) -> None:
+    def poll(member: int, group: FakeGroup) -> None:
         seen[member] += 1
         group.network.progress()
 
-    crew.compute(crew.plan.tasks, look_up=look_up)
+    crew.compute(crew.plan.tasks, poll=poll)
     assert all(count >= len(spans) for count, spans in zip(seen, crew.spans, strict=True))
 
 
 def test_after_a_loss_sums_and_records_hold_what_was_completed():
     crew = crew_of(range(2), stages=2)
 
-    def look_up(member: int, group: FakeGroup) -> None:
+    def poll(member: int, group: FakeGroup) -> None:
         group.network.progress()
         if member == 1 and len(crew.spans[1]) == 8:
             group.network.lost = {1}
             raise PeerLost(2)
 
     with pytest.raises(PeerLost):
-        crew.compute(crew.plan.tasks, look_up=look_up)
+        crew.compute(crew.plan.tasks, poll=poll)
     partial = [{m: sorted(layers) for m, layers in stage.gradients.layers.items()} for stage in crew.stages]
     assert partial[1]
     assert len(partial[1]) < MICRO_BATCHES

@@ -9,17 +9,18 @@ from hypothesis import strategies as st
 
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.layers.pipeline.table import Buckets, Key, Place, Slot, tabulate
-from elaswave.engines.layers.pipeline.weights import Gradients, Weights
+from elaswave.engines.layers.pipeline.gradients import Gradients
+from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
+from elaswave.engines.layers.pipeline.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
 from elaswave.state.numerics.flat_sums import Accumulator
 
 TABLE = tabulate(
     [
-        (Slot("token", (3, 2), "token"), Slot("position", (2, 2))),
-        (Slot("weight", (2, 2)), Slot("bias", (2,))),
+        (ParameterUse("token", (3, 2), "token"), ParameterUse("position", (2, 2))),
+        (ParameterUse("weight", (2, 2)), ParameterUse("bias", (2,))),
         (),
-        (Slot("norm", (2,)), Slot("logits", (3, 2), "token")),
+        (ParameterUse("norm", (2,)), ParameterUse("logits", (3, 2), "token")),
     ],
     ["0", "1", "2", "3"],
 )
@@ -28,7 +29,7 @@ SIZES = TABLE.unit_sizes()
 
 
 @st.composite
-def keys(draw: st.DrawFn) -> list[Key]:
+def keys(draw: st.DrawFn) -> list[BucketKey]:
     """Any units in any buckets."""
     homes = draw(st.lists(st.integers(-1, 2), min_size=UNITS, max_size=UNITS))
     found = [tuple(unit for unit in range(UNITS) if homes[unit] == home) for home in range(3)]
@@ -67,7 +68,7 @@ def test_parameters_lie_in_their_unit_in_flat_order(mine):
         if parameter.unit in buckets.units:
             unit, place = buckets.of_unit(parameter.unit), buckets.of_parameter(index)
             begin = TABLE.unit_bounds[parameter.unit][0]
-            assert place == Place(
+            assert place == BucketSpan(
                 unit.bucket, unit.start + parameter.start - begin, unit.start + parameter.stop - begin
             )
 
@@ -83,7 +84,7 @@ def test_what_is_not_held_has_no_place():
 # -- weights ---------------------------------------------------------------------------------------------------
 
 
-def weights_of(mine: list[Key], dtype: torch.dtype = torch.float32, version: int | None = 0) -> Weights:
+def weights_of(mine: list[BucketKey], dtype: torch.dtype = torch.float32, version: int | None = 0) -> Weights:
     weights = Weights(Buckets(TABLE, mine), dtype)
     for unit in weights.buckets.units if version is not None else ():
         weights.put(unit, of_unit(unit), version)
@@ -95,7 +96,7 @@ def advance(weights: Weights, version: int, factor: float) -> None:
     weights.begin()
     for key in weights.buckets.keys:
         weights.flat(key).copy_(torch.cat([of_unit(unit, factor) for unit in key]))
-        weights.filled(key, version)
+        weights.mark_filled(key, version)
 
 
 @given(keys(), keys(), st.booleans())
@@ -118,12 +119,12 @@ def test_a_bucket_may_lie_in_memory_of_others_from_one_version_to_the_next():
     weights = weights_of([(0, 1), (2,)])
     for version, factor in ((1, 2.0), (2, 3.0)):
         made = torch.cat([of_unit(unit, factor) for unit in (0, 1)])
-        weights.moved = False
+        weights.has_new_memory = False
         weights.begin({(0, 1): made})
-        assert weights.moved, "parameters must be bound anew"
+        assert weights.has_new_memory, "parameters must be bound anew"
         weights.flat((2,)).copy_(of_unit(2, factor))
         for key in weights.buckets.keys:
-            weights.filled(key, version)
+            weights.mark_filled(key, version)
         for unit in range(3):
             assert torch.equal(weights.unit(unit), of_unit(unit, factor))
             assert weights.versions[unit] == version
@@ -150,19 +151,19 @@ def test_a_put_is_rounded():
     assert weights.versions == {1: 4}
     assert weights.unit(0) is None
     truth = [0, digest((TABLE.unit_bounds[1],), {"master": values.bfloat16()})]
-    assert weights.damaged(4, truth, Digests()) == []
-    assert weights.damaged(4, [0, truth[1] + 1], Digests()) == [1]
-    assert weights.damaged(3, [0, truth[1] + 1], Digests()) == []
-    assert weights.lacking(4) == [0]
-    weights.give_up([1])
-    assert weights.lacking(4) == [0, 1]
+    assert weights.damaged_units(4, truth, Digests()) == []
+    assert weights.damaged_units(4, [0, truth[1] + 1], Digests()) == [1]
+    assert weights.damaged_units(3, [0, truth[1] + 1], Digests()) == []
+    assert weights.missing_units(4) == [0]
+    weights.invalidate([1])
+    assert weights.missing_units(4) == [0, 1]
 
 
 def test_what_is_about_to_be_overwritten_has_no_version():
     weights = weights_of([(0, 1), (3,)])
     weights.begin()
-    assert weights.lacking(0) == [0, 1, 3]
-    weights.filled((3,), 1)
+    assert weights.missing_units(0) == [0, 1, 3]
+    weights.mark_filled((3,), 1)
     assert weights.versions == {3: 1}
 
 
@@ -170,11 +171,11 @@ def test_it_is_told_when_units_lie_elsewhere():
     weights = weights_of([(0, 1)])
     told = []
     for version in range(1, 4):
-        weights.moved = False
+        weights.has_new_memory = False
         advance(weights, version, 1.0)
-        told.append(weights.moved)
+        told.append(weights.has_new_memory)
     weights.put(0, of_unit(0), 3)
-    assert [*told, weights.moved] == [True, False, False, True]
+    assert [*told, weights.has_new_memory] == [True, False, False, True]
 
 
 def test_a_parameter_is_a_view_in_its_own_shape():
@@ -188,7 +189,7 @@ def test_a_parameter_is_a_view_in_its_own_shape():
 # -- gradients -------------------------------------------------------------------------------------------------
 
 
-def gradients_of(mine: list[Key]) -> Gradients:
+def gradients_of(mine: list[BucketKey]) -> Gradients:
     return Gradients(Buckets(TABLE, mine), Accumulator)
 
 
@@ -204,7 +205,7 @@ def add(gradients: Gradients, micro_batch: int, layers: list[int]) -> None:
 
 def total(gradients: Gradients, unit: int) -> torch.Tensor:
     """What is here of a unit, set aside or not."""
-    found = gradients.aside.get(unit, torch.zeros(SIZES[unit], dtype=torch.int64)).clone()
+    found = gradients.set_aside.get(unit, torch.zeros(SIZES[unit], dtype=torch.int64)).clone()
     if unit in gradients.buckets.units:
         place = gradients.buckets.of_unit(unit)
         found += gradients.sums[place.bucket].buffer[place.start : place.stop]
@@ -224,7 +225,7 @@ def test_sums_outlive_any_change_of_buckets(layouts, data):
             expected += torch.tensor([float(layer in users) for users in TABLE.users])
     for unit in range(UNITS):
         assert torch.equal(total(gradients, unit), expected[unit].expand(SIZES[unit]))
-    assert all(expected[unit] for unit in gradients.aside)
+    assert all(expected[unit] for unit in gradients.set_aside)
 
 
 def test_buckets_that_stay_are_not_set_aside():
@@ -233,7 +234,7 @@ def test_buckets_that_stay_are_not_set_aside():
     kept = gradients.sums[1,]
     gradients.hold(Buckets(TABLE, [(1,), (3,), (0,)]))
     assert gradients.sums[1,] is kept
-    assert gradients.aside.keys() == {0, 4}
+    assert gradients.set_aside.keys() == {0, 4}
     assert not gradients.sums[0,].buffer.any()
 
 
@@ -241,7 +242,7 @@ def test_what_was_never_touched_is_not_set_aside():
     gradients = gradients_of([(0, 1, 3, 4)])
     add(gradients, 0, [0])
     gradients.hold(Buckets(TABLE, [(0,), (1,)]))
-    assert gradients.aside.keys() == {0, 4}
+    assert gradients.set_aside.keys() == {0, 4}
 
 
 def test_a_step_begins_without_sums_and_ends_without_records():
@@ -250,10 +251,10 @@ def test_a_step_begins_without_sums_and_ends_without_records():
     gradients.losses[0] = 1.5
     gradients.hold(Buckets(TABLE, [(1,)]))
     gradients.forget_records()
-    assert (gradients.losses, gradients.layers, gradients.aside) == ({}, {}, {})
+    assert (gradients.losses, gradients.layers, gradients.set_aside) == ({}, {}, {})
     assert gradients.sums[1,].buffer.any()
     gradients.hold(Buckets(TABLE, [(0,)]))
-    assert gradients.aside == {}, "sums of a step that is over are of no use"
+    assert gradients.set_aside == {}, "sums of a step that is over are of no use"
     add(gradients, 1, [])
     gradients.begin()
     assert not gradients.sums[0,].buffer.any()

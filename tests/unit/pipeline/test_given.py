@@ -31,7 +31,7 @@ def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
 
 def test_buffers_that_the_script_changes_while_the_job_trains_are_refused() -> None:
     layers = layers_of(Noisy(1.0), Noisy(2.0))
-    layers.listed.settle()
+    layers.listed.freeze_buffers()
     layers.listed.modules[0].noise += 1
     layers.build_computing(1, torch.float32)
     with pytest.raises(ConfigError, match=r"changed buffers of layer 0 .*; they must stay constant"):

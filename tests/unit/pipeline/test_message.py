@@ -12,10 +12,10 @@ from elaswave.engines.layers.pipeline.executor import (
     HEADER_WORDS,
     PAYLOAD_BYTES_MAX,
     TENSORS_MAX,
+    allocate_payload,
     describe,
     empty_like,
     pack,
-    room_for,
     shapes_of,
 )
 from elaswave.errors import ConfigError, ProtocolError
@@ -64,7 +64,7 @@ def test_what_is_packed_arrives_with_its_kinds_shapes_and_flags(sent):
 
 @given(messages)
 def test_a_gradient_has_the_room_of_what_was_sent(sent):
-    payload, views = room_for(shapes_of(sent))
+    payload, views = allocate_payload(shapes_of(sent))
     assert payload.shape == pack(sent).shape
     assert [(x.dtype, x.shape) for x in views] == [(x.dtype, x.shape) for x in sent]
     for view, x in zip(views, sent, strict=True):

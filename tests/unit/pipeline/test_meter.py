@@ -34,19 +34,19 @@ def meter(clock: Hands) -> Meter:
 
 def forward(meter: Meter, clock: Hands, seconds: dict[int, float], loss: float = 0.0, work: float = 2) -> torch.Tensor:
     """A pass through layers that take so long; returns what came out of the first of them."""
-    began, looks = meter.now(), meter.looks_at(min(seconds))
+    began, looks = meter.now(), meter.times_layers(min(seconds))
     first = torch.ones(3, requires_grad=True) * 2
     for layer, each in seconds.items():
         clock.at += each
         if looks:
-            meter.passed(layer, first if layer == min(seconds) else None)
+            meter.note_layer(layer, first if layer == min(seconds) else None)
     clock.at += loss
     meter.add(FORWARD, min(seconds), max(seconds) + 1, began, work)
     return first
 
 
 def told(meter: Meter, held: tuple[int, ...], width: int = 4) -> list[list[int]]:
-    row = meter.tell(held, [1.0, 1.0, 1.0, 3.0], width)
+    row = meter.report_layers(held, [1.0, 1.0, 1.0, 3.0], width)
     assert len(row) == width * LAYER_WORDS
     return [row[i : i + LAYER_WORDS] for i in range(0, len(row), LAYER_WORDS)]
 
@@ -54,7 +54,7 @@ def told(meter: Meter, held: tuple[int, ...], width: int = 4) -> list[list[int]]
 def test_a_leg_is_shared_as_its_layers_took_and_the_loss_is_the_last_ones(meter: Meter, clock: Hands):
     forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
     forward(meter, clock, {2: 1.0, 3: 2.0}, loss=0.5)
-    meter.keep()
+    meter.commit()
     rows = told(meter, (2, 3))
     assert rows[:2] == [[2_000_000_000, 0, 0, 4], [5_000_000_000, 0, 0, 4]]
     assert rows[2:] == [[0] * LAYER_WORDS] * 2
@@ -69,7 +69,7 @@ def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Me
     tail.sum().backward()
     clock.at += 1.0  # and layer 0
     meter.add(INPUT, 0, 2, began, 2)
-    meter.keep()
+    meter.commit()
     assert [row[INPUT] for row in told(meter, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
@@ -78,7 +78,7 @@ def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_t
     began = meter.now()
     clock.at += 4.0
     meter.add(WEIGHTS, 2, 4, began, 2)
-    meter.keep()
+    meter.commit()
     assert [row[WEIGHTS] for row in told(meter, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
@@ -86,18 +86,18 @@ def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: Ha
     forward(meter, clock, {0: 1.0})
     meter.begin(whole=False)
     forward(meter, clock, {0: 1.0})
-    meter.keep()
+    meter.commit()
     assert told(meter, (0,)) == [[0] * LAYER_WORDS] * 4
     meter.begin(whole=True)
     forward(meter, clock, {0: 2.0}, work=7)
-    meter.keep()
+    meter.commit()
     assert told(meter, (0,))[0] == [2_000_000_000, 0, 0, 7]
 
 
 def test_only_the_first_pass_of_a_leg_is_looked_at(meter: Meter, clock: Hands):
-    assert meter.looks_at(0)
+    assert meter.times_layers(0)
     forward(meter, clock, {0: 1.0})
-    assert not meter.looks_at(0)
-    assert meter.looks_at(2)
+    assert not meter.times_layers(0)
+    assert meter.times_layers(2)
     meter.begin(whole=True)
-    assert meter.looks_at(0)
+    assert meter.times_layers(0)

@@ -31,9 +31,9 @@ def messages(op: Operation) -> tuple[list[Message], list[Message]]:
     """What an operation waits for, and what it sends."""
     before, behind = op.tag(op.leg - 1, back=op.kind == "I"), op.tag(op.leg, back=op.kind == "I")
     if op.kind == "F":
-        waits, sends = ("<a", op.before, before), (">a", op.behind, behind)
+        waits, sends = ("<a", op.previous_member, before), (">a", op.next_member, behind)
     elif op.kind == "I":
-        waits, sends = ("<g", op.behind, behind), (">g", op.before if op.sends_gradient else None, before)
+        waits, sends = ("<g", op.next_member, behind), (">g", op.previous_member if op.sends_gradient else None, before)
     else:
         return [], []
     return tuple([Message(what, peer, tag)] if peer is not None else [] for what, peer, tag in (waits, sends))

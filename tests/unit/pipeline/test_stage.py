@@ -190,7 +190,7 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
     assert stage.gradients.sums[2,].buffer.data_ptr() == buffer.data_ptr()
     assert torch.equal(stage.weights.unit(1), stage.layers.initial(1))
     assert stage.weights.versions.keys() == {1, 2}
-    assert stage.gradients.aside.keys() == {0, 1, 5}
+    assert stage.gradients.set_aside.keys() == {0, 1, 5}
     assert same_sums({unit: part for unit, part in sums_of([stage]).items() if unit != 3}, expected)
     stage.weights.put(3, stage.layers.initial(3), 0)
     stage.bind()
@@ -222,7 +222,7 @@ def test_the_next_version_of_the_weights_is_computed_with_wherever_it_lies():
     for version, factor in enumerate((1.5, 1.0), start=1):
         stage.weights.begin()
         stage.weights.flat(key).copy_(initial * factor)
-        stage.weights.filled(key, version)
+        stage.weights.mark_filled(key, version)
         stage.bind()
         assert (compute([stage], way, 0) == before) == (factor == 1.0)
 

@@ -2,11 +2,15 @@
 
 import pytest
 
-from elaswave.engines.layers.pipeline.table import Slot, tabulate
+from elaswave.engines.layers.pipeline.table import ParameterUse, tabulate
 
-EMBED = (Slot("token.weight", (6, 2), "token"), Slot("position.weight", (3, 2), "lonely"))
-NORM = (Slot("weight", (2,)), Slot("bias", (2,)))
-HEAD = (Slot("norm.weight", (2,)), Slot("logits.weight", (6, 2), "token"), Slot("logits.bias", (6,)))
+EMBED = (ParameterUse("token.weight", (6, 2), "token"), ParameterUse("position.weight", (3, 2), "lonely"))
+NORM = (ParameterUse("weight", (2,)), ParameterUse("bias", (2,)))
+HEAD = (
+    ParameterUse("norm.weight", (2,)),
+    ParameterUse("logits.weight", (6, 2), "token"),
+    ParameterUse("logits.bias", (6,)),
+)
 TABLE = tabulate([EMBED, (), NORM, HEAD], ["embedding", "1", "norm", "head"])
 
 
@@ -50,4 +54,4 @@ def test_no_parameters_at_all():
 
 def test_uses_of_one_weight_have_one_shape():
     with pytest.raises(ValueError, match=r"embedding.token.weight is \(6, 2\) and 1.x is \(2, 6\)"):
-        tabulate([EMBED, (Slot("x", (2, 6), "token"),)], ["embedding", "1"])
+        tabulate([EMBED, (ParameterUse("x", (2, 6), "token"),)], ["embedding", "1"])

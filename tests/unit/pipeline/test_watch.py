@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, Watch, unchanged
+from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, ChangeWatch, unchanged
 from elaswave.errors import ConfigError
 
 Write = Callable[[nn.Module], None]
@@ -52,7 +52,7 @@ def clamp(layer: nn.Module) -> None:
 
 def passes(layer: nn.Module, number: int) -> int:
     """How many of so many passes go well."""
-    watch = Watch("1", layer)
+    watch = ChangeWatch("1", layer)
     for done in range(number):
         try:
             with unchanged([watch]):

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.control.protocol.codec import from_json, to_json
-from elaswave.core.cost_model import Agreed, Report, Rules, fold, freeze, has_news, message_of, slowdowns
+from elaswave.core.cost_model import AgreedCosts, Report, Rules, add_reports, freeze, has_news, message_of, slowdowns
 from elaswave.engines.layers.planner.scheduler import make_plan, step_time
 
 RULES = Rules(slow=1.5, cleared=1.2, steps=3)
@@ -20,8 +20,8 @@ TRUE_NS = (1_000_000, 1_000_000, 1_000_000, 4_000_000)
 """Of each layer's forward and the two halves of its backward, per unit of work."""
 
 
-def fresh() -> Agreed:
-    return Agreed(profile=PROFILE)
+def fresh() -> AgreedCosts:
+    return AgreedCosts(profile=PROFILE)
 
 
 def reports(rng: random.Random, slow: dict[str, float], noise: float = 0.05, workers: int = 4) -> list[Report]:
@@ -41,9 +41,9 @@ def reports(rng: random.Random, slow: dict[str, float], noise: float = 0.05, wor
     return found
 
 
-def after(agreed: Agreed, count: int, rng: random.Random, slow: dict[str, float], **how: float) -> Agreed:
+def after(agreed: AgreedCosts, count: int, rng: random.Random, slow: dict[str, float], **how: float) -> AgreedCosts:
     for _ in range(count):
-        agreed = fold(agreed, agreed.step + 8, reports(rng, slow, **how), RULES)
+        agreed = add_reports(agreed, agreed.step + 8, reports(rng, slow, **how), RULES)
     return agreed
 
 
@@ -81,7 +81,7 @@ def test_a_slow_member_without_work_is_tried_again():
     agreed = freeze(after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 20.0}))
     for _ in range(40):
         idle = [r if r.worker_id != "w1" else Report(worker_id="w1", rows=()) for r in reports(rng, {})]
-        agreed = fold(agreed, agreed.step + 8, idle, RULES)
+        agreed = add_reports(agreed, agreed.step + 8, idle, RULES)
     assert slowdowns(agreed)["w1"] < 2
 
 
@@ -90,7 +90,7 @@ def test_whoever_has_had_the_same_reports_knows_the_same_and_can_tell():
     assert one == other
     assert one.token == other.token
     assert freeze(freeze(one)) == freeze(one)
-    told = from_json(Agreed, json.loads(json.dumps(to_json(freeze(one)))))
+    told = from_json(AgreedCosts, json.loads(json.dumps(to_json(freeze(one)))))
     assert told == freeze(one)
     assert told.token != one.token != after(one, 1, random.Random(4), {}).token
 
@@ -106,9 +106,9 @@ def test_plans_go_by_measured_costs_once_they_are_known_and_not_by_their_noise()
 
 
 def test_a_message_is_told_in_the_unit_of_the_costs():
-    def timed(agreed: Agreed) -> Agreed:
+    def timed(agreed: AgreedCosts) -> AgreedCosts:
         found = reports(random.Random(7), {}, noise=0.0)
-        return fold(agreed, agreed.step + 8, [replace(r, messages=(3_500_000 * 10, 10)) for r in found], RULES)
+        return add_reports(agreed, agreed.step + 8, [replace(r, messages=(3_500_000 * 10, 10)) for r in found], RULES)
 
     once = timed(fresh())
     assert message_of(fresh()) == 0

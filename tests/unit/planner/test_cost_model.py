@@ -8,14 +8,14 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import model_of
 
-from elaswave.core.cost_model import Agreed, Report, Rules, fold, message_s, pass_times, slowdowns
+from elaswave.core.cost_model import AgreedCosts, Report, Rules, add_reports, message_s, pass_times, slowdowns
 
 STAGES = ((0, 2), (1, 3))
 WORKERS = ("w0", "w1", "w2", "w3")
 TRUE_NS = (1_000_000, 1_000_000, 2_000_000, 1_000_000)
 """Per token, of each layer's forward and the two halves of its backward; the profile takes all layers for equal."""
 RULES = Rules(slow=1.2, cleared=1.1, steps=3)
-FRESH = Agreed(profile=model_of([1.0] * 4))
+FRESH = AgreedCosts(profile=model_of([1.0] * 4))
 
 
 def step(rng: random.Random, slow: dict[str, float], *, noise: float = 0.03, alone: bool = False) -> list[Report]:
@@ -35,9 +35,9 @@ def step(rng: random.Random, slow: dict[str, float], *, noise: float = 0.03, alo
     ]
 
 
-def after(steps: int, agreed: Agreed, rng: random.Random, slow: dict[str, float], **how: object) -> Agreed:
+def after(steps: int, agreed: AgreedCosts, rng: random.Random, slow: dict[str, float], **how: object) -> AgreedCosts:
     for _ in range(steps):
-        agreed = fold(agreed, agreed.step + 1, step(rng, slow, **how), RULES)
+        agreed = add_reports(agreed, agreed.step + 1, step(rng, slow, **how), RULES)
     return agreed
 
 
@@ -78,9 +78,9 @@ def test_a_member_is_as_slow_as_all_its_time_however_that_is_shared_among_layers
         Report(worker_id=worker, rows=tuple((layer, ns, 0, 0, 1) for layer, ns in enumerate(mine)))
         for worker, mine in times.items()
     ]
-    agreed = fold(FRESH, 1, reports[:2], RULES)
+    agreed = add_reports(FRESH, 1, reports[:2], RULES)
     for _ in range(RULES.steps):
-        agreed = fold(agreed, agreed.step + 1, reports, RULES)
+        agreed = add_reports(agreed, agreed.step + 1, reports, RULES)
     assert slowdowns(agreed) == pytest.approx({"w2": 3.0})
 
 
@@ -89,7 +89,7 @@ def test_who_had_nothing_to_do_is_judged_by_what_it_does_then():
     agreed = after(RULES.steps, after(3, FRESH, rng, {}), rng, {"w3": 8.0})
     for _ in range(5):
         idle = [replace(report, rows=()) if report.worker_id == "w3" else report for report in step(rng, {})]
-        agreed = fold(agreed, agreed.step + 1, idle, RULES)
+        agreed = add_reports(agreed, agreed.step + 1, idle, RULES)
     trusted = slowdowns(agreed)["w3"]
     assert trusted < 6
     agreed = after(1, agreed, rng, {})
@@ -123,7 +123,7 @@ def test_one_slow_link_and_one_odd_message_are_not_what_messages_take():
     for odd in (1, 1, 900, 1):
         took_ms = {"w0": (0, 0), "w1": (200 * odd, 100), "w2": (200 * odd, 100), "w3": (50_000, 100)}
         reports = [Report(worker_id=w, rows=(), messages=(ms * 10**6, work)) for w, (ms, work) in took_ms.items()]
-        agreed = fold(agreed, agreed.step + 1, reports, RULES)
+        agreed = add_reports(agreed, agreed.step + 1, reports, RULES)
     assert message_s(agreed) == pytest.approx(0.002)
 
 

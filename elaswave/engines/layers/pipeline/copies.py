@@ -32,27 +32,27 @@ ABSENT = "_elaswave_absent"
 
 def copy_of(module: nn.Module, parameter: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
     """A copy of a module that shares its hooks, including those registered later; `parameter` replaces parameters."""
-    inside = {id(one) for one in module.modules()}
-    memo: dict[int, Any] = {id(one): parameter(one) for one in module.parameters()}
-    for one in module.modules():
+    inside = {id(submodule) for submodule in module.modules()}
+    memo: dict[int, Any] = {id(original): parameter(original) for original in module.parameters()}
+    for submodule in module.modules():
         for name in HOOKS:
-            hooks = vars(one).get(name)
+            hooks = vars(submodule).get(name)
             if hooks is None:
                 continue
             outside = {id(hook): hook for hook in hooks.values() if not inside & _bound_to(hook)}
             memo |= outside
             if len(outside) == len(hooks):
                 memo[id(hooks)] = hooks
-        memo |= {id(value): value.detach() for _, value in made_of_parameters(one)}
+        memo |= {id(value): value.detach() for _, value in derived_tensors(submodule)}
     copied = copy.deepcopy(module, memo)
     vars(copied).pop(ABSENT, None)
-    for one in copied.modules():
-        if one._is_full_backward_hook is None:  # the kind of backward hook that may still be registered
-            one._is_full_backward_hook = True
+    for submodule in copied.modules():
+        if submodule._is_full_backward_hook is None:  # the kind of backward hook that may still be registered
+            submodule._is_full_backward_hook = True
     return copied
 
 
-def apart(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
+def with_same_hooks(parameter: nn.Parameter, values: torch.Tensor) -> nn.Parameter:
     """Another parameter with the same hooks."""
     other = nn.Parameter(values, parameter.requires_grad)
     share_hooks(parameter, other)
@@ -64,7 +64,7 @@ def share_hooks(parameter: nn.Parameter, other: nn.Parameter) -> None:
         other._backward_hooks = parameter._backward_hooks
 
 
-def made_of_parameters(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
+def derived_tensors(module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
     """Attributes computed from parameters, such as the weight of `torch.nn.utils.weight_norm`."""
     for name, value in vars(module).items():
         if isinstance(value, torch.Tensor) and value.grad_fn is not None:
@@ -101,7 +101,7 @@ class SkipInit(TorchFunctionMode):
         super().__init__()
         self.sound = True
         self._random = torch.empty(0)
-        self._untrue: set[int] = set()  # memory of parameters whose initialisation was skipped
+        self._skipped_memory: set[int] = set()  # memory of parameters whose initialisation was skipped
 
     def __enter__(self) -> Self:
         self._random = torch.get_rng_state()
@@ -119,20 +119,20 @@ class SkipInit(TorchFunctionMode):
         named = kwargs or {}
         first = args[0] if args else named.get("tensor")  # `nn.init` names what it fills
         if self.sound and isinstance(first, nn.Parameter) and _fills(func):
-            self._untrue.add(first.untyped_storage().data_ptr())
+            self._skipped_memory.add(first.untyped_storage().data_ptr())
             return first
-        if func not in _HARMLESS and self._looks_at_one((args, named)):
+        if func not in _HARMLESS and self._reads_parameter((args, named)):
             self.sound = False
         return func(*args, **named)
 
-    def _looks_at_one(self, value: Any) -> bool:
+    def _reads_parameter(self, value: Any) -> bool:
         if isinstance(value, dict):
-            return any(map(self._looks_at_one, value.values()))
+            return any(map(self._reads_parameter, value.values()))
         if isinstance(value, list | tuple):
-            return any(map(self._looks_at_one, value))
+            return any(map(self._reads_parameter, value))
         if isinstance(value, nn.Parameter):
             return True
-        return isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in self._untrue
+        return isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in self._skipped_memory
 
 
 def _fills(func: Any) -> bool:
@@ -150,23 +150,23 @@ class ListedModules:
     def __init__(self, modules: Mapping[int, nn.Module], names: Sequence[str]) -> None:
         self.modules = modules
         self._names = names
-        self._settled: dict[int, str] | None = None
+        self._frozen_digests: dict[int, str] | None = None
         self.loaded: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
-        self._begun = False
+        self._has_begun = False
 
     def parameters(self) -> list[nn.Parameter]:
-        found = {id(one): one for module in self.modules.values() for one in module.parameters()}
-        return list(found.values())
+        by_id = {id(parameter): parameter for module in self.modules.values() for parameter in module.parameters()}
+        return list(by_id.values())
 
     def keep_initial(self) -> None:
-        if not self._initial and not self._begun:
-            self._initial = {id(one): one.data for one in self.parameters()}
+        if not self._initial and not self._has_begun:
+            self._initial = {id(parameter): parameter.data for parameter in self.parameters()}
 
     def forget_initial(self) -> None:
         self._initial = {}
         self.loaded = {}
-        self._begun = True
+        self._has_begun = True
 
     def initial(self, parameter: nn.Parameter) -> torch.Tensor:
         """The script's initial values of a parameter; writing into them changes what the job starts with."""
@@ -191,29 +191,33 @@ class ListedModules:
 
     def shapes(self) -> str:
         """Digest of the buffers' names, dtypes and shapes, which must be equal on all members; may be empty."""
-        shapes = [(name, str(one.dtype), tuple(one.shape)) for name, one in self.buffers().items()]
+        shapes = [(name, str(buffer.dtype), tuple(buffer.shape)) for name, buffer in self.buffers().items()]
         return digest_of_text(repr(shapes)) if shapes else ""
 
     @property
-    def settled(self) -> bool:
-        return self._settled is not None
+    def are_buffers_frozen(self) -> bool:
+        return self._frozen_digests is not None
 
-    def settle(self) -> None:
+    def freeze_buffers(self) -> None:
         """Declare that all members have these buffers; from now on they are constants."""
-        self._settled = self._digests()
+        self._frozen_digests = self._digests()
 
     def digest(self) -> str:
         """Digest of the values of all buffers; empty without buffers."""
-        found = self._settled or self._digests()
-        return digest_of_text(repr(found)) if found else ""
+        digests = self._frozen_digests or self._digests()
+        return digest_of_text(repr(digests)) if digests else ""
 
     def changed(self, number: int) -> bool:
-        """Whether the script has changed buffers of a layer since `settle`."""
-        return self._settled is not None and self._settled.get(number) != self._digests(number).get(number)
+        """Whether the script has changed buffers of a layer since `freeze_buffers`."""
+        return self._frozen_digests is not None and self._frozen_digests.get(number) != self._digests(number).get(
+            number
+        )
 
     def _digests(self, *numbers: int) -> dict[int, str]:
-        found = {number: list(self.modules[number].buffers()) for number in numbers or self.modules}
-        return {n: digest_of_text("".join(map(digest_of_tensor, buffers))) for n, buffers in found.items() if buffers}
+        by_layer = {number: list(self.modules[number].buffers()) for number in numbers or self.modules}
+        return {
+            n: digest_of_text("".join(map(digest_of_tensor, buffers))) for n, buffers in by_layer.items() if buffers
+        }
 
 
 def digest_of_text(text: str) -> str:
@@ -237,73 +241,73 @@ SMALL_BYTES = 1 << 12  # comparing this many bytes takes no longer than the call
 ALIGNMENT = 64
 
 
-class Watch:
+class ChangeWatch:
     """Watches the buffers and parameters of one layer, which must share its buffers with no other module."""
 
     def __init__(self, name: str, module: nn.Module) -> None:
         self._name = name
         self._passes = 0
         self._parameters = list(module.named_parameters())
-        self._places = [
+        self._buffers = [
             (owner._buffers, key, buffer, f"{path}.{key}" if path else key)
             for path, owner in module.named_modules()
             for key, buffer in owner._buffers.items()
             if buffer is not None
         ]
-        found = {id(buffer): buffer for *_, buffer, _ in self._places}
-        small = [buffer for buffer in found.values() if buffer.nbytes <= SMALL_BYTES]
-        self._small = _side_by_side(small)
-        self._known = self._small.clone()
-        self._large = [(buffer, path) for *_, buffer, path in self._places if buffer.nbytes > SMALL_BYTES]
-        self._versions = [buffer._version for *_, buffer, _ in self._places]
+        by_id = {id(buffer): buffer for *_, buffer, _ in self._buffers}
+        small = [buffer for buffer in by_id.values() if buffer.nbytes <= SMALL_BYTES]
+        self._small = _pack_together(small)
+        self._small_at_start = self._small.clone()
+        self._large = [(buffer, path) for *_, buffer, path in self._buffers if buffer.nbytes > SMALL_BYTES]
+        self._versions = [buffer._version for *_, buffer, _ in self._buffers]
         self._before: list[torch.Tensor] = []
         self._written: list[int] = []
 
     def begin(self) -> None:
         self._passes += 1
-        if self._looks_closely():
+        if self._checks_fully():
             self._before = [as_bytes(buffer).clone() for buffer, _ in self._large]
             self._written = [parameter._version for _, parameter in self._parameters]
 
     def end(self) -> None:
-        for (buffers, key, buffer, path), version in zip(self._places, self._versions, strict=True):
+        for (buffers, key, buffer, path), version in zip(self._buffers, self._versions, strict=True):
             if buffers.get(key) is not buffer or buffer._version != version:
-                raise self._changed(f"buffer {path}")
-        looks = self._looks_closely() or self._small.is_cpu  # on a device, a comparison would block the host
-        if self._places and looks and not torch.equal(self._small, self._known):
-            raise self._changed("buffers")
-        if not self._looks_closely():
+                raise self._change_error(f"buffer {path}")
+        looks = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
+        if self._buffers and looks and not torch.equal(self._small, self._small_at_start):
+            raise self._change_error("buffers")
+        if not self._checks_fully():
             return
         for (buffer, path), before in zip(self._large, self._before, strict=True):
             if not torch.equal(as_bytes(buffer), before):
-                raise self._changed(f"buffer {path}")
+                raise self._change_error(f"buffer {path}")
         for (path, parameter), version in zip(self._parameters, self._written, strict=True):
             if parameter._version != version:
-                raise self._changed(f"parameter {path}", "; to shorten its rows, use nn.Embedding(max_norm=...)")
+                raise self._change_error(f"parameter {path}", "; to shorten its rows, use nn.Embedding(max_norm=...)")
         self._before = []
 
-    def _looks_closely(self) -> bool:
+    def _checks_fully(self) -> bool:
         """Whether this is pass 1, 2, 4, 8 and so on."""
         return self._passes & (self._passes - 1) == 0
 
-    def _changed(self, what: str, more: str = "") -> ConfigError:
-        why = f"changes its {what} in forward; keep nothing from one micro-batch to the next{more}"
+    def _change_error(self, subject: str, more: str = "") -> ConfigError:
+        why = f"changes its {subject} in forward; keep nothing from one micro-batch to the next{more}"
         return ConfigError("model", f"layer {self._name}", why)
 
 
-def _side_by_side(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
+def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
     """Move buffers into one memory block, (bytes,) uint8, so that a single comparison covers them all."""
     starts = list(accumulate((-(-buffer.nbytes // ALIGNMENT) * ALIGNMENT for buffer in buffers), initial=0))
     memory = torch.zeros(starts[-1], dtype=torch.uint8, device=buffers[0].device if buffers else None)
     for buffer, start in zip(buffers, starts, strict=False):
-        place = memory[start : start + buffer.nbytes]
-        place.copy_(as_bytes(buffer))
-        buffer.data = place.view(buffer.dtype).view(buffer.shape)
+        part = memory[start : start + buffer.nbytes]
+        part.copy_(as_bytes(buffer))
+        buffer.data = part.view(buffer.dtype).view(buffer.shape)
     return memory
 
 
 @contextmanager
-def unchanged(watches: Sequence[Watch]) -> Iterator[None]:
+def unchanged(watches: Sequence[ChangeWatch]) -> Iterator[None]:
     for watch in watches:
         watch.begin()
     yield
@@ -339,6 +343,6 @@ def _of_modules(layer: nn.Module) -> Iterator[str]:
         hooks = module._forward_pre_hooks.values()
         if isinstance(module, _SpectralNorm) or any(isinstance(hook, SpectralNorm) for hook in hooks):
             yield f"{path} improves an estimate in each forward (spectral_norm); use parametrizations.weight_norm"
-        for attribute, _ in made_of_parameters(module):
+        for attribute, _ in derived_tensors(module):
             if not module._forward_pre_hooks:
                 yield f"{path}.{attribute} was computed from parameters when the layer was made; compute it in forward"

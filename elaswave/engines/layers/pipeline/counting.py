@@ -37,7 +37,7 @@ MODULES: Mapping[type[nn.Module], str] = {
     nn.SmoothL1Loss: "smooth_l1_loss",
     nn.SoftMarginLoss: "soft_margin_loss",
 }
-KNOWN = frozenset({*MODULES.values(), "gaussian_nll_loss"})
+TORCH_LOSSES = frozenset({*MODULES.values(), "gaussian_nll_loss"})
 
 
 class Count(NamedTuple):
@@ -53,14 +53,14 @@ Measure = Callable[[Any, Any], tuple[torch.Tensor, Count]]
 
 def measure_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[Measure, bool]:
     """How to sum and count a loss, and whether it is one of torch's."""
-    name, settings = _from_torch(loss)
-    if name not in KNOWN:
+    name, settings = _torch_loss_of(loss)
+    if name not in TORCH_LOSSES:
         if name and settings.get("reduction", "mean") != "sum":
             why = "its mean is not one over targets; use reduction='sum', or return (sum, count)"
             raise ConfigError("loss", name, why)
-        return partial(_own, loss, device), False
-    there = _placed(loss, device)
-    summed = there if settings.get("reduction") == "sum" else _summed(there, _from_torch(there)[1])
+        return partial(_measure_custom, loss, device), False
+    on_device = _on_device(loss, device)
+    summed = on_device if settings.get("reduction") == "sum" else _summed(on_device, _torch_loss_of(on_device)[1])
     count = partial(_count, name, settings)
 
     def measure(output: Any, targets: Any) -> tuple[torch.Tensor, Count]:
@@ -69,7 +69,7 @@ def measure_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[Me
     return measure, True
 
 
-def _placed(loss: Any, device: torch.device) -> Any:
+def _on_device(loss: Any, device: torch.device) -> Any:
     if device == CPU:
         return loss
     if isinstance(loss, nn.Module):
@@ -77,7 +77,7 @@ def _placed(loss: Any, device: torch.device) -> Any:
     return partial(loss.func, *loss.args, **bring(loss.keywords, device)) if isinstance(loss, partial) else loss
 
 
-def _from_torch(loss: Any) -> tuple[str, Mapping[str, Any]]:
+def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
     """Name of torch's function behind a loss, empty for any other loss; and its arguments."""
     if isinstance(loss, nn.Module):
         kind = next((kind for kind in type(loss).__mro__ if kind in MODULES), None)
@@ -119,22 +119,24 @@ def _count(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets
         size = output.numel() // output.shape[min(1, output.dim() - 1)]
     else:
         ignored = settings.get("ignore_index", IGNORED)
-        size = _all_but(ignored, targets)
+        size = _count_except(ignored, targets)
         if weight is not None:
             return Count(size, weight[targets[targets != ignored]].double().sum().item())
     return Count(size, float(size))
 
 
-def _all_but(ignored: int, targets: torch.Tensor) -> int:
+def _count_except(ignored: int, targets: torch.Tensor) -> int:
     size = targets.numel()
     if not size or (ignored < 0 and int(targets.min()) > ignored):
         return size  # the usual case, in one cheap pass
     return size - int((targets == ignored).sum())
 
 
-def _own(loss: Callable[..., Any], device: torch.device, output: Any, targets: Any) -> tuple[torch.Tensor, Count]:
-    found = loss(output, bring(targets, device))
-    total, weight = found if isinstance(found, tuple) and len(found) == 2 else (found, None)
+def _measure_custom(
+    loss: Callable[..., Any], device: torch.device, output: Any, targets: Any
+) -> tuple[torch.Tensor, Count]:
+    result = loss(output, bring(targets, device))
+    total, weight = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
     if not isinstance(total, torch.Tensor) or total.numel() != 1:
         given = f"a tensor of shape {tuple(total.shape)}" if isinstance(total, torch.Tensor) else type(total).__name__
         raise ConfigError("loss", name_of(loss), f"gives {given}; return the sum as one number, or (sum, count)")
@@ -151,7 +153,7 @@ def numel(targets: Any, ignored: int | None = None) -> int:
     parts = (targets,) if isinstance(targets, torch.Tensor) else tree_leaves(targets)
     tensors = [part for part in parts if isinstance(part, torch.Tensor)]
     return sum(
-        x.numel() if ignored is None or x.is_floating_point() or x.dtype is torch.bool else _all_but(ignored, x)
+        x.numel() if ignored is None or x.is_floating_point() or x.dtype is torch.bool else _count_except(ignored, x)
         for x in tensors
     )
 
@@ -161,9 +163,9 @@ def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
 
     def of(copies: int) -> float:
         rows = [0] * copies
-        one, other = tree_map_only(torch.Tensor, lambda x: x.detach()[rows], (output, targets))
-        found = loss(one, other)
-        return float(found[0] if isinstance(found, tuple) else found)
+        repeated_output, repeated_targets = tree_map_only(torch.Tensor, lambda x: x.detach()[rows], (output, targets))
+        result = loss(repeated_output, repeated_targets)
+        return float(result[0] if isinstance(result, tuple) else result)
 
     with torch.no_grad():
         try:
@@ -187,14 +189,16 @@ def cause_of(ids: Sequence[int], inputs: Any, targets: Any, output: Any) -> str:
     """Find out where a loss that is not finite comes from, and name a remedy."""
     for is_bad in (torch.isnan, torch.isinf):  # infinite inputs may be intended, as in masks
         for name, values in (("inputs", inputs), ("targets", targets)):
-            if found := _where(is_bad, values, ids):
-                return f"{name} of {found[0]} are {found[1]}; correct such samples in the data set, or leave them out"
+            if culprits := _bad_samples(is_bad, values, ids):
+                samples, kind = culprits
+                return f"{name} of {samples} are {kind}; correct such samples in the data set, or leave them out"
     if output is None:
         text = f"inputs and targets of {_named(ids)} are finite; lower optimizer.lr"
         return f"{text}, or check where the model or the loss divides or takes a root or logarithm"
     for is_bad in (torch.isnan, torch.isinf):
-        if found := _where(is_bad, output, ids):
-            text = f"inputs and targets are finite, but the model gives {found[1]} values for {found[0]}"
+        if culprits := _bad_samples(is_bad, output, ids):
+            samples, kind = culprits
+            text = f"inputs and targets are finite, but the model gives {kind} values for {samples}"
             return f"{text}; lower optimizer.lr, or check where the model divides or takes a root or logarithm"
     return f"inputs, targets and the model's output of {_named(ids)} are finite; check the loss function"
 
@@ -203,13 +207,17 @@ def samples_of(ids: Sequence[int]) -> str:
     return f"The micro-batch has {_named(ids)}."
 
 
-def _where(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
+def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
     """Samples with such values, and a word for the values; None if there are none."""
     bad = set[int]()
     for part in tree_leaves(values):
-        if isinstance(part, torch.Tensor) and part.is_floating_point() and bool((found := is_bad(part)).any()):
-            by_sample = part.dim() > 0 and len(part) == len(ids)
-            bad |= {ids[row] for row in found.reshape(len(ids), -1).any(1).nonzero()[:, 0]} if by_sample else set(ids)
+        if not isinstance(part, torch.Tensor) or not part.is_floating_point():
+            continue
+        bad_values = is_bad(part)
+        if part.dim() > 0 and len(part) == len(ids) and part.numel():
+            bad |= {ids[row] for row in bad_values.reshape(len(ids), -1).any(1).nonzero()[:, 0]}
+        elif bad_values.any():
+            bad |= set(ids)
     return (_named(sorted(bad)), "nan" if is_bad is torch.isnan else "infinite") if bad else None
 
 
@@ -239,10 +247,10 @@ class Loss:
     def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
         self._loss_sum = loss_sum
         self.targets_per_step = targets_per_step
-        self._measure, known = measure_of(loss_sum)
-        self._tries = 0 if known else TRIES
+        self._measure, is_of_torch = measure_of(loss_sum)
+        self._tries = 0 if is_of_torch else TRIES
         self.samples_per_step = 1
-        self.single = False
+        self.has_single_samples = False
         self.count = Count(0, 0.0)
         self._divisor = float(targets_per_step)
         self.load: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
@@ -255,10 +263,10 @@ class Loss:
     def part(self, output: Any, targets: Any) -> torch.Tensor:
         """A micro-batch's part of the mean loss of the step, divided by the nominal number of targets."""
         if self._tries:
-            self._look(output, targets)
+            self._check_not_mean(output, targets)
         total, self.count = self._measure(output, targets)
         self._output = output
-        alone = self.single and self.count.weight > 0
+        alone = self.has_single_samples and self.count.weight > 0
         self._divisor = self.count.weight * self.samples_per_step if alone else self.targets_per_step
         return total / self._divisor
 
@@ -271,10 +279,10 @@ class Loss:
         why = cause_of(ids, *self.load(ids), fetch(self._output))
         return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
 
-    def _look(self, output: Any, targets: Any) -> None:
+    def _check_not_mean(self, output: Any, targets: Any) -> None:
         """Refuse a function that averages, as the step would be divided twice."""
-        found = is_mean(self._loss_sum, fetch(output), targets)
-        self._tries = self._tries - 1 if found is None else 0
-        if found:
+        averages = is_mean(self._loss_sum, fetch(output), targets)
+        self._tries = self._tries - 1 if averages is None else 0
+        if averages:
             why = "averages over the samples, but the job divides; return the sum (reduction='sum'), or (sum, count)"
             raise ConfigError("loss", name_of(self._loss_sum), why)

@@ -36,13 +36,13 @@ class Operation:
     start: int
     stop: int
     missing: Ranges  # layers of the model whose gradient is needed
-    before: int | None  # the members that compute the legs before and behind this one
-    behind: int | None
+    previous_member: int | None  # the members that compute the legs before and after this one
+    next_member: int | None
     weights_follow: bool  # the next operation computes the gradients of this leg's weights
 
     @property
     def sends_gradient(self) -> bool:
-        return self.before is not None and self.missing[0][0] < self.start
+        return self.previous_member is not None and self.missing[0][0] < self.start
 
     def tag(self, edge: int, *, back: bool) -> int:
         """Of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt."""
@@ -52,14 +52,14 @@ class Operation:
 def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
     """Add to a worker's part of the timetable what the other members have to do with it."""
     by_id = {task.micro_batch: task for task in tasks}
-    found = list[Operation]()
+    result = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
         task = by_id[op.micro_batch]
         members = [None, *(leg.member for leg in task.legs), None]
-        others = {"before": members[op.leg], "behind": members[op.leg + 2]}
+        others = {"previous_member": members[op.leg], "next_member": members[op.leg + 2]}
         weights_follow = op.kind == "I" and next_op == replace(op, kind="W")
-        found.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
-    return tuple(found)
+        result.append(Operation(**asdict(op), **others, missing=task.missing, weights_follow=weights_follow))
+    return tuple(result)
 
 
 Passes = set[tuple[int, int, int]]
@@ -67,10 +67,10 @@ Passes = set[tuple[int, int, int]]
 
 
 def passes_to_json(passes: Passes) -> list[dict[str, list[tuple[int, int]]]]:
-    found: list[dict[int, set[int]]] = [{} for _ in range(PASSES)]
+    by_kind: list[dict[int, set[int]]] = [{} for _ in range(PASSES)]
     for kind, micro_batch, layer in passes:
-        found[kind].setdefault(micro_batch, set()).add(layer)
-    return [{str(m): list(ranges_of(layers)) for m, layers in rows.items()} for rows in found]
+        by_kind[kind].setdefault(micro_batch, set()).add(layer)
+    return [{str(m): list(ranges_of(layers)) for m, layers in rows.items()} for rows in by_kind]
 
 
 def passes_from_json(value: Any) -> Passes:
@@ -83,29 +83,29 @@ def passes_from_json(value: Any) -> Passes:
     }
 
 
-def everything(micro_batches: Iterable[int], num_layers: int) -> Passes:
+def all_passes(micro_batches: Iterable[int], num_layers: int) -> Passes:
     return set(product(range(PASSES), micro_batches, range(num_layers)))
 
 
 def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> Passes:
     """All passes of some tasks, or only those of these members."""
-    found = Passes()
+    passes = Passes()
     for task in tasks:
         for leg in task.legs:
             if members is None or leg.member in members:
                 lowest = max(leg.start, task.missing[0][0])  # gradients of inputs are needed down to here
                 missing = within(task.missing, leg.start, leg.stop)
                 for kind, layers in enumerate((range(leg.start, leg.stop), range(lowest, leg.stop), missing)):
-                    found.update((kind, task.micro_batch, layer) for layer in layers)
-    return found
+                    passes.update((kind, task.micro_batch, layer) for layer in layers)
+    return passes
 
 
-def again(tasks: Sequence[Task], spent: Passes, costs: Sequence[float]) -> Mapping[int, float]:
+def repeated_costs(tasks: Sequence[Task], spent: Passes, costs: Sequence[float]) -> Mapping[int, float]:
     """By micro-batch, the cost of those passes of `tasks` that have been computed before."""
-    found: dict[int, float] = {}
+    by_micro_batch: dict[int, float] = {}
     for _, micro_batch, layer in sorted(passes_of(tasks) & spent):
-        found[micro_batch] = found.get(micro_batch, 0.0) + costs[layer]
-    return found
+        by_micro_batch[micro_batch] = by_micro_batch.get(micro_batch, 0.0) + costs[layer]
+    return by_micro_batch
 
 
 # The receiver of an activation needs a header to know its shape; the gradient that goes back needs none.
@@ -118,7 +118,7 @@ TENSORS_MAX = 16
 DIMS_MAX = 8
 ALIGNMENT = 64
 HEADER_WORDS = 2 + TENSORS_MAX * (3 + DIMS_MAX)
-SENT = HEADER_WORDS - 1  # index of the header's word with the time of sending
+SENT_AT = HEADER_WORDS - 1  # index of the header's word with the time of sending
 PAYLOAD_BYTES_MAX = 1 << 34
 
 Received = tuple[torch.Tensor, ...]
@@ -132,8 +132,8 @@ def describe(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     words = [len(tensors)]
     for tensor in tensors:
         if tensor.dtype not in DTYPES or tensor.dim() > DIMS_MAX:
-            what = f"{tensor.dtype} of {tensor.dim()} dims"
-            raise ConfigError("model", what, "such an output of a layer can't be sent")
+            kind = f"{tensor.dtype} of {tensor.dim()} dims"
+            raise ConfigError("model", kind, "such an output of a layer can't be sent")
         shape = [*tensor.shape, *[0] * (DIMS_MAX - tensor.dim())]
         words += [DTYPES.index(tensor.dtype), int(tensor.requires_grad), tensor.dim(), *shape]
     words += [0] * (HEADER_WORDS - len(words))
@@ -155,7 +155,7 @@ def empty_like(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Ten
             raise ProtocolError(f"a message with a tensor of {DTYPES[kind]} that takes a gradient: {flag}")
         layout.append((DTYPES[kind], tuple(shape[:dims])))
         flags.append(bool(flag))
-    payload, views = room_for(layout, pinned=pinned)
+    payload, views = allocate_payload(layout, pinned=pinned)
     return payload, views, tuple(flags)
 
 
@@ -163,7 +163,7 @@ def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
     return [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]
 
 
-def room_for(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
+def allocate_payload(shapes: Shapes, *, pinned: bool = False) -> tuple[torch.Tensor, Received]:
     starts = []
     total = 0
     for dtype, shape in shapes:
@@ -186,44 +186,38 @@ def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The payload; for a single contiguous tensor its own memory, which must not change until it is sent."""
     if len(tensors) == 1 and tensors[0].is_contiguous():
         return tensors[0].detach().reshape(-1).view(torch.uint8)
-    payload, views = room_for(shapes_of(tensors))
+    payload, views = allocate_payload(shapes_of(tensors))
     for view, tensor in zip(views, tensors, strict=True):
         view.copy_(tensor.detach())
     return payload
 
 
-Place = tuple[int, int]  # micro-batch, and the first layer of a leg
+LegKey = tuple[int, int]  # micro-batch, and the first layer of a leg
 
 
 Span = Callable[..., AbstractContextManager[None]]
-"""Marks a part of a step; see `member.member.Member.part`."""
+"""Marks a part of a step; see `core.member.Member.part`."""
 
 
 class Executor:
-    """One worker's computation in one attempt; `look_up` raises PeerLost when a member was lost."""
+    """One worker's computation in one attempt; `poll` raises PeerLost when a member was lost."""
 
     def __init__(
-        self,
-        stage: Stage,
-        group: Group,
-        step: int,
-        span: Span,
-        look_up: Callable[[], None],
-        spent: Passes | None = None,
+        self, stage: Stage, group: Group, step: int, span: Span, poll: Callable[[], None], spent: Passes | None = None
     ) -> None:
         self._stage = stage
         self._group = group
         self._step = step
         self._span = span
-        self._look_up = look_up
+        self._poll = poll
         self._spent = Passes() if spent is None else spent
-        self._leaving = False
-        self._on_their_way: deque[tuple[torch.Event, Callable[[], None]]] = deque()
+        self._is_interrupted = False
+        self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[Handle] = []
-        self._sent: dict[Place, Shapes] = {}
+        self._sent: dict[LegKey, Shapes] = {}
         self._losses: dict[int, tuple[float | torch.Tensor, Count]] = {}
-        self._told: torch.Event | None = None  # the device has told all losses
-        stage.loss.single = stage.measures(step)
+        self._losses_arrived: torch.Event | None = None  # all losses have reached the host
+        stage.loss.has_single_samples = stage.measures(step)
         self._works: dict[int, float] = {}
         self._postponed: deque[Operation] = deque()
 
@@ -235,22 +229,23 @@ class Executor:
             for operation in operations:
                 actions[operation.kind](operation)
                 done += 1
-            self._post(wait=True)
+            self._send_arrived(wait=True)
             self._group.wait(self._sends)
-            if self._told is not None:  # the device is still computing the last backward pass
-                self._group.mesh.await_device(self._told)
+            if self._losses_arrived is not None:  # the device is still computing the last backward pass
+                self._group.mesh.await_device(self._losses_arrived)
                 self._stage.take_losses(self._step)
         except PeerLost:
-            self._save(operations[done : done + 2])
+            self._finish_local_work(operations[done : done + 2])
             raise
 
-    def _save(self, operations: Sequence[Operation]) -> None:
+    def _finish_local_work(self, operations: Sequence[Operation]) -> None:
         """A member was lost: complete the work that needs no other member, as its gradients will be kept."""
-        self._leaving = True
+        self._is_interrupted = True
         match operations:
-            case (Operation(kind="F", before=None, behind=None) as forward, Operation(kind="I") as backward) if (
-                forward.micro_batch == backward.micro_batch
-            ):
+            case (
+                Operation(kind="F", previous_member=None, next_member=None) as forward,
+                Operation(kind="I") as backward,
+            ) if forward.micro_batch == backward.micro_batch:
                 if forward.micro_batch in self._losses:
                     self._backward_input(backward)
         while self._postponed:
@@ -260,31 +255,31 @@ class Executor:
 
     def _forward(self, op: Operation) -> None:
         stage = self._stage
-        received, flags = ((), ()) if op.before is None else self._receive_activation(op, op.before)
+        received, flags = ((), ()) if op.previous_member is None else self._receive_activation(op, op.previous_member)
         began = stage.meter.now()
         with self._span(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
             outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, flags, op.missing)
         self._measure(FORWARD, op, began)
-        if op.behind is None:
+        if op.next_member is None:
             if stage.device == CPU:
                 stage.check_loss(loss := outputs[0].item(), self._step, op.micro_batch)
                 self._losses[op.micro_batch] = stage.loss.to_nominal(loss), stage.loss.count
             else:
-                there = stage.loss.to_nominal(outputs[0].detach().double())
-                self._losses[op.micro_batch] = begin_to_fetch(there), stage.loss.count
-                self._told = record_event(stage.device)
+                on_device = stage.loss.to_nominal(outputs[0].detach().double())
+                self._losses[op.micro_batch] = begin_to_fetch(on_device), stage.loss.count
+                self._losses_arrived = record_event(stage.device)
         self._count(FORWARD, op, range(op.start, op.stop))
-        self._pause()
-        if op.behind is not None:
-            self._send_tensors(outputs, op.behind, op.tag(op.leg, back=False) + 1, describe(outputs))
+        self._between_operations()
+        if op.next_member is not None:
+            self._send_tensors(outputs, op.next_member, op.tag(op.leg, back=False) + 1, describe(outputs))
             self._sent[op.micro_batch, op.start] = shapes_of([tensor for tensor in outputs if tensor.requires_grad])
 
     def _backward_input(self, op: Operation) -> None:
-        gradients = () if op.behind is None else self._receive_gradient(op, op.behind)
+        gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
         began = self._stage.meter.now()
-        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming(op):
+        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
             at_once = op.weights_follow and not op.sends_gradient  # so they need not be postponed
-            found = self._stage.backward_input(
+            input_gradients = self._stage.backward_input(
                 self._step, op.micro_batch, op.start, op.stop, gradients, at_once=at_once
             )
         self._measure(INPUT, op, began)
@@ -293,19 +288,24 @@ class Executor:
         else:
             self._stage.finish(op.micro_batch, op.start)
         self._count(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
-        self._pause()
-        if op.before is not None and op.sends_gradient:
-            self._send_tensors(found, op.before, op.tag(op.leg - 1, back=True))
+        self._between_operations()
+        if op.previous_member is not None and op.sends_gradient:
+            self._send_tensors(input_gradients, op.previous_member, op.tag(op.leg - 1, back=True))
 
     def _backward_weight(self, op: Operation) -> None:
         """Compute the postponed gradients of weights up to this one, unless that was done while waiting."""
-        while any((put.micro_batch, put.start) == (op.micro_batch, op.start) for put in self._postponed):
+        while any(
+            (postponed.micro_batch, postponed.start) == (op.micro_batch, op.start) for postponed in self._postponed
+        ):
             self._compute_postponed()
 
     def _compute_postponed(self) -> None:
         op = self._postponed.popleft()
         began = self._stage.meter.now()
-        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1), self._naming(op):
+        with (
+            self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1),
+            self._naming_samples(op),
+        ):
             self._stage.backward_weight(op.micro_batch, op.start, op.stop)
         self._measure(WEIGHTS, op, began)
         num_layers = self._stage.layers.num_layers
@@ -313,15 +313,15 @@ class Executor:
             loss, count = self._losses.pop(op.micro_batch)
             gradients = self._stage.gradients
             if isinstance(loss, torch.Tensor):
-                gradients.arriving[op.micro_batch] = loss, count
+                gradients.arriving_losses[op.micro_batch] = loss, count
             else:
                 gradients.losses[op.micro_batch] = loss
                 gradients.counts[op.micro_batch] = count
         self._count(WEIGHTS, op, within(op.missing, op.start, op.stop))
-        self._pause()
+        self._between_operations()
 
     @contextmanager
-    def _naming(self, op: Operation) -> Generator[None]:
+    def _naming_samples(self, op: Operation) -> Generator[None]:
         """In this context, errors about a gradient also name the samples of the micro-batch."""
         try:
             yield
@@ -340,12 +340,12 @@ class Executor:
     def _count(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
         self._spent.update((kind, op.micro_batch, layer) for layer in layers)
 
-    def _pause(self) -> None:
+    def _between_operations(self) -> None:
         """Called between operations: make progress on messages, and detect lost members."""
-        self._post(wait=False)
+        self._send_arrived(wait=False)
         self._sends = [handle for handle in self._sends if not handle.done]
-        if not self._leaving:
-            self._look_up()
+        if not self._is_interrupted:
+            self._poll()
 
     # -- messages ----------------------------------------------------------------------------------------------
 
@@ -353,36 +353,38 @@ class Executor:
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         tag = op.tag(op.leg - 1, back=False)
         idle = self._wait(self._group.irecv(header, peer, tag))
-        payload, views, flags = empty_like(header, pinned=self._stage.leaving is not None)
+        payload, views, flags = empty_like(header, pinned=self._stage.host_copies is not None)
         self._wait(self._group.irecv(payload, peer, tag + 1))
         if idle:
-            self._stage.meter.arrived(int(header[SENT]), self._work(op.micro_batch))
+            self._stage.meter.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
         return views, flags
 
     def _receive_gradient(self, op: Operation, peer: int) -> Received:
-        payload, views = room_for(self._sent.pop((op.micro_batch, op.start)), pinned=self._stage.leaving is not None)
+        payload, views = allocate_payload(
+            self._sent.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
+        )
         self._wait(self._group.irecv(payload, peer, op.tag(op.leg, back=True)))
         return views
 
     def _send_tensors(self, tensors: Tensors, peer: int, tag: int, header: torch.Tensor | None = None) -> None:
         """Send tensors once the host has them; the header, if any, has the previous tag."""
-        if self._stage.leaving is None:
+        if self._stage.host_copies is None:
             self._send_together(header, pack(tensors), peer, tag)
             return
-        payload, views = room_for(shapes_of(tensors), pinned=True)
-        arrived = self._stage.leaving.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
-        self._on_their_way.append((arrived, partial(self._send_together, header, payload, peer, tag)))
+        payload, views = allocate_payload(shapes_of(tensors), pinned=True)
+        arrived = self._stage.host_copies.begin(zip(views, (tensor.detach() for tensor in tensors), strict=True))
+        self._awaiting_host.append((arrived, partial(self._send_together, header, payload, peer, tag)))
 
     def _send_together(self, header: torch.Tensor | None, payload: torch.Tensor, peer: int, tag: int) -> None:
         if header is not None:
-            header[SENT] = self._stage.meter.wall_ns()
+            header[SENT_AT] = self._stage.meter.wall_ns()
             self._send(header, peer, tag - 1)
         self._send(payload, peer, tag)
 
-    def _post(self, *, wait: bool) -> None:
+    def _send_arrived(self, *, wait: bool) -> None:
         """Send tensors that have arrived from the device; `wait`: all of them, as others may wait."""
-        while self._on_their_way and (wait or self._on_their_way[0][0].query()):
-            arrived, send = self._on_their_way.popleft()
+        while self._awaiting_host and (wait or self._awaiting_host[0][0].query()):
+            arrived, send = self._awaiting_host.popleft()
             self._group.mesh.await_device(arrived)
             send()
 
@@ -391,10 +393,10 @@ class Executor:
 
     def _wait(self, handle: Handle) -> bool:
         """Wait for a message, computing postponed work in its order; returns whether the worker was idle by then."""
-        self._look_up()
+        self._poll()
         idle = not (handle.done or self._postponed)
         while self._postponed and not handle.done:
             self._compute_postponed()
-        self._post(wait=True)
+        self._send_arrived(wait=True)
         self._group.wait(handle)
         return idle

@@ -11,10 +11,17 @@ from torch import nn
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.models.shape import SMALL_SHARE
 from elaswave.engines.layers.models.transformer import LayerSpec
-from elaswave.engines.layers.pipeline.copies import ListedModules, SkipInit, apart, check_layer, copy_of, refuse
+from elaswave.engines.layers.pipeline.copies import (
+    ListedModules,
+    SkipInit,
+    check_layer,
+    copy_of,
+    refuse,
+    with_same_hooks,
+)
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.embeddings import limits_of
-from elaswave.engines.layers.pipeline.table import Slot, Table, tabulate
+from elaswave.engines.layers.pipeline.table import ParameterUse, Table, tabulate
 from elaswave.errors import ConfigError
 
 
@@ -55,14 +62,14 @@ class Layers:
     def build(self, number: int) -> nn.Module:
         """A new layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
         module = self._make(number)
-        own = dict(module.named_parameters())
+        parameters = dict(module.named_parameters())
         for name, index in self.table.of_layer(number):
             if index in self.listed.loaded:
-                own[name].data.copy_(self.listed.loaded[index])
+                parameters[name].data.copy_(self.listed.loaded[index])
         for first, pairs in self._defined_elsewhere(number).items():
             source = dict(self._make(first).named_parameters())
-            for name, name_there in pairs:
-                own[name].data.copy_(source[name_there].data)
+            for name, first_name in pairs:
+                parameters[name].data.copy_(source[first_name].data)
         return module
 
     def given(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
@@ -71,7 +78,9 @@ class Layers:
 
     def unlisted(self) -> list[int]:
         """Indices of the parameters that no listed module defines."""
-        return [i for i, one in enumerate(self.table.parameters) if one.uses[0][0] not in self.listed.modules]
+        return [
+            i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
+        ]
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         """Start with these values of parameters, and of buffers of listed modules."""
@@ -87,9 +96,9 @@ class Layers:
                 raise refuse(self._model, why)
         for name in buffers.keys() & state.keys():
             buffers[name].detach().copy_(state[name])
-        for one in parameters:
-            number, inside = one.uses[0]
-            values = state.get(one.name)
+        for parameter in parameters:
+            number, inside = parameter.uses[0]
+            values = state.get(parameter.name)
             if values is not None and number in self.listed.modules:
                 self.listed.initial(self.listed.modules[number].get_parameter(inside)).copy_(values)
         unlisted = self.unlisted()
@@ -119,8 +128,17 @@ class Layers:
             raise refuse(self._model, f"{why}; they must stay constant")
         self.listed.keep_initial()
         first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
-        own = {id(one) for name, one in entry.named_parameters() if (number, name) in first and dtype is one.dtype}
-        copied = self._copied(number, lambda one: one if id(one) in own else apart(one, torch.empty_like(one.data)))
+        shared = {
+            id(parameter)
+            for name, parameter in entry.named_parameters()
+            if (number, name) in first and dtype is parameter.dtype
+        }
+        copied = self._copied(
+            number,
+            lambda parameter: (
+                parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
+            ),
+        )
         return self._checked(number, copied).to(dtype)
 
     def initial(self, unit: int) -> torch.Tensor:
@@ -130,11 +148,11 @@ class Layers:
             return torch.empty(0, dtype=torch.float32)
         number = parameters[0].uses[0][0]
         if (given := self.listed.modules.get(number)) is not None:
-            values = {name: self.listed.initial(one) for name, one in given.named_parameters()}
+            values = {name: self.listed.initial(parameter) for name, parameter in given.named_parameters()}
         elif self.listed.loaded:
             values = {name: self.listed.loaded[i] for name, i in self.table.of_layer(number) if i in self.listed.loaded}
         else:
-            values = {name: one.detach() for name, one in self._make(number).named_parameters()}
+            values = {name: parameter.detach() for name, parameter in self._make(number).named_parameters()}
         return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
 
     def weigh(self, costs: Sequence[float]) -> None:
@@ -162,12 +180,12 @@ class Layers:
 
     def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
         """Shared weights that an earlier layer defines: that layer -> (name in this layer, name in that one)."""
-        found: dict[int, list[tuple[str, str]]] = {}
+        by_layer: dict[int, list[tuple[str, str]]] = {}
         for name, index in self.table.of_layer(number):
-            first, name_there = self.table.parameters[index].uses[0]
+            first, first_name = self.table.parameters[index].uses[0]
             if first != number:
-                found.setdefault(first, []).append((name, name_there))
-        return found
+                by_layer.setdefault(first, []).append((name, first_name))
+        return by_layer
 
     def _make(self, number: int) -> nn.Module:
         """Layer `number` with its initial values, as if it shared no weights."""
@@ -175,8 +193,8 @@ class Layers:
 
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
-        known = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
-        if shapes != known:
+        expected = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
+        if shapes != expected:
             raise refuse(self._model, f"layer {self.names[number]} was built with other parameters than before")
         return module.train()
 
@@ -188,7 +206,9 @@ class Layers:
             if any(parameter.is_meta for parameter in module.parameters()):
                 raise self._not_anew(number)
             return module
-        return self._copied(number, lambda one: apart(one, self.listed.initial(one).clone()))
+        return self._copied(
+            number, lambda parameter: with_same_hooks(parameter, self.listed.initial(parameter).clone())
+        )
 
     def _copied(self, number: int, parameter: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
         try:
@@ -227,11 +247,11 @@ class Layers:
             raise refuse(self._model, f"layer {self.names[number]}: build made {type(module).__name__}, not a module")
         return module
 
-    def _slots(self, number: int, skeleton: nn.Module) -> tuple[Slot, ...]:
+    def _slots(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
         entry = self._entries[number]
         ties = self._ties(number, skeleton, entry.ties) if isinstance(entry, LayerSpec) else None
         return tuple(
-            Slot(
+            ParameterUse(
                 name,
                 tuple(parameter.shape),
                 id(parameter) if ties is None else ties.get(id(parameter)),
@@ -244,18 +264,18 @@ class Layers:
         """Key by id of the parameter; one with several names in the layer may be tied by any of them."""
         named = dict(skeleton.named_parameters(remove_duplicate=False))
         layer = f"layer {self.names[number]}"
-        found: dict[int, Hashable] = {}
+        keys: dict[int, Hashable] = {}
         for name, key in ties.items():
             if name not in named:
                 raise refuse(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
-            if key in found.values() or id(named[name]) in found:
+            if key in keys.values() or id(named[name]) in keys:
                 why = f"{layer} uses {key!r} twice; let both names in it hold one Parameter object"
                 raise refuse(self._model, why)
             if named[name]._backward_hooks:
                 why = f"{layer}: a hook on {name!r} would see the gradient of this use alone, as other layers share it"
                 raise refuse(self._model, f"{why}; list modules that hold one Parameter object")
-            found[id(named[name])] = key
-        return found
+            keys[id(named[name])] = key
+        return keys
 
 
 @contextmanager
@@ -283,10 +303,10 @@ def _listed(model: object) -> tuple[nn.Module | LayerSpec, ...]:
 
 
 def _loss_of(model: object) -> LossSum:
-    found = getattr(model, "loss_sum", None)
-    if found is None:
+    loss_sum = getattr(model, "loss_sum", None)
+    if loss_sum is None:
         raise refuse(model, "give it a method loss_sum(output, targets), or pass loss=")
-    return found
+    return loss_sum
 
 
 def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:

@@ -23,45 +23,45 @@ class Meter:
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
         self._now = clock.monotonic
         self._wall = clock.wall
-        self._open: list[tuple[Leg, float, float]] = []
+        self._new_passes: list[tuple[Leg, float, float]] = []
         self._sums: dict[Leg, list[float]] = {}
         self._shares = [[0.0] * num_layers for _ in range(PASSES)]
         self._stamps: list[tuple[int, float]] = []
         self._sampled: set[int] = set()
-        self._on = False
-        self._came: list[tuple[int, float]] = []
+        self._is_on = False
+        self._new_messages: list[tuple[int, float]] = []
         self._messages = [0.0, 0.0]
 
     # -- while computing ---------------------------------------------------------------------------------------
 
     def begin(self, *, whole: bool) -> None:
         """Start an attempt: discard measurements of an interrupted one, and measure only a whole step."""
-        self._open.clear()
-        self._came.clear()
+        self._new_passes.clear()
+        self._new_messages.clear()
         self._stamps.clear()
         self._sampled.clear()
-        self._on = whole
+        self._is_on = whole
 
     def now(self) -> float:
         return self._now()
 
-    def looks_at(self, start: int) -> bool:
+    def times_layers(self, start: int) -> bool:
         """Whether to measure layers singly in this pass: in one micro-batch per step, so that others need no hooks."""
-        return self._on and start not in self._sampled
+        return self._is_on and start not in self._sampled
 
-    def passed(self, layer: int, output: torch.Tensor | None) -> None:
+    def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
         self._stamps.append((layer, self._now()))
         if output is not None and output.requires_grad:
-            output.register_hook(partial(self._arrived, layer))
+            output.register_hook(partial(self._note_gradient, layer))
 
-    def _arrived(self, layer: int, gradient: torch.Tensor) -> None:
+    def _note_gradient(self, layer: int, gradient: torch.Tensor) -> None:
         self._stamps.append((layer + 1, self._now()))
 
     def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
-        if not self._on:
+        if not self._is_on:
             return
         ended = self._now()
-        self._open.append(((kind, start, stop), ended - began, work))
+        self._new_passes.append(((kind, start, stop), ended - began, work))
         if self._stamps:
             self._share(kind, start, stop, began, ended)
         if kind == FORWARD:
@@ -70,10 +70,10 @@ class Meter:
     def wall_ns(self) -> int:
         return round(1e9 * self._wall())
 
-    def arrived(self, sent_ns: int, work: float) -> None:
+    def note_message(self, sent_ns: int, work: float) -> None:
         """Record a message that this worker was waiting for."""
-        if self._on:
-            self._came.append((self.wall_ns() - sent_ns, work))
+        if self._is_on:
+            self._new_messages.append((self.wall_ns() - sent_ns, work))
 
     def _share(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
         """Assign the time between two stamps to the layer of the later one; the rest to the last layer of the pass."""
@@ -87,35 +87,37 @@ class Meter:
 
     # -- between steps -----------------------------------------------------------------------------------------
 
-    def keep(self) -> None:
-        for leg, seconds, work in self._open:
+    def commit(self) -> None:
+        for leg, seconds, work in self._new_passes:
             sums = self._sums.setdefault(leg, [0.0, 0.0])
             sums[0] += seconds
             sums[1] += work
-        self._open.clear()
-        for took_ns, work in self._came:
+        self._new_passes.clear()
+        for took_ns, work in self._new_messages:
             self._messages[0] += took_ns
             self._messages[1] += work
-        self._came.clear()
+        self._new_messages.clear()
 
-    def tell_messages(self) -> list[int]:
+    def report_messages(self) -> list[int]:
         """Nanoseconds that messages took since the last report, and the work of their micro-batches."""
         took_ns, work = self._messages
         self._messages = [0.0, 0.0]
         return [max(0, round(took_ns)), round(work)]
 
-    def tell(self, held: Sequence[int], weights: Sequence[float], width: int, slower: float = 1.0) -> list[int]:
+    def report_layers(
+        self, held: Sequence[int], weights: Sequence[float], width: int, slower: float = 1.0
+    ) -> list[int]:
         """`LAYER_WORDS` integers per layer since the last report; `weights` split times not measured by layer."""
-        place = {layer: number for number, layer in enumerate(held)}
+        position = {layer: number for number, layer in enumerate(held)}
         table = [[0.0] * LAYER_WORDS for _ in range(width)]
         for (kind, start, stop), (seconds, work) in self._sums.items():
             shares = self._shares[kind][start:stop]
             if not all(share > 0 for share in shares):
                 shares = list(weights[start:stop])
             for layer, share in zip(range(start, stop), shares, strict=True):
-                if layer in place:
-                    table[place[layer]][kind] += seconds * share / sum(shares) * 1e9 / slower
-                    table[place[layer]][PASSES] += work if kind == FORWARD else 0
+                if layer in position:
+                    table[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slower
+                    table[position[layer]][PASSES] += work if kind == FORWARD else 0
         self._sums.clear()
         return [round(value) for row in table for value in row]
 
@@ -131,7 +133,7 @@ class DeviceMeter(Meter):
         self._passes: list[tuple[int, int, int, int, int, float, list[tuple[int, float]]]] = []
 
     def _mark(self) -> float:
-        if not self._on:
+        if not self._is_on:
             return 0.0
         self._marks.append(torch.Event(self._device, enable_timing=True))
         self._marks[-1].record()
@@ -143,21 +145,21 @@ class DeviceMeter(Meter):
         self._passes = []
 
     def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
-        if not self._on:
+        if not self._is_on:
             return
         self._passes.append((kind, start, stop, int(began), int(self._now()), work, self._stamps.copy()))
         self._stamps.clear()
         if kind == FORWARD:
             self._sampled.add(start)
 
-    def keep(self) -> None:
+    def commit(self) -> None:
         """The device must have finished the step."""
         at = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
         for kind, start, stop, began, ended, work, stamps in self._passes:
-            self._open.append(((kind, start, stop), at[ended] - at[began], work))
+            self._new_passes.append(((kind, start, stop), at[ended] - at[began], work))
             if stamps:
                 self._stamps = [(layer, at[int(mark)]) for layer, mark in stamps]
                 self._share(kind, start, stop, at[began], at[ended])
         self._marks = []
         self._passes = []
-        super().keep()
+        super().commit()

@@ -59,7 +59,7 @@ class SeededLayers:
 Tensors = tuple[torch.Tensor, ...]
 
 
-def many(x: Any) -> Tensors:
+def as_tuple(x: Any) -> Tensors:
     parts = tuple(x) if isinstance(x, tuple | list) else (x,)
     if not all(isinstance(part, torch.Tensor) for part in parts):
         kinds = ", ".join(type(part).__name__ for part in parts)
@@ -67,12 +67,12 @@ def many(x: Any) -> Tensors:
     return parts
 
 
-def one(parts: Tensors) -> Any:
+def as_argument(parts: Tensors) -> Any:
     """The argument of a layer: a single tensor without its tuple, as in nn.Sequential."""
     return parts[0] if len(parts) == 1 else parts
 
 
-def first_wanted(x: Any) -> torch.Tensor | None:
+def first_with_gradient(x: Any) -> torch.Tensor | None:
     return next((part for part in (x if isinstance(x, tuple | list) else (x,)) if part.requires_grad), None)
 
 
@@ -81,14 +81,14 @@ def cast(inputs: Any, dtype: torch.dtype) -> Any:
         return {name: cast(value, dtype) for name, value in inputs.items()}
     if isinstance(inputs, torch.Tensor):
         return inputs.to(dtype) if inputs.is_floating_point() else inputs
-    return one(tuple(cast(value, dtype) for value in inputs)) if isinstance(inputs, tuple | list) else inputs
+    return as_argument(tuple(cast(value, dtype) for value in inputs)) if isinstance(inputs, tuple | list) else inputs
 
 
-def flat(inputs: Any) -> list[torch.Tensor]:
+def tensors_in(inputs: Any) -> list[torch.Tensor]:
     if isinstance(inputs, torch.Tensor):
         return [inputs]
     parts = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, tuple | list) else ()
-    return [tensor for part in parts for tensor in flat(part)]
+    return [tensor for part in parts for tensor in tensors_in(part)]
 
 
 # Backward in two halves: gradients of inputs at once, and those of linear weights when there is time, as in zero-bubble
@@ -151,24 +151,24 @@ def backward(
     before = _active
     _active = deferred
     try:
-        if gradients is None or any(one is None for one in gradients):
+        if gradients is None or any(gradient is None for gradient in gradients):
             return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
         # `torch.autograd.grad` would import sympy first, to compare shapes: for half a second, in which other stages
         # wait for this worker
         keeps_graph = creates_graph = False
-        found = _engine_run_backward(
+        results = _engine_run_backward(
             tuple(outputs), tuple(gradients), keeps_graph, creates_graph, tuple(wanted), True, accumulate_grad=False
         )
-        return list(found)
+        return list(results)
     finally:
         _active = before
 
 
 def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
-    own = layer._parameters
-    weight = own.get("weight")
-    bias = own.get("bias")
-    if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in own:
+    parameters = layer._parameters
+    weight = parameters.get("weight")
+    bias = parameters.get("bias")
+    if weight is None or not weight.is_leaf or weight._backward_hooks or "bias" not in parameters:
         return functional.linear(inputs, layer.weight, layer.bias)
     if bias is not None and (bias._backward_hooks or bias.requires_grad is not weight.requires_grad):
         return functional.linear(inputs, weight, bias)

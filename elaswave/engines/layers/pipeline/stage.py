@@ -15,25 +15,18 @@ from torch.utils.checkpoint import checkpoint
 from elaswave.base.device import CPU, HostCopies, bring, generators, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
-from elaswave.engines.layers.pipeline.copies import Watch, unchanged
+from elaswave.engines.layers.pipeline.copies import ChangeWatch, unchanged
 from elaswave.engines.layers.pipeline.counting import Loss
 from elaswave.engines.layers.pipeline.embeddings import protect_layer
+from elaswave.engines.layers.pipeline.gradients import Gradients, GradientSink, SquaresSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
-from elaswave.engines.layers.pipeline.modules import Deferred, SeededLayers, StepAndSamples, Tensors, cast, one
-from elaswave.engines.layers.pipeline.table import Buckets, Key
-from elaswave.engines.layers.pipeline.weights import (
-    Accumulator,
-    DeviceWeights,
-    Gradients,
-    Mirror,
-    Squares,
-    Sums,
-    Target,
-    Weights,
-    move,
-)
+from elaswave.engines.layers.pipeline.mirror import Mirror
+from elaswave.engines.layers.pipeline.modules import Deferred, SeededLayers, StepAndSamples, Tensors, as_argument, cast
+from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
+from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights, move_to_device
 from elaswave.errors import ConfigError
+from elaswave.state.numerics.flat_sums import Accumulator
 
 if TYPE_CHECKING:
     from elaswave.engines.layers.build import MicroBatches
@@ -48,7 +41,7 @@ class Pass:
     ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
     missing: tuple[Range, ...]
     squared: bool = False  # sum the squares of gradients instead
-    found: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
+    gradients: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
     deferred: Deferred = field(default_factory=Deferred)
 
 
@@ -85,14 +78,16 @@ class Stage:
         self.gradients = Gradients(empty, make_accumulator)
         self._make_accumulator = make_accumulator
         self._seeded_layers = SeededLayers(layers.seed)
-        self._shown: DeviceWeights | None = None
-        self.leaving: HostCopies | None = None  # copies activations to the host; None if they are there
+        self._device_weights: DeviceWeights | None = None
+        self.host_copies: HostCopies | None = None  # copies activations to the host; None if they are there
         self.mirror = Mirror(layers.listed, layers.table)
         self._mirrored: tuple[int, ...] | None = None
         self._modules: dict[int, nn.Module] = {}
         self._parameters: dict[int, list[tuple[nn.Parameter, int]]] = {}  # used in computation
-        self._bound: dict[int, list[tuple[nn.Parameter, int]]] = {}  # of the host; the same ones if the host computes
-        self._watches: dict[int, Watch] = {}
+        self._host_parameters: dict[
+            int, list[tuple[nn.Parameter, int]]
+        ] = {}  # of the host; the same ones if the host computes
+        self._watches: dict[int, ChangeWatch] = {}
         self._passes: dict[tuple[int, int], Pass] = {}
         self._targets = lru_cache(maxsize=256)(self._targets_of)
 
@@ -101,18 +96,18 @@ class Stage:
         if device == CPU:
             return
         self.device = device
-        self._shown = DeviceWeights()
-        self.leaving = HostCopies(device)
+        self._device_weights = DeviceWeights()
+        self.host_copies = HostCopies(device)
         self.loss.place(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
-        self.weights.shown = self._shown.parts
+        self.weights.device_parts = self._device_weights.parts
         self.gradients = Gradients(self.weights.buckets, partial(self._make_accumulator, device=device))
 
     # -- what is held ------------------------------------------------------------------------------------------
 
-    def hold(self, held: Sequence[int], keys: Sequence[Key], version: int) -> None:
+    def hold(self, held: Sequence[int], keys: Sequence[BucketKey], version: int) -> None:
         """Hold these layers from now on, with the weights of this version that are here; `bind` puts them to use."""
         self._passes = {}
         if self.held == tuple(held) and self.weights.buckets.keys == tuple(keys):
@@ -121,68 +116,70 @@ class Stage:
         self.weights = Weights.carried_over(self.weights, buckets, version)
         self.gradients.hold(buckets)
         for number in [number for number in self._modules if number not in held]:
-            del self._modules[number], self._parameters[number], self._bound[number], self._watches[number]
+            del self._modules[number], self._parameters[number], self._host_parameters[number], self._watches[number]
         for number in held:
             if number not in self._modules:
                 self._add(number)
         self.held = tuple(held)
         self._targets.cache_clear()
-        if self._shown is not None:
-            self._shown.hold(self._parameters, self.weights)
+        if self._device_weights is not None:
+            self._device_weights.hold(self._parameters, self.weights)
 
     def _add(self, number: int) -> None:
         module = self.layers.build_computing(number, self._dtype)
         modules.split_linears(module)
         self._connect(module)
-        self._parameters[number] = self._bound[number] = self._places(number, module)
-        if self._shown is not None:
-            move(module, self.device)
-            self._parameters[number] = self._places(number, module)
+        self._parameters[number] = self._host_parameters[number] = self._indexed_parameters(number, module)
+        if self._device_weights is not None:
+            move_to_device(module, self.device)
+            self._parameters[number] = self._indexed_parameters(number, module)
         if self.layers.limits:
             indices = dict(self._parameters[number])
-            protect_layer(module, lambda parameter, rows: self.gradients.shorten(indices[parameter], rows))
-        self._watches[number] = Watch(self.layers.names[number], module)
+            protect_layer(module, lambda parameter, rows: self.gradients.note_renormalized(indices[parameter], rows))
+        self._watches[number] = ChangeWatch(self.layers.names[number], module)
         self._modules[number] = module
 
-    def _places(self, number: int, module: nn.Module) -> list[tuple[nn.Parameter, int]]:
+    def _indexed_parameters(self, number: int, module: nn.Module) -> list[tuple[nn.Parameter, int]]:
         named = dict(module.named_parameters())
         return [(named[name], index) for name, index in self.layers.table.of_layer(number)]
 
     def bind(self) -> None:
-        if not self.weights.moved:
+        if not self.weights.has_new_memory:
             return
-        if self._shown is not None:
-            self._shown.forget()
-        for parameter, index in chain.from_iterable(self._bound.values()):
+        if self._device_weights is not None:
+            self._device_weights.forget()
+        for parameter, index in chain.from_iterable(self._host_parameters.values()):
             values = self.weights.parameter(index)
             if values is not None:
                 parameter.data = values
-        self.weights.moved = False
+        self.weights.has_new_memory = False
         if not self.layers.listed.modules:
             return
         if self._mirrored is self.held:
             self.mirror.note()
         else:
-            self.mirror.follow(self._bound)
+            self.mirror.follow(self._host_parameters)
             self._mirrored = self.held
 
-    def show(self) -> None:
-        if self._shown is not None:
-            self._shown.refresh(self.weights)
+    def refresh_device_weights(self) -> None:
+        if self._device_weights is not None:
+            self._device_weights.refresh(self.weights)
 
-    def put(self, key: Key, there: torch.Tensor, version: int, arrived: torch.Event | None) -> None:
+    def put_device_weights(
+        self, key: BucketKey, on_device: torch.Tensor, version: int, arrived: torch.Event | None
+    ) -> None:
         """Compute with new weights of a bucket on the device; after the event `arrived`, they are on the host, too."""
-        assert self._shown is not None
+        assert self._device_weights is not None
         for unit in key:
-            place = self.weights.buckets.of_unit(unit)
-            self._shown.put(unit, there[place.start : place.stop], version)
+            span = self.weights.buckets.of_unit(unit)
+            self._device_weights.put(unit, on_device[span.start : span.stop], version)
         if arrived is not None:
-            self.weights.expect(arrived)
-        self.weights.filled(key, version)
+            self.weights.expect_arrival(arrived)
+        self.weights.mark_filled(key, version)
 
     def bind_again(self) -> None:
         """As `bind`, after the script's modules got other memory."""
-        self.weights.moved = True
+        self.weights.has_new_memory = True
         self._mirrored = None
         self.bind()
 
@@ -190,12 +187,12 @@ class Stage:
         """Copy these values, by index in the table, into the script's modules; `bind` connects them again."""
         self.mirror.fill(values)
         self.mirror.release()
-        self.weights.moved = True
+        self.weights.has_new_memory = True
         self._mirrored = None
 
     def is_whole(self, version: int) -> bool:
         held_all = len(self.held) == self.layers.num_layers and self._dtype is torch.float32
-        return held_all and not self.weights.lacking(version)
+        return held_all and not self.weights.missing_units(version)
 
     def drop_passes(self) -> None:
         self._passes = {}
@@ -209,10 +206,10 @@ class Stage:
 
     def take_losses(self, step: int) -> None:
         gradients = self.gradients
-        found = gradients.arriving
-        gradients.arriving = {}
-        for micro_batch, (there, count) in found.items():
-            self.check_loss(loss := there.item(), step, micro_batch)
+        arriving = gradients.arriving_losses
+        gradients.arriving_losses = {}
+        for micro_batch, (on_device, count) in arriving.items():
+            self.check_loss(loss := on_device.item(), step, micro_batch)
             gradients.losses[micro_batch] = loss
             gradients.counts[micro_batch] = count
 
@@ -243,7 +240,7 @@ class Stage:
 
         `received` is ignored for the first layer; `missing` are layers of the whole model whose gradient is needed.
         """
-        self.show()
+        self.refresh_device_weights()
         ids = self._source.ids(step, micro_batch)
         self._streams.at(step, ids)
         wanted = any(low < stop for low, _ in missing)
@@ -253,7 +250,7 @@ class Stage:
             flags = [flag and wanted for flag in takes_gradient]
             received = bring(received, self.device)
             incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
-            x = one(incoming)
+            x = as_argument(incoming)
         else:  # no input of the model takes a gradient
             incoming = ()
             x = cast(bring(inputs, self.device), self._dtype)
@@ -261,13 +258,13 @@ class Stage:
         def compute() -> Tensors:
             output = self._compute((step, ids), start, stop, x)
             if not last:
-                return modules.many(output)
-            output = output if isinstance(output, Mapping) else one(modules.many(output))
+                return modules.as_tuple(output)
+            output = output if isinstance(output, Mapping) else as_argument(modules.as_tuple(output))
             return (self.loss.part(output, targets),)
 
         watches = [self._watches[number] for number in range(start, stop)]
         with unchanged(watches), torch.set_grad_enabled(wanted):
-            outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.flat(x), compute)
+            outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.tensors_in(x), compute)
         if wanted:
             self._passes[micro_batch, start] = Pass(
                 inputs=incoming,
@@ -278,15 +275,15 @@ class Stage:
         return outputs
 
     def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
-        looks = self.meter.looks_at(start)
+        times_layers = self.meter.times_layers(start)
         for number in range(start, stop):
             layer = partial(self._seeded_layers.call, number, position, self._modules[number])
             if self._checkpointing and torch.is_grad_enabled():
                 x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
             else:
                 x = layer(x)
-            if looks:
-                self.meter.passed(number, modules.first_wanted(x) if number < stop - 1 else None)
+            if times_layers:
+                self.meter.note_layer(number, modules.first_with_gradient(x) if number < stop - 1 else None)
         return x
 
     # -- backward ----------------------------------------------------------------------------------------------
@@ -308,40 +305,42 @@ class Stage:
         last = stop == self.layers.num_layers
         inputs = [x for x in leg.inputs if x.requires_grad]
         layers = within(leg.missing, start, stop)
-        parameters = [one for layer in layers for one, _ in self._parameters[layer] if one.requires_grad]
+        parameters = [
+            parameter for layer in layers for parameter, _ in self._parameters[layer] if parameter.requires_grad
+        ]
         if not leg.ends or not (inputs or parameters):
             return tuple(torch.zeros_like(x) for x in inputs)
         if at_once and not leg.squared:
             leg.deferred = Deferred(self._sums(micro_batch, start, stop, leg.missing))
-        towards = None if last else bring(gradients, self.device)
-        found = modules.backward(leg.ends, towards, [*inputs, *parameters], leg.deferred)
-        for parameter, gradient in zip(parameters, found[len(inputs) :], strict=True):
+        output_gradients = None if last else bring(gradients, self.device)
+        results = modules.backward(leg.ends, output_gradients, [*inputs, *parameters], leg.deferred)
+        for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
             if gradient is not None:
-                leg.found[parameter] = gradient
+                leg.gradients[parameter] = gradient
         leg.inputs = leg.ends = ()
-        pairs = zip(inputs, found, strict=False)
+        pairs = zip(inputs, results, strict=False)
         return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
 
     def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
         """The second half: add the gradients of the weights to the sums."""
         leg = self._passes.pop((micro_batch, start))
         sums = self._sums(micro_batch, start, stop, leg.missing)
-        sink = Squares(sums, self._square_scale) if leg.squared else sums
+        sink = SquaresSink(sums, self._square_scale) if leg.squared else sums
         leg.deferred.compute(sink)
-        for parameter, gradient in leg.found.items():
+        for parameter, gradient in leg.gradients.items():
             sink.add(parameter, gradient)
-        if isinstance(sink, Squares):
+        if isinstance(sink, SquaresSink):
             sink.close()
         self.gradients.record(micro_batch, within(leg.missing, start, stop))
 
-    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> Sums:
-        return Sums(self.gradients, self._targets(start, stop, missing), micro_batch)
+    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> GradientSink:
+        return GradientSink(self.gradients, self._targets(start, stop, missing), micro_batch)
 
-    def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, Target]:
+    def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
         table = self.layers.table
         buckets = self.weights.buckets
         return {
-            parameter: Target(index, table.parameters[index].name, buckets.of_parameter(index))
+            parameter: SumTarget(index, table.parameters[index].name, buckets.of_parameter(index))
             for number in within(missing, start, stop)
             for parameter, index in self._parameters[number]
         }

@@ -12,7 +12,7 @@ from math import prod
 
 
 @dataclass(frozen=True, slots=True)
-class Slot:
+class ParameterUse:
     """A parameter as one layer sees it; `tie` is equal for all uses of one weight, None if there is no other."""
 
     name: str
@@ -77,23 +77,23 @@ class Table:
         return {parameter.name: parameter.shape for parameter in self.parameters}
 
 
-def tabulate(layers: Sequence[Sequence[Slot]], names: Sequence[str]) -> Table:
-    ties: dict[Hashable, list[tuple[int, Slot]]] = {}
+def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> Table:
+    ties: dict[Hashable, list[tuple[int, ParameterUse]]] = {}
     for number, slots in enumerate(layers):
         for slot in slots:
             if slot.tie is not None:
                 ties.setdefault(slot.tie, []).append((number, slot))
     shared = {tie: uses for tie, uses in ties.items() if len(uses) > 1}
-    weights: list[tuple[int, list[tuple[int, Slot]]]] = [
+    weights: list[tuple[int, list[tuple[int, ParameterUse]]]] = [
         (number, [(number, slot)]) for number, slots in enumerate(layers) for slot in slots if slot.tie not in shared
     ]
     weights += [(len(layers) + index, uses) for index, uses in enumerate(shared.values())]
     parameters: list[Parameter] = []
-    places: dict[tuple[int, str], int] = {}
+    index_of_use: dict[tuple[int, str], int] = {}
     start = 0
     for unit, uses in weights:
         parameter = _parameter(uses, names, unit, start)
-        places |= dict.fromkeys(parameter.uses, len(parameters))
+        index_of_use |= dict.fromkeys(parameter.uses, len(parameters))
         parameters.append(parameter)
         start = parameter.stop
     return Table(
@@ -104,12 +104,12 @@ def tabulate(layers: Sequence[Sequence[Slot]], names: Sequence[str]) -> Table:
             *(tuple(number for number, _ in uses) for uses in shared.values()),
         ),
         layers=tuple(
-            tuple((slot.name, places[number, slot.name]) for slot in slots) for number, slots in enumerate(layers)
+            tuple((slot.name, index_of_use[number, slot.name]) for slot in slots) for number, slots in enumerate(layers)
         ),
     )
 
 
-def _parameter(uses: Sequence[tuple[int, Slot]], names: Sequence[str], unit: int, start: int) -> Parameter:
+def _parameter(uses: Sequence[tuple[int, ParameterUse]], names: Sequence[str], unit: int, start: int) -> Parameter:
     first, slot = uses[0]
     name = f"{names[first]}.{slot.name}"
     for number, other in uses[1:]:
@@ -128,39 +128,39 @@ def _parameter(uses: Sequence[tuple[int, Slot]], names: Sequence[str], unit: int
     )
 
 
-Key = tuple[int, ...]  # units of a bucket, ascending; identifies its buffers, whichever members share them
+BucketKey = tuple[int, ...]  # units of a bucket, ascending; identifies its buffers, whichever members share them
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    bucket: Key
+class BucketSpan:
+    bucket: BucketKey
     start: int
     stop: int
 
 
 class Buckets:
-    def __init__(self, table: Table, keys: Sequence[Key]) -> None:
+    def __init__(self, table: Table, keys: Sequence[BucketKey]) -> None:
         self.table = table
         self.keys = tuple(keys)
         self.units = tuple(sorted(unit for key in keys for unit in key))
-        self._sizes: dict[Key, int] = {}
-        self._units: dict[int, Place] = {}
+        self._sizes: dict[BucketKey, int] = {}
+        self._units: dict[int, BucketSpan] = {}
         for key in keys:
-            at = 0
+            offset = 0
             for unit in key:
                 start, stop = table.unit_bounds[unit]
-                self._units[unit] = Place(key, at, at + stop - start)
-                at += stop - start
-            self._sizes[key] = at
+                self._units[unit] = BucketSpan(key, offset, offset + stop - start)
+                offset += stop - start
+            self._sizes[key] = offset
 
-    def size(self, key: Key) -> int:
+    def size(self, key: BucketKey) -> int:
         return self._sizes[key]
 
-    def of_unit(self, unit: int) -> Place:
+    def of_unit(self, unit: int) -> BucketSpan:
         return self._units[unit]
 
-    def of_parameter(self, index: int) -> Place:
+    def of_parameter(self, index: int) -> BucketSpan:
         parameter = self.table.parameters[index]
         unit = self._units[parameter.unit]
         start = unit.start + parameter.start - self.table.unit_bounds[parameter.unit][0]
-        return Place(unit.bucket, start, start + parameter.stop - parameter.start)
+        return BucketSpan(unit.bucket, start, start + parameter.stop - parameter.start)

@@ -1,0 +1,110 @@
+"""After the update, every member gets the new weights of its layers from the shards of those that share them."""
+
+from collections.abc import Container
+from functools import partial
+from typing import TYPE_CHECKING
+
+import torch
+
+from elaswave.base.device import CPU, Slot, bring
+from elaswave.core.carrier import Carrying, Via
+from elaswave.engines.layers.holding import collect
+from elaswave.engines.layers.pipeline.table import BucketKey
+from elaswave.links.device_group import block_of
+from elaswave.links.spans import blocks
+from elaswave.state.zero.optimizer import DeviceOptimizer
+from elaswave.state.zero.schema import MASTER
+
+if TYPE_CHECKING:
+    from elaswave.engines.layers.engine import LayersEngine
+
+
+def gather_weights(engine: "LayersEngine", state: Slot, version: int) -> None:
+    """Gather the new weights from all members' shards, in place of those that the step was computed with."""
+    holding = engine.holding
+    stage = engine.stage
+    buckets = engine.buckets()
+    pieces = dict(holding.layout.pieces(holding.index))
+    weights = stage.weights
+    master = state.tensors[MASTER]
+    complete_on_host = {
+        key: master[slice(*pieces[number][0])]
+        for number, key, group in buckets
+        if group.size == len(pieces[number]) == 1 and master.dtype is weights.dtype
+    }
+    weights.begin(complete_on_host)
+    stage.bind()  # frees the old weights before the new ones are allocated
+    work = partial(_gather_buckets, engine, state, version, set(complete_on_host))
+    carrier = engine.member.carrier
+    on_device = (
+        carrier.carry_on(engine.member.world(), stage.device, work) if carrier.is_on else work(lambda group: group)
+    )
+    for key, gathered in on_device.items():
+        if key in complete_on_host:
+            assert isinstance(holding.optimizer, DeviceOptimizer)
+            stage.put_device_weights(key, gathered, version, holding.optimizer.arrival(state))
+        else:
+            assert stage.host_copies is not None
+            stage.put_device_weights(key, gathered, version, stage.host_copies.begin([(weights.flat(key), gathered)]))
+
+
+def _gather_buckets(
+    engine: "LayersEngine", state: Slot, version: int, complete_on_host: Container[BucketKey], via: Via
+) -> dict[BucketKey, torch.Tensor]:
+    """Gather all buckets but those that are `complete_on_host`; returns weights gathered on the device."""
+    holding = engine.holding
+    stage = engine.stage
+    on_device = dict[BucketKey, torch.Tensor]()
+    pieces = dict(holding.layout.pieces(holding.index))
+    optimizer = holding.optimizer
+    dtype = stage.weights.dtype
+    device_master = optimizer.made(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
+    for number, key, group in engine.buckets():
+        carrier = via(group)
+        spans = holding.layout.spans(number)
+        on_host = carrier.device == CPU if group.size > 1 else device_master is None
+        if on_host:
+            if key not in complete_on_host:
+                _gather_on_host(engine, state, version, (number, key), carrier)
+            stage.weights.mark_filled(key, version)
+            continue
+        own_part = collect(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
+        own_part = bring(own_part, stage.device).to(dtype)
+        on_device[key] = own_part
+        if group.size > 1:
+            on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))
+            carrier.all_gather(own_part, on_device[key], spans)
+    return on_device
+
+
+def _gather_on_host(
+    engine: "LayersEngine", state: Slot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
+) -> None:
+    """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
+    holding = engine.holding
+    stage = engine.stage
+    number, key = bucket
+    own_ranges = dict(holding.layout.pieces(holding.index))[number]
+    weights = stage.weights
+    spans = holding.layout.spans(number)
+    master = state.tensors[MASTER]
+    if stage.device == CPU:
+        carrier.all_gather(collect(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
+        return
+    size = block_of(carrier.size)
+    optimizer = holding.optimizer
+    all_blocks = blocks(spans, size)
+    own_blocks = blocks([own_ranges], size)
+    for index, block in enumerate(all_blocks):
+        own_part = own_blocks[index][0] if index < len(own_blocks) else []
+        if (
+            own_part
+            and isinstance(optimizer, DeviceOptimizer)
+            and (arrived := optimizer.arrival(state, own_part[-1][1]))
+        ):
+            engine.member.mesh.await_device(arrived)
+        carrier.all_gather(collect(master, own_part).to(weights.dtype), weights.flat(key), block)
+        next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
+        first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
+        weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)
+        stage.refresh_device_weights()

@@ -1,0 +1,191 @@
+"""The clock of a worker's device.
+
+All members choose the same clocks, with every plan, and report the applied ones with the next commit. If some device
+applied another one, all choose again, until all match.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from dataclasses import dataclass
+
+import torch
+
+from elaswave.config import Config, DvfsBackend
+from elaswave.engines.layers.dvfs import build
+from elaswave.engines.layers.dvfs.build import Backend, open_backend
+from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, choose_again, clocks_of, common_clocks
+from elaswave.engines.layers.planner.plan import Plan
+from elaswave.errors import ConfigError
+from elaswave.launch.node_client import given_local_rank
+from elaswave.run.event_fields import Clock, CommitFields
+from elaswave.run.events import Recorder
+
+NOT_YET = 0  # reported in place of a clock by a member that has not applied the last choice yet, or sets no clock
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WorkerLocation:
+    """Where a worker runs: `gpus` as CUDA_VISIBLE_DEVICES names them, and the UUID of the one that it computes on."""
+
+    rank: int
+    local_rank: int
+    cores: Sequence[int]
+    gpus: str = ""
+    gpu: str = ""
+    threads: int = 1
+
+
+def location_of(rank: int, device: torch.device) -> WorkerLocation:
+    return WorkerLocation(
+        rank=rank,
+        local_rank=int(given_local_rank() or "0"),
+        cores=sorted(os.sched_getaffinity(0)),
+        gpus=os.environ.get("CUDA_VISIBLE_DEVICES", ""),
+        gpu=f"GPU-{torch.cuda.get_device_properties(device).uuid}" if device.type == "cuda" else "",
+        threads=torch.get_num_threads(),
+    )
+
+
+def device_of(backend: DvfsBackend, location: WorkerLocation) -> int:
+    match backend:
+        case DvfsBackend.CPUFREQ:
+            return _core_of(location)
+        case DvfsBackend.NVML:
+            named = location.gpus.split(",") if location.gpus else [str(location.local_rank)]
+            return build.index_of(location.gpu or named[location.local_rank % len(named)])
+        case _:
+            return location.rank
+
+
+def _core_of(location: WorkerLocation) -> int:
+    cores = sorted(location.cores)
+    why = ""
+    if location.threads > 1:
+        why = f"a worker computes with {location.threads} threads, and has one core's clock; set training.threads to 1"
+    elif location.local_rank >= len(cores):
+        why = f"there are only {len(cores)} cores for worker {location.local_rank + 1} of this node; start fewer"
+    if why:
+        raise ConfigError("dvfs.backend", "cpufreq", f"{why}, or use 'simulated'")
+    return cores[location.local_rank]
+
+
+class Governor:
+    """Sets the clock of one worker's device."""
+
+    def __init__(self, config: Config, recorder: Recorder) -> None:
+        self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
+        self.settled = False  # every device has the requested clock
+        self._config = config
+        self._recorder = recorder
+        self._backend: Backend | None = None
+        self._device = self._member = self._epoch = self._rounds = 0
+        self._offer: list[int] = []
+        self._offers: tuple[AvailableClocks, ...] = ()
+        self._cores: Sequence[int] = ()
+        self._thread = ThreadPoolExecutor(1, "clocks")
+        self._round: Future[tuple[Clocks, int]] | None = None
+        self._mhz = 0
+
+    def open(self, location: WorkerLocation) -> None:
+        """Take control of this worker's device. If it is a core, this thread is pinned to it from now on."""
+        self._device = device_of(self._config.dvfs.backend, location)
+        self._backend = open_backend(self._config.dvfs, [self._device])
+        if (backend := self._backend) is not None:
+            self._mhz = backend.get(self._device)
+            self._offer = [backend.nominal_mhz(self._device), *backend.range_mhz(self._device)]
+        if self._config.dvfs.backend is DvfsBackend.CPUFREQ:
+            self._cores = location.cores
+            os.sched_setaffinity(0, {self._device})
+
+    def offer(self) -> list[int]:
+        """The nominal clock and those that can be set, for all members to know; [] if none is set here."""
+        return self._offer
+
+    def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
+        self._offers = tuple(AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
+
+    def begin(self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None) -> None:
+        """Choose clocks for a plan and request this worker's, in the background."""
+        if self._backend is None or len(self._offers) < len(plan.worker_ids):
+            return
+        config = self._config
+        offer = common_clocks(self._offers)
+        self._member = member
+        self._epoch = plan.epoch
+        self._rounds = 0
+        self.settled = False
+        self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
+
+    def applied_mhz(self) -> int:
+        """The clock that this worker's device has applied after the last choice, to report to all; or `NOT_YET`."""
+        return self._round.result()[1] if self._round is not None and self._round.done() else NOT_YET
+
+    def compare(self, applied: Sequence[int], step: int) -> None:
+        """All members have reported their clocks: finish, or choose again. Every member comes to the same decision."""
+        if self.settled or self._round is None or NOT_YET in applied:
+            return
+        self.chosen, self._mhz = self._round.result()
+        asked = self.chosen
+        self._rounds += 1
+        self.settled = tuple(applied) == asked.mhz or self._rounds > len(applied)
+        self._recorder.emit(
+            Clock,
+            epoch=self._epoch,
+            step=step,
+            asked_mhz=asked.mhz[self._member],
+            mhz=self._mhz,
+            settled=self.settled,
+            simulated=self._simulated,
+            reason=asked.reason,
+        )
+        if not self.settled:
+            self._start(lambda: choose_again(asked, applied))
+
+    def energy(self, busy_s: float, step_s: float) -> CommitFields:
+        """Modelled for this worker's step; a simulated device's measured times are those at the nominal clock."""
+        if self.chosen is None:
+            return {}
+        profile = self.chosen.request.profile
+        before_s = self.chosen.before[0]
+        longer = self.chosen.step_s / before_s if before_s else 1.0
+        slower = profile.slowdown(self._mhz)
+        load_s, nominal_s = (busy_s, step_s) if self._simulated else (busy_s / slower, step_s / longer)
+        return {
+            "mhz": self._mhz,
+            "energy_j": profile.energy_j(self._mhz, load_s, nominal_s * longer),
+            "energy_nominal_j": profile.energy_j(profile.nominal_mhz, load_s, nominal_s),
+        }
+
+    @property
+    def slower(self) -> float:
+        if self.chosen is None or self._simulated:
+            return 1.0
+        return self.chosen.request.profile.slowdown(self._mhz)
+
+    def close(self) -> None:
+        self._thread.shutdown(cancel_futures=True)
+        if self._backend is not None:
+            self._backend.reset()
+        if self._cores:
+            os.sched_setaffinity(0, self._cores)
+        self._backend = None
+        self._round = None
+        self._cores = ()
+
+    @property
+    def _simulated(self) -> bool:
+        return self._config.dvfs.backend is DvfsBackend.SIMULATED
+
+    def _start(self, choose: Callable[[], Clocks]) -> None:
+        """Choose and request clocks, in the only thread that uses the backend from now on."""
+        backend = self._backend
+        device = self._device
+        member = self._member
+        assert backend is not None
+
+        def ask() -> tuple[Clocks, int]:
+            chosen = choose()
+            return chosen, backend.set(device, chosen.mhz[member])
+
+        self._round = self._thread.submit(ask)

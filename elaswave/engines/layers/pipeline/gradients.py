@@ -1,0 +1,166 @@
+"""The sums of a worker's gradients: flat buffers, one for each bucket.
+
+After a fault they are kept. Sums of layers that other workers compute from now on are set aside, and added to theirs
+when the step is reduced.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+
+from elaswave.base.device import PendingRead
+from elaswave.base.ranges import Range, ranges_of
+from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan
+from elaswave.errors import NumericsError
+from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
+
+
+def dense(gradient: torch.Tensor) -> torch.Tensor:
+    return gradient if gradient.layout is torch.strided else gradient.to_dense()
+
+
+@dataclass(frozen=True, slots=True)
+class SumTarget:
+    index: int
+    name: str
+    span: BucketSpan
+
+
+class Gradients:
+    """Gradient sums per bucket."""
+
+    def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
+        self._make = make
+        self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
+        self.counts: dict[int, Count] = {}
+        self.arriving_losses: dict[int, tuple[torch.Tensor, Count]] = {}  # still on their way from a device
+        self.layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
+        self.set_aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
+        self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
+        self.largest: dict[int, float] = {}  # magnitude in the sums, by parameter; complete without pending reads
+        self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
+        self.magnitudes = MagnitudeReader(self._note_magnitude)
+        self.buckets = buckets
+        self.dtype = make(0).buffer.dtype
+        self.sums: dict[BucketKey, Accumulator] = {key: make(buckets.size(key)) for key in buckets.keys}
+
+    def hold(self, buckets: Buckets) -> None:
+        """Continue in a new layout: sums of other buckets are set aside, and unused memory is reused."""
+        unused = [
+            accumulator
+            for key, accumulator in self.sums.items()
+            if not self._keep_or_set_aside(key, accumulator, buckets)
+        ]
+        old = self.sums
+        self.buckets = buckets
+        self.sums = {}
+        for key in buckets.keys:
+            self.sums[key] = old.get(key) or self._resized(unused, buckets.size(key)) or self._make(buckets.size(key))
+
+    def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
+        """Whether a sum is still needed, in its place or set aside."""
+        if key in buckets.keys:
+            return True
+        computed = set().union(*self.layers.values())
+        users = self.buckets.table.users
+        touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
+        for unit in touched:
+            span = self.buckets.of_unit(unit)
+            part = accumulator.buffer[span.start : span.stop]
+            self.set_aside[unit] = self.set_aside[unit] + part if unit in self.set_aside else part
+        return bool(touched)
+
+    def _resized(self, unused: list[Accumulator], num_elements: int) -> Accumulator | None:
+        for accumulator in unused:
+            if accumulator.resize(num_elements):
+                unused.remove(accumulator)
+                return accumulator
+        return None
+
+    def begin(self) -> None:
+        """Discard everything: for a new step, or one of which nothing is kept."""
+        for accumulator in self.sums.values():
+            accumulator.zero()
+        self.forget_records()
+
+    def forget_records(self) -> None:
+        """Discard the records after a commit; `begin` clears the sums."""
+        self.losses = {}
+        self.counts = {}
+        self.layers = {}
+        self.set_aside = {}
+        self.largest = {}
+        self.renormalized_rows = {}
+        self.magnitudes.clear()
+        self.arriving_losses = {}
+
+    def _note_magnitude(self, origin: tuple[SumTarget, int], magnitude: float) -> None:
+        """Record the magnitude of a parameter's gradient in a micro-batch; NumericsError if it isn't finite."""
+        target, micro_batch = origin
+        if not math.isfinite(magnitude):
+            raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
+        self.largest[target.index] = max(magnitude, self.largest.get(target.index, 0.0))
+
+    def pending_reads(self) -> list[PendingRead]:
+        """Magnitudes and renormalised rows that are still on a device; reading may raise NumericsError."""
+        row_reads = [
+            (rows, partial(self.renormalized_rows.__setitem__, index)) for index, rows in self.renormalized_rows.items()
+        ]
+        return [*self.magnitudes.pending_reads(), *row_reads]
+
+    def note_renormalized(self, index: int, rows: torch.Tensor) -> None:
+        before = self.renormalized_rows.get(index)  # on the host, if a vote has read it before a member was lost
+        self.renormalized_rows[index] = rows if before is None else before.to(rows.device, non_blocking=True) | rows
+
+    def record(self, micro_batch: int, layers: Iterable[int]) -> None:
+        self.layers.setdefault(micro_batch, set()).update(layers)
+
+    def spans(self) -> Mapping[int, tuple[Range, ...]]:
+        return {micro_batch: ranges_of(layers) for micro_batch, layers in self.layers.items()}
+
+
+class GradientSink:
+    """Adds the gradients of a micro-batch to the sums, one by one, so that their grouping doesn't matter."""
+
+    def __init__(self, gradients: Gradients, targets: Mapping[torch.Tensor, SumTarget], micro_batch: int) -> None:
+        self._gradients = gradients
+        self._targets = targets
+        self._micro_batch = micro_batch
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        target = self._targets.get(parameter)
+        if target is None:
+            return
+        span = target.span
+        exponent = self._gradients.exponents.get(target.index, 0)
+        magnitudes = self._gradients.sums[span.bucket].add(dense(gradient).reshape(-1), span.start, exponent)
+        self._gradients.magnitudes.add([(target, self._micro_batch)], magnitudes)
+
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        if parameter in self._targets:
+            self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
+
+
+class SquaresSink:
+    """Collects the gradients of one micro-batch, and adds their squares to the sums in `close`."""
+
+    def __init__(self, sums: GradientSink, scale: float) -> None:
+        self._sums = sums
+        self._scale = scale
+        self._gradients: dict[torch.Tensor, torch.Tensor] = {}
+
+    def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None:
+        before = self._gradients.get(parameter)
+        wide = dense(gradient).float()
+        self._gradients[parameter] = wide if before is None else before + wide
+
+    def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None:
+        self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
+
+    def close(self) -> None:
+        for parameter, gradient in self._gradients.items():
+            self._sums.add(parameter, (gradient * self._scale).square())

@@ -1,0 +1,161 @@
+"""The script's own modules show their weights while these are trained.
+
+If this worker computes with a weight in float32, the script's parameter shares its memory. Otherwise the parameter is
+NaN without memory, and the module raises an error with advice when it is called or saved.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.hooks import RemovableHandle
+
+from elaswave.engines.layers.pipeline.copies import ABSENT, ListedModules, share_hooks
+from elaswave.engines.layers.pipeline.embeddings import protect_layer, protect_listed_module, release_listed_module
+from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.pipeline.modules import cast
+from elaswave.engines.layers.pipeline.table import Table
+from elaswave.errors import ConfigError, Dismissed
+
+ELSEWHERE = (
+    "this worker doesn't have all its weights; they are here after the loop; to have them now, let every worker call "
+    "model.collect() after optimizer.step()"
+)
+TOO_LATE = "the job was done before this worker could take part; the other workers have the trained weights"
+
+
+class Mirror:
+    """Keeps the parameters of the listed modules in step with the weights that this worker has."""
+
+    def __init__(self, listed: ListedModules, table: Table) -> None:
+        self._listed = listed
+        self._parameters = {
+            id(parameter): (parameter, index)
+            for number, module in listed.modules.items()
+            for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
+        }
+        self._trained = [parameter.requires_grad for parameter, _ in self._parameters.values()]
+        self._shared: list[nn.Parameter] = []
+        self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []
+        self._noted: list[tuple[int, int]] = []
+        self._handles: list[RemovableHandle] = []
+        self._calls: dict[int, RemovableHandle] = {}
+
+    def __contains__(self, parameter: nn.Parameter) -> bool:
+        return id(parameter) in self._parameters
+
+    def follow(self, computing: Mapping[int, Sequence[tuple[nn.Parameter, int]]]) -> None:
+        """Adapt to a new layout: parameters either share memory with those of the computation, or have none."""
+        if not self._handles:
+            for module in self._listed.modules.values():
+                protect_listed_module(module)
+                self._handles += [
+                    module.register_state_dict_pre_hook(_refuse_if_absent),
+                    module.register_state_dict_post_hook(_save_apart),
+                ]
+        pairs = [
+            (listed, parameter)
+            for number in self._listed.modules.keys() & computing.keys()
+            for listed, (parameter, _) in zip(self._listed.modules[number].parameters(), computing[number], strict=True)
+        ]
+        self._shared = [listed for listed, parameter in pairs if listed is parameter]
+        self._separate = [(listed, parameter) for listed, parameter in pairs if listed is not parameter]
+        shared_ids = set(map(id, self._shared))
+        for parameter, _ in self._parameters.values():
+            if id(parameter) not in shared_ids:
+                parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
+        for number, module in self._listed.modules.items():
+            self._mark(number, module, absent=any(id(parameter) not in shared_ids for parameter in module.parameters()))
+        self.note()
+
+    def dismiss(self) -> None:
+        """Mark all weights as missing, as this worker has not trained and will not."""
+        self.follow({})
+        for module in self._listed.modules.values():
+            vars(module)[ABSENT] = TOO_LATE
+
+    def note(self) -> None:
+        """Store versions and addresses of the weights, so that `written` can detect changes."""
+        self._noted = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
+
+    def written(self) -> tuple[bool, bool]:
+        """Whether the script has replaced memory of a shared parameter, and written into one; adopts new hooks."""
+        for listed, parameter in self._separate:
+            share_hooks(listed, parameter)
+        present = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
+        if present == self._noted:
+            return False, False
+        addresses, versions = zip(*present, strict=True)
+        old_addresses, old_versions = zip(*self._noted, strict=True)
+        return addresses != old_addresses, versions != old_versions
+
+    def has_other_frozen(self) -> bool:
+        return self._trained != [parameter.requires_grad for parameter, _ in self._parameters.values()]
+
+    def fill(self, values: Callable[[int], torch.Tensor]) -> None:
+        """Give every parameter of the script its own memory."""
+        for parameter, index in self._parameters.values():
+            parameter.data = values(index).clone()
+        for number, module in self._listed.modules.items():
+            self._mark(number, module, absent=False)
+
+    def release(self) -> None:
+        for handle in self._handles:
+            handle.remove()
+        for module in self._listed.modules.values():
+            release_listed_module(module)
+        self._handles = []
+        self._shared = []
+        self._separate = []
+        self._noted = []
+
+    def _mark(self, number: int, module: nn.Module, *, absent: bool) -> None:
+        if absent and number not in self._calls:
+            vars(module)[ABSENT] = ELSEWHERE
+            self._calls[number] = module.register_forward_pre_hook(_refuse_if_absent)
+        elif not absent and number in self._calls:
+            del vars(module)[ABSENT]
+            self._calls.pop(number).remove()
+
+
+# Hooks are functions without state, so that modules can still be copied and pickled.
+
+
+def _refuse_if_absent(module: nn.Module, *_: object) -> None:
+    if (why := vars(module).get(ABSENT)) is not None:
+        raise Dismissed(why) if why == TOO_LATE else ConfigError("model", type(module).__name__, why)
+
+
+def _save_apart(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
+    """Copy weights that are saved, as later steps write into their memory, which also contains other data."""
+    for name, _ in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
+        if name in state and not state[name].requires_grad:
+            state[name] = state[name].clone()
+
+
+class Replica:
+    """The layers in evaluation mode, with their own buffers. Parameters of listed modules are the script's."""
+
+    def __init__(self, layers: Layers, is_given: Callable[[nn.Parameter], bool]) -> None:
+        self._modules = [layers.build_computing(number, torch.float32).eval() for number in range(layers.num_layers)]
+        for module in self._modules:
+            protect_layer(module)
+        self.parameters: dict[int, nn.Parameter] = {}
+        self._others: list[tuple[nn.Parameter, int]] = []
+        for number, module in enumerate(self._modules):
+            named = dict(module.named_parameters())
+            for name, index in layers.table.of_layer(number):
+                self.parameters.setdefault(index, named[name])
+                if not is_given(named[name]):
+                    self._others.append((named[name], index))
+
+    def bind(self, values: Callable[[int], torch.Tensor]) -> None:
+        for parameter, index in self._others:
+            parameter.data = values(index)
+
+    def __call__(self, x: Any) -> Any:
+        x = cast(x, torch.float32)
+        for module in self._modules:
+            x = module(x)
+        return x
