@@ -71,7 +71,7 @@ def _shards(job: "LayersEngine") -> list[Region]:
             newest = max(held.optimizer.versions)
             state = optimizer.state(newest)  # that of the host is whole by now
             if isinstance(optimizer, DeviceOptimizer):
-                state = optimizer.there(newest)
+                state = optimizer.on_device(newest)
             return [Region(f"shard {held.index}", held.index, newest, state.tensors)]
     return []
 

@@ -83,7 +83,7 @@ def test_a_recovery_that_waits_for_a_device_hears_of_a_newer_view():
         with pytest.raises(PeerLost):
             shard.await_arrival(job.member.mesh.await_device)
         pretend.hang(hangs=False)
-        assert torch.equal(shard.state(new.version).tensors[MASTER], shard.made(new).tensors[MASTER].cpu())
+        assert torch.equal(shard.state(new.version).tensors[MASTER], shard.device_slot(new).tensors[MASTER].cpu())
     os.close(heard)
 
 

@@ -4,13 +4,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from elaswave.base.ranges import Range, join
-from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny
+from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny_optimizer
 
 
 def rule_of(make: Make, groups: Groups) -> Rule:
     """A rule whose options are constant."""
     schema = discover(make, groups.options)
-    options = options_of(tiny(make, groups), schema.group_scalars)
+    options = options_of(tiny_optimizer(make, groups), schema.group_scalars)
     return Rule(make=make, groups=groups, schema=schema, options=lambda step: options)
 
 

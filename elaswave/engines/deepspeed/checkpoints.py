@@ -14,7 +14,14 @@ from elaswave.config import Config
 from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, describe_failure, find_undamaged
 from elaswave.core.member import Member
-from elaswave.engines.deepspeed.state import Kept, give, layout_from, parameters_of, set_numbers, single_numbers
+from elaswave.engines.deepspeed.state import (
+    KeptLayout,
+    copy_into_engine,
+    layout_from,
+    parameters_of,
+    set_numbers,
+    single_numbers,
+)
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders
@@ -69,7 +76,7 @@ def _shapes_in(folder: Path) -> dict[str, tuple[int, ...]]:
     return {name: tuple(shape) for group in groups for name, shape in group.items()}
 
 
-def save(member: Member, engine: Any, kept: Kept) -> None:
+def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     """Write the state after the committed step; every member calls it.
 
     The format has whole parameters in its files, so the members exchange their shards first, and wait for each other.
@@ -146,7 +153,7 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     zero = engine.optimizer
     read = _read_native if is_native else _read_universal
     block, numbers = read(folder, zero, layout, group.rank, step)
-    give(zero, layout, group.rank, block)
+    copy_into_engine(zero, layout, group.rank, block)
     set_numbers(zero, numbers)
     zero.update_lp_params()
     with torch.no_grad():
@@ -213,10 +220,10 @@ def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) 
                 low = max(first, start)
                 high = min(last, start + len(weights))
                 if low < high:
-                    at = local + low - first
-                    for name, room in target.tensors.items():
+                    offset = local + low - first
+                    for name, target_tensor in target.tensors.items():
                         values = weights if name == MASTER else _native_state(part, group)[name]
-                        room[at : at + high - low].copy_(values[low - start : high - start])
+                        target_tensor[offset : offset + high - low].copy_(values[low - start : high - start])
                 start += len(weights)
         local += last - first
     return target, _native_numbers(parts[0])

@@ -38,7 +38,7 @@ class Engine:
         self._scaled = 0
         self._stepped = 0
         self.loss_sum = 0.0
-        self._given: list[weakref.ref[torch.Tensor]] = []
+        self._script_tensors: list[weakref.ref[torch.Tensor]] = []
 
     @property
     def zero(self) -> Any:
@@ -69,20 +69,20 @@ class Engine:
         real.module.zero_grad()  # the step may be half done
         vars(real.optimizer).clear()
         vars(real).clear()
-        self._cut_off()
+        self._detach_script_tensors()
         del real
         gc.collect()  # frees reference cycles before the next engine needs the memory
 
-    def _cut_off(self) -> None:
-        for given in self._given:
-            if (tensor := given()) is not None and tensor._base is None:  # a view can't be detached
+    def _detach_script_tensors(self) -> None:
+        for reference in self._script_tensors:
+            if (tensor := reference()) is not None and tensor._base is None:  # a view can't be detached
                 tensor.detach_()
-        self._given.clear()
+        self._script_tensors.clear()
 
     def _remember(self, values: Any) -> None:
         """Remember tensors that the script holds, to detach them when the engine is dropped."""
         tensors = [value for value in tree_leaves(values) if isinstance(value, torch.Tensor)]
-        self._given += [weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None]
+        self._script_tensors += [weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None]
 
     def offer(self, step: int, micro_batches: Sequence[int], total: int, ranks: int) -> Iterator[int]:
         """Yield this rank's micro-batches, each with its own random stream; `ranks` is what DeepSpeed averages over."""
@@ -92,7 +92,7 @@ class Engine:
         self._scaled = 0
         self._stepped = 0
         self.loss_sum = 0.0
-        self._given = [given for given in self._given if given() is not None]
+        self._script_tensors = [reference for reference in self._script_tensors if reference() is not None]
         self._open.enter_context(self.real.coalesce_grad_reduction())
         for number in ids:
             torch.manual_seed(key_of(self._seed, step, number))
@@ -197,10 +197,10 @@ def disconnect() -> None:
     deepspeed.comm.comm.cdb = None
     groups = deepspeed.utils.groups
     for name in [name for name in vars(groups) if name.startswith("_") and name.isupper()]:
-        known = getattr(groups, name)
-        if isinstance(known, dict):
-            known.clear()
-        elif known is not None and name.endswith("GROUP"):
+        value = getattr(groups, name)
+        if isinstance(value, dict):
+            value.clear()
+        elif value is not None and name.endswith("GROUP"):
             setattr(groups, name, None)
 
 

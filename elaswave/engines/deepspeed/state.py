@@ -55,15 +55,15 @@ def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[in
 
 def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
     """Name, shape and first element of every parameter, in the flat order of `layout_of`."""
-    found = []
+    parameters = []
     start = 0
     for group, offsets, shapes in zip(
         zero.round_robin_bit16_groups, zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True
     ):
         for parameter, offset, like in zip(group, offsets, shapes, strict=True):
-            found.append((zero.param_names[parameter], tuple(like.shape), start + offset))
+            parameters.append((zero.param_names[parameter], tuple(like.shape), start + offset))
         start += offsets[-1] + shapes[-1].numel()
-    return found
+    return parameters
 
 
 def kinds_of(zero: Any) -> dict[str, torch.dtype]:
@@ -79,35 +79,35 @@ def kinds_of(zero: Any) -> dict[str, torch.dtype]:
     return kinds
 
 
-def take(zero: Any, layout: Layout, rank: int, target: Block) -> None:
+def copy_from_engine(zero: Any, layout: Layout, rank: int, target: Block) -> None:
     """Copy a rank's part of the state into a block of `kinds_of`."""
     weights = zero.single_partition_of_fp32_groups
     for group, first, last in _stretches(layout, rank):
-        for name, room in target.tensors.items():
+        for name, tensor in target.tensors.items():
             source = weights[group] if name == MASTER else _state(zero, group)[name]
-            room[first:last].copy_(source.detach()[: last - first])
+            tensor[first:last].copy_(source.detach()[: last - first])
 
 
-def give(zero: Any, layout: Layout, rank: int, source: Block) -> None:
-    """The inverse of `take`; creates missing optimizer state. The weights still have to be gathered afterwards."""
+def copy_into_engine(zero: Any, layout: Layout, rank: int, source: Block) -> None:
+    """The inverse of `copy_from_engine`; creates missing optimizer state. Weights must be gathered afterwards."""
     with torch.no_grad():
         for group, first, last in _stretches(layout, rank):
             weights = zero.single_partition_of_fp32_groups[group]
             for name, values in source.tensors.items():
                 if name == MASTER:
-                    room = weights
+                    tensor = weights
                 else:
-                    room = _state(zero, group).setdefault(name, torch.zeros_like(weights, dtype=values.dtype))
-                room[: last - first].copy_(values[first:last])
+                    tensor = _state(zero, group).setdefault(name, torch.zeros_like(weights, dtype=values.dtype))
+                tensor[: last - first].copy_(values[first:last])
 
 
 def numbers_of(zero: Any) -> list[dict[str, Any]]:
     """Per parameter group, state that is equal on all ranks, as JSON values: settings, and scalar state."""
-    found = []
+    by_group = []
     for number, group in enumerate(zero.optimizer.param_groups):
-        settings = {name: value for name, value in group.items() if _plain(value)}
-        found.append({"settings": settings, "state": single_numbers(_state(zero, number))})
-    return found
+        settings = {name: value for name, value in group.items() if _is_json(value)}
+        by_group.append({"settings": settings, "state": single_numbers(_state(zero, number))})
+    return by_group
 
 
 def single_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -120,39 +120,39 @@ def single_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def set_numbers(zero: Any, numbers: Sequence[Mapping[str, Any]]) -> None:
-    for number, (group, known) in enumerate(zip(zero.optimizer.param_groups, numbers, strict=True)):
-        for name, value in known["settings"].items():
+    for number, (group, stored) in enumerate(zip(zero.optimizer.param_groups, numbers, strict=True)):
+        for name, value in stored["settings"].items():
             group[name] = tuple(value) if isinstance(group.get(name), tuple) else value
-        for name, value in known["state"].items():
+        for name, value in stored["state"].items():
             tensor = isinstance(value, list)
             _state(zero, number)[name] = torch.tensor(value[1], dtype=getattr(torch, value[0])) if tensor else value
 
 
 def _stretches(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
     """For each parameter group of which a rank owns a part: its number, and its place in the shard."""
-    found = []
+    stretches = []
     local = 0
     ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
     for start, stop in layout.ranges(rank):
         group = next(number for number, end in enumerate(ends) if start < end)
-        found.append((group, local, local + stop - start))
+        stretches.append((group, local, local + stop - start))
         local += stop - start
-    return found
+    return stretches
 
 
 def _state(zero: Any, group: int) -> dict[str, Any]:
     return zero.optimizer.state[zero.single_partition_of_fp32_groups[group]]
 
 
-def _plain(value: Any) -> bool:
+def _is_json(value: Any) -> bool:
     """Whether a value survives a round trip through JSON, except that tuples become lists."""
     if isinstance(value, tuple | list):
-        return all(map(_plain, value))
+        return all(map(_is_json, value))
     return value is None or isinstance(value, bool | int | float | str)
 
 
 @dataclass(slots=True, kw_only=True)
-class Kept:
+class KeptLayout:
     """The last two versions of this member's part of the state in one layout, and copies of others' parts.
 
     Attributes:
@@ -182,7 +182,7 @@ class Kept:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Found:
+class NewestState:
     """The newest state that the members have together.
 
     Attributes:
@@ -199,21 +199,21 @@ class Found:
     digest: int | None
 
 
-def survey(kept: Sequence[Kept], group: Group, began: bool) -> Found | None:
+def find_newest_state(kept: Sequence[KeptLayout], group: Group, began: bool) -> NewestState | None:
     """Find the newest version that the members have completely; None if there is no state, and no member `began`."""
-    rows = gather_json(group, [began, [asdict(offer) for one in kept for offer in one.offers()]])
+    rows = gather_json(group, [began, [asdict(offer) for layout_state in kept for offer in layout_state.offers()]])
     offers = {worker: [ring.ShardOffer(**row) for row in rows[n][1]] for n, worker in enumerate(group.members)}
     decision = ring.choose(offers)
     if isinstance(decision, ring.LostState):
         if not any(row[0] for row in rows):
             return None
         raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no remaining member has them")
-    mine = next((one for one in kept if one.number == decision.layout_epoch), None)
-    reports = gather_json(group, None if mine is None else _tell(mine, decision.version))
+    own_state = next((candidate for candidate in kept if candidate.number == decision.layout_epoch), None)
+    reports = gather_json(group, None if own_state is None else _describe_version(own_state, decision.version))
     first = next(row for row in reports if row is not None)
     digests = [row["digest"] for row in reports if row is not None and row["digest"] is not None]
-    layout = mine.layout if mine is not None else layout_from(*first["layout"])
-    return Found(
+    layout = own_state.layout if own_state is not None else layout_from(*first["layout"])
+    return NewestState(
         version=decision.version,
         number=decision.layout_epoch,
         holders=decision.holders,
@@ -224,30 +224,32 @@ def survey(kept: Sequence[Kept], group: Group, began: bool) -> Found | None:
     )
 
 
-def fetch(found: Found, kept: Sequence[Kept], new: Kept, group: Group) -> Slot:
-    """Fill this member's part of a new layout with the version that `survey` found; every member calls it.
+def fetch(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> Slot:
+    """Fill this member's part of a new layout with the version that `find_newest_state` found; every member calls it.
 
     If a member is lost meanwhile, the kept state is unchanged.
     """
-    plan = route(found.layout, new.layout, found.holders, group.members)
-    old = next((one for one in kept if one.number == found.number), None)
+    plan = route(newest.layout, new.layout, newest.holders, group.members)
+    old = next((candidate for candidate in kept if candidate.number == newest.number), None)
     sources = {}
     if old is not None:
-        shards = {offer.shard for offer in old.offers() if offer.version == found.version}
-        sources = {shard: old.part(shard, found.version) for shard in shards}
+        shards = {offer.shard for offer in old.offers() if offer.version == newest.version}
+        sources = {shard: old.part(shard, newest.version) for shard in shards}
     slot = new.own.building
     target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
-    Remap(group, plan, sources, target, kinds=found.kinds).start().finish()
+    Remap(group, plan, sources, target, kinds=newest.kinds).start().finish()
     total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
-    if found.digest not in (None, total):
-        raise CorruptState(f"step {found.version} was committed with digest {found.digest}, but restored with {total}")
-    new.own.accept(found.version, {})
-    new.numbers[found.version] = found.numbers
-    new.digests[found.version] = total
+    if newest.digest not in (None, total):
+        raise CorruptState(
+            f"step {newest.version} was committed with digest {newest.digest}, but restored with {total}"
+        )
+    new.own.accept(newest.version, {})
+    new.numbers[newest.version] = newest.numbers
+    new.digests[newest.version] = total
     return slot
 
 
-def _tell(kept: Kept, version: int) -> dict[str, Any] | None:
+def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
     if version not in kept.numbers:
         return None
     return {
@@ -274,7 +276,7 @@ class State:
     def __init__(self, engine: Engine, copies: int) -> None:
         self._engine = engine
         self._copies = copies
-        self.kept: list[Kept] = []  # the newest layout first
+        self.kept: list[KeptLayout] = []  # the newest layout first
         self._buffers: dict[int, list[torch.Tensor]] = {}
 
     def finish(self) -> None:
@@ -282,7 +284,7 @@ class State:
         if self.kept:
             self.kept[0].pool.finish()
 
-    def settle(self) -> None:
+    def stop_transfers(self) -> None:
         """A member was lost: stop waiting for copies; those that have arrived count."""
         for kept in self.kept:
             kept.pool.stop_transfer()
@@ -294,22 +296,22 @@ class State:
         """
         zero = self._engine.zero
         if not self.kept:
-            self.kept = [self._room(kinds_of(zero), view, group)]
+            self.kept = [self._new_layout(kinds_of(zero), view, group)]
         kept = self.kept[0]
         slot = kept.own.building
         slot.version = None
-        take(zero, kept.layout, kept.rank, slot)
+        copy_from_engine(zero, kept.layout, kept.rank, slot)
         self._engine.real.global_samples = samples
         kept.numbers[step] = {"loss": loss, **self._numbers()}
         kept.own.accept(step, {})
         self._buffers[step] = self._copy_buffers()
         rows = gather_rows(group, [signed(kept.own_digest(slot))])
         kept.digests[step] = combine(unsigned(row[0]) for row in rows)
-        for known in (kept.numbers, kept.digests, self._buffers):
-            known.pop(step - 2, None)
+        for stored in (kept.numbers, kept.digests, self._buffers):
+            stored.pop(step - 2, None)
         return kept.digests[step]
 
-    def ship(self, step: int) -> None:
+    def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
         kept = self.kept[0]
         kept.pool.start(kept.own.state(step))
@@ -319,23 +321,23 @@ class State:
 
         If another member is lost meanwhile, the kept state is unchanged.
         """
-        found = survey(self.kept, group, bool(self.kept) or began)
-        if found is None:
+        newest = find_newest_state(self.kept, group, bool(self.kept) or began)
+        if newest is None:
             return None
         zero = self._engine.zero
-        new = self._room(found.kinds, view, group)
-        slot = fetch(found, self.kept, new, group)
-        give(zero, new.layout, new.rank, slot)
+        new = self._new_layout(newest.kinds, view, group)
+        slot = fetch(newest, self.kept, new, group)
+        copy_into_engine(zero, new.layout, new.rank, slot)
         zero.update_lp_params()
-        self._restore_buffers(found, group)
-        self._set_numbers(found.numbers)
-        older = {version: buffers for version, buffers in self._buffers.items() if version < found.version}
-        self._buffers = older | {found.version: self._copy_buffers()}
-        self.kept = [new, *(one for one in self.kept if one.number == found.number)]
+        self._restore_buffers(newest, group)
+        self._set_numbers(newest.numbers)
+        older = {version: buffers for version, buffers in self._buffers.items() if version < newest.version}
+        self._buffers = older | {newest.version: self._copy_buffers()}
+        self.kept = [new, *(older_state for older_state in self.kept if older_state.number == newest.number)]
         new.pool.start(slot)
-        return Restored(step=found.version, loss=found.numbers["loss"], digest=new.digests[found.version])
+        return Restored(step=newest.version, loss=newest.numbers["loss"], digest=new.digests[newest.version])
 
-    def _room(self, kinds: Any, view: View, group: Group) -> Kept:
+    def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
         layout = layout_of(self._engine.zero, group.size)
 
         def make_copy(shard: int) -> Copy:
@@ -343,7 +345,7 @@ class State:
 
         holders = ring.holders(failure_domains(view.members), self._copies)
         pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
-        return Kept(layout=layout, number=view.epoch, rank=group.rank, own=make_copy(group.rank), pool=pool)
+        return KeptLayout(layout=layout, number=view.epoch, rank=group.rank, own=make_copy(group.rank), pool=pool)
 
     def _numbers(self) -> dict[str, Any]:
         real = self._engine.real
@@ -364,11 +366,11 @@ class State:
     def _copy_buffers(self) -> list[torch.Tensor]:
         return [buffer.clone() for buffer in self._engine.real.module.buffers()]
 
-    def _restore_buffers(self, found: Found, group: Group) -> None:
+    def _restore_buffers(self, newest: NewestState, group: Group) -> None:
         """Copy the buffers of the first holder of the version to all members."""
-        source = group.members.index(found.holders[0][0])
-        known = self._buffers.get(found.version, [])
+        source = group.members.index(newest.holders[0][0])
+        stored = self._buffers.get(newest.version, [])
         for number, buffer in enumerate(self._engine.real.module.buffers()):
             if group.rank == source:
-                buffer.copy_(known[number])
+                buffer.copy_(stored[number])
             group.broadcast(buffer, source)

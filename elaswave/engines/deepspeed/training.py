@@ -49,10 +49,10 @@ class EngineSpeeds(Speeds):
         """This worker's report for the commit of a step; empty in most steps."""
         if not self.due(step):
             return []
-        took = [round(1e9 * self._took_s), self._computed]
+        times = [round(1e9 * self._took_s), self._computed]
         self._took_s = 0.0
         self._computed = 0
-        return [*speeds.spares_report(member, step), *took]
+        return [*speeds.spares_report(member, step), *times]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
         self.standby = None
@@ -74,9 +74,9 @@ class EngineSpeeds(Speeds):
             shares = [len(batch.share(rank, len(members))) for rank in range(len(members))]
             return max(share * slow.get(worker_id, 1.0) for worker_id, share in zip(members, shares, strict=True))
 
-        found = self.worker_to_swap(member, step_time, step_time)
+        worker_id = self.worker_to_swap(member, step_time, step_time)
         self._agreed = replace(self.agreed, considered=slowdowns(self.agreed))  # those still slow next time may go
-        return found
+        return worker_id
 
 
 Build = Callable[[dict[str, Any]], Any]
@@ -104,10 +104,10 @@ class Training(Engine):
 
     def identity(self) -> dict[str, str]:
         """The number of workers that the job starts with may differ."""
-        found = {
+        settings = {
             f"deepspeed.{name}": json.dumps(value, sort_keys=True, default=str) for name, value in self.settings.items()
         }
-        return found | {
+        return settings | {
             f"training.{name}": str(getattr(self.member.config.training, name)) for name in ("steps", "seed")
         }
 
@@ -196,7 +196,7 @@ class Training(Engine):
 
     def secure_step(self) -> None:
         member = self.member
-        self.state.ship(member.step)
+        self.state.send_copies(member.step)
         self.speeds.learn(member, member.step, self._speed_reports)
         if self.member.checkpoints.is_due(member.step):
             self.save()
@@ -212,7 +212,7 @@ class Training(Engine):
     # -- into a view -------------------------------------------------------------------------------------------
 
     def release(self) -> None:
-        self.state.settle()
+        self.state.stop_transfers()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
         """Every member has the whole model. DeepSpeed also uses groups of a single rank."""
@@ -247,8 +247,8 @@ class Training(Engine):
     def _build(self) -> None:
         """Build an engine for the current number of ranks. Its config keeps only the micro-batch size."""
         group = self.member.world()
-        known = next(filter(None, gather_json(group, self.batch and asdict(self.batch))), None)
-        self.batch = Batch(**known) if known else batch_of(self.settings, group.size)
+        agreed = next(filter(None, gather_json(group, self.batch and asdict(self.batch))), None)
+        self.batch = Batch(**agreed) if agreed else batch_of(self.settings, group.size)
         micro = self.batch.micro_batch_size
         settings = {name: value for name, value in self.settings.items() if name != "elasticity"}
         self.engine.use(self.build(settings | dict(zip(SIZES, (micro * group.size, micro, 1), strict=True))))
@@ -260,22 +260,22 @@ class Training(Engine):
         newcomer = not self.state.kept
         assert member.view is not None
         try:
-            found = self.state.restore(member.view, group, began=member.began)
+            restored = self.state.restore(member.view, group, began=member.began)
         except Unrecoverable as error:
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
-        if found is not None:
+        if restored is not None:
             member.began = True
-            if not newcomer and found.step == member.step + 1:  # a loss came between the step and its commit
+            if not newcomer and restored.step == member.step + 1:  # a loss came between the step and its commit
                 result = StepResult(
-                    number=found.step,
-                    loss=found.loss,
+                    number=restored.step,
+                    loss=restored.loss,
                     seconds=self._step_age_s(),
                     is_typical=False,
-                    digest=found.digest,
+                    digest=restored.digest,
                 )
                 record_commit(member, result)
-            member.step = found.step
-            member.loss = found.loss
+            member.step = restored.step
+            member.loss = restored.loss
         elif (path := checkpoints.source(member, self.engine.real)) is not None:
             member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
             self._tried_saving_step = member.step

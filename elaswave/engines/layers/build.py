@@ -57,8 +57,8 @@ class MicroBatches:
         if not len(dataset):
             raise ConfigError("dataset", type(dataset).__name__, "has no samples; check that it finds its files")
         self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
-        self._own_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
-        self._draws = SeededLoading(never=getattr(dataset, "repeatable", False))
+        self._dataset_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
+        self._loading = SeededLoading(never=getattr(dataset, "repeatable", False))
         self._last: tuple[Sequence[int], Batch] | None = None
 
     def work(self, ids: Sequence[int]) -> float:
@@ -69,8 +69,10 @@ class MicroBatches:
     @cached_property
     def targets_per_sample(self) -> int:
         """Nominal number of values predicted per sample; the largest of a few samples, as they may differ."""
-        some = getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset)))) if self._own_batch else [0]
-        return max(1, *(numel(self._load([index])[1]) for index in some))
+        probes = (
+            getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset)))) if self._dataset_batch else [0]
+        )
+        return max(1, *(numel(self._load([index])[1]) for index in probes))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
         size = self._training.micro_batch_size
@@ -79,7 +81,7 @@ class MicroBatches:
         if getattr(self._dataset, "in_order", False):
             return SampleIds(range(first, first + size), seed, first)
         first_step, first_sample, num_samples = span_of(self._dataset, step)
-        found = sample_ids(
+        indices = sample_ids(
             seed=seed,
             step=step - first_step + 1,
             micro_batch=micro_batch,
@@ -87,23 +89,23 @@ class MicroBatches:
             train_batch_size=self._training.train_batch_size,
             num_samples=num_samples,
         )
-        return SampleIds((first_sample + index for index in found), seed, first)
+        return SampleIds((first_sample + index for index in indices), seed, first)
 
     def batch(self, ids: Sequence[int]) -> Batch:
-        if self._last is None or not _same(self._last[0], ids):
+        if self._last is None or not _same_samples(self._last[0], ids):
             self._last = (ids, self._load(ids))
         return self._last[1]
 
     def _load(self, ids: Sequence[int]) -> Batch:
-        return self._draws.load(ids, partial(self._made, ids))
+        return self._loading.load(ids, partial(self._make_batch, ids))
 
-    def _made(self, ids: Sequence[int], at: SeedSample) -> Batch:
-        if self._own_batch:
-            at(0)
-            return self._own_batch(ids)
+    def _make_batch(self, ids: Sequence[int], seed_sample: SeedSample) -> Batch:
+        if self._dataset_batch:
+            seed_sample(0)
+            return self._dataset_batch(ids)
         samples = []
-        for place, index in enumerate(ids):
-            at(place)
+        for position, index in enumerate(ids):
+            seed_sample(position)
             samples.append(self._dataset.sample(index))
         try:
             rows = torch.stack(samples)
@@ -113,9 +115,9 @@ class MicroBatches:
         return self._split(rows)
 
 
-def _same(one: Sequence[int], other: Sequence[int]) -> bool:
+def _same_samples(ids: Sequence[int], other: Sequence[int]) -> bool:
     """Whether both name the same samples with the same random draws."""
-    return one is other or (tuple(one) == tuple(other) and getattr(one, "first", 0) == getattr(other, "first", 0))
+    return ids is other or (tuple(ids) == tuple(other) and getattr(ids, "first", 0) == getattr(other, "first", 0))
 
 
 def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum | None = None) -> Stage:
@@ -165,10 +167,10 @@ def optimizer_maker(config: Optimizer) -> Make:
 def _check_options(
     kind: Callable[..., object], options: Mapping[str, object], settings: AbstractSet[str] = frozenset()
 ) -> None:
-    known = inspect.signature(kind).parameters
-    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in known.values()):
+    parameters = inspect.signature(kind).parameters
+    if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return
-    free = sorted(known.keys() - {"params", "lr"} - settings)
+    free = sorted(parameters.keys() - {"params", "lr"} - settings)
     for name, value in options.items():
         if name not in free:
             raise ConfigError(f"optimizer.options.{name}", value, f"unknown option; known here: {', '.join(free)}")
@@ -177,8 +179,10 @@ def _check_options(
 Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler
 """A function that makes an optimizer's scheduler, or a scheduler made for the optimizer that is sharded."""
 
-KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
-WALKED = 1000  # steps that are tried before training begins, so that a schedule that ends too early is refused at once
+STEPS_KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
+STEPS_TRIED = (
+    1000  # steps that are tried before training begins, so that a schedule that ends too early is refused at once
+)
 
 
 class Scheduled:
@@ -199,23 +203,23 @@ class Scheduled:
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:
             raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
-        self.at(min(steps, WALKED))
+        self.at(min(steps, STEPS_TRIED))
 
     def at(self, step: int) -> Options:
-        if step <= self._step - len(self._known):
+        if step <= self._step - len(self._recent):
             self._begin()
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
             self._scheduler.jump(step - 1)
             self._step = step - 1
-            self._known.clear()
+            self._recent.clear()
         while self._step < step:
             self._advance()
-            self._known.append(options_of(self._optimizer, self._without))
-        return self._known[step - self._step - 1]
+            self._recent.append(options_of(self._optimizer, self._without))
+        return self._recent[step - self._step - 1]
 
     def _begin(self) -> None:
         self._optimizer = self._make()
-        _stand_still(self._optimizer)
+        _disable_step(self._optimizer)
         try:
             self._scheduler = self._schedule(self._optimizer)
         except ConfigError:
@@ -226,7 +230,7 @@ class Scheduled:
         if isinstance(self._scheduler, ReduceLROnPlateau):
             raise self._refuse("waits for a metric; use one that depends on the step alone, such as CosineAnnealingLR")
         self._step = 1
-        self._known = deque([options_of(self._optimizer, self._without)], maxlen=KEPT)
+        self._recent = deque([options_of(self._optimizer, self._without)], maxlen=STEPS_KEPT)
 
     def _advance(self) -> None:
         try:
@@ -240,7 +244,7 @@ class Scheduled:
         return ConfigError("schedule", type(self._scheduler).__name__, why)
 
 
-def _stand_still(optimizer: torch.optim.Optimizer) -> None:
+def _disable_step(optimizer: torch.optim.Optimizer) -> None:
     """Replace the optimizer's step by a no-op, and suppress the schedulers' warnings about it."""
 
     def step(self: torch.optim.Optimizer, closure: object = None) -> None: ...
@@ -250,17 +254,17 @@ def _stand_still(optimizer: torch.optim.Optimizer) -> None:
     optimizer._opt_called = True  # type: ignore[attr-defined]
 
 
-def is_made(schedule: object) -> "TypeIs[LRScheduler]":
+def is_scheduler(schedule: object) -> "TypeIs[LRScheduler]":
     return not isinstance(schedule, type) and hasattr(schedule, "step") and hasattr(schedule, "optimizer")
 
 
-def moved(
-    scheduler: LRScheduler, own: torch.optim.Optimizer, like: torch.optim.Optimizer
+def scheduler_copier(
+    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, like: torch.optim.Optimizer
 ) -> Callable[[torch.optim.Optimizer], LRScheduler]:
     """A function that gives an optimizer a copy of this scheduler of `own`; `like` is a spare one with its groups."""
-    if scheduler.optimizer is not own:
+    if scheduler.optimizer is not optimizer:
         raise ConfigError("schedule", type(scheduler).__name__, "was made for another optimizer than the one given")
-    kept = copy.deepcopy(scheduler, {id(own): like})
+    kept = copy.deepcopy(scheduler, {id(optimizer): like})
     return lambda optimizer: copy.deepcopy(kept, {id(like): optimizer})
 
 
@@ -268,55 +272,59 @@ ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
 
 
 def schedule_of(config: Config) -> ConfigSchedule:
-    given = config.optimizer
-    return _named(given) if given.scheduler else partial(Shape, config=given, steps=config.training.steps)
+    settings = config.optimizer
+    return (
+        _named(settings) if settings.scheduler else partial(WarmupCosine, config=settings, steps=config.training.steps)
+    )
 
 
-def shape_of(config: Config) -> ConfigSchedule | None:
+def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
     """What the config changes in the learning rates of an optimizer that the script made; None if it sets nothing."""
-    given = config.optimizer
+    settings = config.optimizer
     if began_with_config_rates(config):
         if os.environ.get("RANK", "0") == "0":
-            text = f"learning rates stay those of the config (optimizer.lr = {given.lr:g}), as this training began so"
+            text = (
+                f"learning rates stay those of the config (optimizer.lr = {settings.lr:g}), as this training began so"
+            )
             sys.stderr.write(f"elaswave: {text}; for others, give job.shard a schedule\n")
         return partial(_of_config, config=config)
-    if given.scheduler:
-        return _named(given)
-    known = given.model_fields_set
-    if not known & {"warmup_steps", "schedule", "min_lr"}:
+    if settings.scheduler:
+        return _named(settings)
+    set_fields = settings.model_fields_set
+    if not set_fields & {"warmup_steps", "schedule", "min_lr"}:
         return None
-    neutral: dict[str, Any] = {} if "warmup_steps" in known else {"warmup_steps": 0}
-    if not known & {"schedule", "min_lr"}:
+    neutral: dict[str, Any] = {} if "warmup_steps" in set_fields else {"warmup_steps": 0}
+    if not set_fields & {"schedule", "min_lr"}:
         neutral["schedule"] = Rates.CONSTANT
-    given = given.model_copy(update=neutral)
-    return partial(Shape, config=given, steps=config.training.steps, ends_at_min_lr="min_lr" in known)
+    settings = settings.model_copy(update=neutral)
+    return partial(WarmupCosine, config=settings, steps=config.training.steps, ends_at_min_lr="min_lr" in set_fields)
 
 
 def began_with_config_rates(config: Config) -> bool:
     """Whether this run goes on from the first release, which ignored the optimizer's rates; the same on all workers."""
     if not config.checkpoint.resume:
         return False
-    own = current_run_folder()
-    place = folders.folder_of_job(config, own)
-    written = [] if own is None or place is None else folders.list_checkpoints(place, own.name)
+    run_folder = current_run_folder()
+    folder = folders.folder_of_job(config, run_folder)
+    written = [] if run_folder is None or folder is None else folders.list_checkpoints(folder, run_folder.name)
     with contextlib.suppress(ConfigError):  # told when the checkpoint is loaded
         if written:
-            found = written[-1]
+            origin = written[-1]
         elif config.checkpoint.resume == folders.AUTO:
-            found = folders.find_resumable(config, own, lambda whole: "")
+            origin = folders.find_resumable(config, run_folder, lambda manifest: "")
         else:
-            found = folders.resolve(config.checkpoint.resume, own)
-        return found is not None and folders.read_manifest(found).rates_by_config
+            origin = folders.resolve(config.checkpoint.resume, run_folder)
+        return origin is not None and folders.read_manifest(origin).rates_by_config
     return False
 
 
-def _of_config(optimizer: torch.optim.Optimizer, config: Config) -> "Shape":
+def _of_config(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":
     for group in optimizer.param_groups:
         group["lr"] = config.optimizer.lr
-    return Shape(optimizer, config.optimizer, config.training.steps)
+    return WarmupCosine(optimizer, config.optimizer, config.training.steps)
 
 
-class Shape:
+class WarmupCosine:
     """A scheduler that applies warm-up and cosine decay to each group's own learning rate.
 
     With `ends_at_min_lr`, the largest rate decays to `min_lr`, the others in proportion; otherwise each rate decays to
@@ -329,20 +337,20 @@ class Shape:
         self._groups = optimizer.param_groups
         self._config = config
         self._steps = steps
-        self._own = [float(group["lr"]) for group in self._groups]
-        peak = max(self._own)
+        self._rates = [float(group["lr"]) for group in self._groups]
+        peak = max(self._rates)
         falls = config.schedule is Rates.COSINE
         if falls and ends_at_min_lr and peak < config.min_lr:
             raise ConfigError("optimizer.min_lr", config.min_lr, f"must not exceed the optimizer's own rate, {peak}")
         whole = (peak if ends_at_min_lr else config.lr) or 1.0
-        self._ends = [config.min_lr * (own / whole) if falls else None for own in self._own]
+        self._ends = [config.min_lr * (rate / whole) if falls else None for rate in self._rates]
         self.jump(1)
 
     def jump(self, step: int) -> None:
         self._step = step
         warmup_steps = self._config.warmup_steps
-        for group, own, end in zip(self._groups, self._own, self._ends, strict=True):
-            group["lr"] = rate_at(step, self._steps, peak=own, end=end, warmup_steps=warmup_steps)
+        for group, rate, end in zip(self._groups, self._rates, self._ends, strict=True):
+            group["lr"] = rate_at(step, self._steps, peak=rate, end=end, warmup_steps=warmup_steps)
 
     def step(self) -> None:
         self.jump(self._step + 1)
@@ -351,10 +359,10 @@ class Shape:
 def _named(config: Optimizer) -> ConfigSchedule:
     kind = import_named("optimizer.scheduler", config.scheduler, ())
 
-    def made(optimizer: torch.optim.Optimizer) -> Any:
+    def make_scheduler(optimizer: torch.optim.Optimizer) -> Any:
         try:
             return kind(optimizer, **config.scheduler_options)
         except (TypeError, ValueError) as error:
             raise ConfigError("optimizer.scheduler_options", config.scheduler_options, str(error)) from error
 
-    return made
+    return make_scheduler

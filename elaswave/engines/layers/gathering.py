@@ -58,7 +58,7 @@ def _gather_buckets(
     pieces = dict(holding.layout.pieces(holding.index))
     optimizer = holding.optimizer
     dtype = stage.weights.dtype
-    device_master = optimizer.made(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
+    device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
         carrier = via(group)
         spans = holding.layout.spans(number)

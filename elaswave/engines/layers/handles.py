@@ -12,7 +12,15 @@ from torch.utils.data import Dataset as Source
 from elaswave.config import Decay
 from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import begin_attempt, end_attempt, finish_step
-from elaswave.engines.layers.build import Schedule, Scheduled, build_stage, check_squares, is_made, moved, shape_of
+from elaswave.engines.layers.build import (
+    Schedule,
+    Scheduled,
+    build_stage,
+    check_squares,
+    is_scheduler,
+    schedule_for_script_optimizer,
+    scheduler_copier,
+)
 from elaswave.engines.layers.data.dataset import Dataset
 from elaswave.engines.layers.data.torch_dataset import adapted
 from elaswave.engines.layers.engine import LayersEngine
@@ -22,7 +30,18 @@ from elaswave.engines.layers.pipeline.mirror import ELSEWHERE, TOO_LATE, Replica
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero import schema
-from elaswave.state.zero.schema import MASTER, Choose, Groups, Make, Options, Rule, Schema, maker_of, options_of, tiny
+from elaswave.state.zero.schema import (
+    MASTER,
+    Choose,
+    Groups,
+    Make,
+    Options,
+    Rule,
+    Schema,
+    maker_of,
+    options_of,
+    tiny_optimizer,
+)
 
 
 class ModelHandle:
@@ -229,13 +248,13 @@ class OptimizerHandle:
             chosen = schema.by_choice(table.parameters, groups)
         else:
             chosen = schema.by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
-        if is_made(schedule):
+        if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
         state_schema = schema.discover(make, chosen.options)
-        options = self._options(make, chosen, state_schema, schedule or shape_of(config))
+        options = self._options(make, chosen, state_schema, schedule or schedule_for_script_optimizer(config))
         self.rule = Rule(make=make, groups=chosen, schema=state_schema, options=options)
-        self.measures = getattr(tiny(make, chosen), "measures", None)
+        self.measures = getattr(tiny_optimizer(make, chosen), "measures", None)
         if self.measures is not None:
             check_squares(config)
             model.stage.measure(self.measures, config.training.train_batch_size)
@@ -250,10 +269,12 @@ class OptimizerHandle:
         schedule: Callable[[torch.optim.Optimizer], object] | None,
     ) -> Callable[[int], Options]:
         if schedule is None:
-            options = options_of(tiny(make, groups), state_schema.group_scalars)
+            options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
         without = set(state_schema.group_scalars) - {"lr"}
-        return Scheduled(partial(tiny, make, groups), schedule, self._engine.member.config.training.steps, without).at
+        return Scheduled(
+            partial(tiny_optimizer, make, groups), schedule, self._engine.member.config.training.steps, without
+        ).at
 
     @property
     def schema(self) -> Schema:
@@ -269,7 +290,7 @@ class OptimizerHandle:
     def _describe_settings(self) -> dict[str, str]:
         steps = self._engine.member.config.training.steps
         groups = self.rule.groups
-        texts = option_texts(tiny(self.rule.make, groups))
+        texts = option_texts(tiny_optimizer(self.rule.make, groups))
         if groups.chosen:
             for index, number in enumerate(groups.members):
                 texts[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
@@ -314,8 +335,8 @@ def groups_given(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups
 
 
 def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:
-    if is_made(schedule):
-        return moved(schedule, optimizer, tiny(maker_of(optimizer), groups))
+    if is_scheduler(schedule):
+        return scheduler_copier(schedule, optimizer, tiny_optimizer(maker_of(optimizer), groups))
     if schedule is None and any("initial_lr" in group for group in optimizer.param_groups):
         why = "a scheduler was made for this optimizer; give it as schedule=, it is stepped by the job"
         raise ConfigError("schedule", None, why)

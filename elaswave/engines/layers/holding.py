@@ -158,8 +158,8 @@ class Holding:
         assert slot.version is not None
         if update is not None and is_on_device and exchange is not None:  # the wait for the digests covers it
             self.pool.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
-        before = optimizer.there(committed).tensors if checks.verify else {}
-        after = optimizer.there(slot.version).tensors
+        before = optimizer.on_device(committed).tensors if checks.verify else {}
+        after = optimizer.on_device(slot.version).tensors
         bounds = stage.layers.table.unit_bounds
         old_digest, proof = proofs(optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read)
         if update is not None and not is_on_device:
@@ -326,13 +326,13 @@ class Migration:
     def _begin(self) -> None:
         self._begun = True
         if self._shards is not None:
-            self._shards.ask()
+            self._shards.post_receives()
             if self._shards.is_contiguous:
                 self._pack()
                 self._send()
             else:
                 self._tasks.add(self._pack)
-            self._to_copy = self._shards.keeping()
+            self._to_copy = self._shards.local_copies()
 
     def _advance(self) -> bool:
         self._start_tasks()
@@ -399,7 +399,7 @@ class Migration:
         assert self._shards is not None
         assert self._scalars is not None
         self._taking = True
-        self._shards.take()
+        self._shards.unpack()
         self._held.optimizer.adopt(self._version, self._scalars)
         self.digest = self._held.digest(self._held.index, self._version)
 

@@ -51,12 +51,12 @@ def write_parameter(
     folder: Path, name: str, shape: tuple[int, ...], tensors: Mapping[str, torch.Tensor], step: float
 ) -> None:
     """Write all state of one parameter, as flat tensors by kind; any worker may do this."""
-    place = folder / "zero" / name
-    place.mkdir(parents=True, exist_ok=True)
+    parameter_folder = folder / "zero" / name
+    parameter_folder.mkdir(parents=True, exist_ok=True)
     for kind, tensor in tensors.items():
         values = {"cat_dim": 0, "param": tensor.view(shape).clone()}
-        torch.save(values, place / f"{WEIGHTS if kind == MASTER else kind}.pt")
-    torch.save(torch.tensor(float(step), dtype=torch.float32), place / "step.pt")
+        torch.save(values, parameter_folder / f"{WEIGHTS if kind == MASTER else kind}.pt")
+    torch.save(torch.tensor(float(step), dtype=torch.float32), parameter_folder / "step.pt")
 
 
 def finish(unfinished: Path, rest: CommonState) -> Path:
@@ -163,9 +163,9 @@ def _is_complete(folder: Path) -> bool:
 
 
 def _parameters(folder: Path) -> Iterator[list[Path]]:
-    for place, _, names in os.walk(folder / "zero"):
+    for parameter_folder, _, names in os.walk(folder / "zero"):
         if f"{WEIGHTS}.pt" in names:
-            yield [Path(place) / name for name in names]
+            yield [Path(parameter_folder) / name for name in names]
 
 
 def export_universal(folder: Path, target: Path) -> folders.Manifest:

@@ -65,10 +65,10 @@ def pieces(spans: Sequence[Span], ranges: Sequence[Range], tensors: Mapping[str,
             high = min(last, stop)
             if low >= high:
                 continue
-            at = local + low - first
+            offset = local + low - first
             for kind, tensor in tensors.items():
                 key = f"model.{name}" if kind == MASTER else f"optim.{name}.{kind}"
-                yield Piece(key=key, size=stop - start, offset=low - start, tensor=tensor[at : at + high - low])
+                yield Piece(key=key, size=stop - start, offset=low - start, tensor=tensor[offset : offset + high - low])
         local += last - first
 
 
@@ -123,11 +123,11 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
 
 
 def _row(piece: Piece, result: WriteResult) -> list[object]:
-    where = result.storage_data
+    storage = result.storage_data
     dtype = str(piece.tensor.dtype).removeprefix("torch.")
     return [
         *(piece.key, dtype, piece.size, piece.offset, piece.tensor.numel()),
-        *(where.relative_path, where.offset, where.length),
+        *(storage.relative_path, storage.offset, storage.length),
     ]
 
 

@@ -60,9 +60,9 @@ def limbs_of(squares: torch.Tensor, exponent: int = 0) -> tuple[int, ...]:
         whole = np.floor(rest)
         limbs.append(int(whole.astype(np.int64).sum()))
         rest = np.ldexp(rest - whole, LIMB_BITS)
-    for place in range(LIMBS - 1, 0, -1):  # carry, so that the limbs of many shards can be added
-        carried, limbs[place] = divmod(limbs[place], 1 << LIMB_BITS)
-        limbs[place - 1] += carried
+    for index in range(LIMBS - 1, 0, -1):  # carry, so that the limbs of many shards can be added
+        carried, limbs[index] = divmod(limbs[index], 1 << LIMB_BITS)
+        limbs[index - 1] += carried
     return tuple(limbs)
 
 

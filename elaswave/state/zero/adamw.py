@@ -48,10 +48,10 @@ class AdamW(torch.optim.Optimizer):
         for group in self.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    one = (parameter, self._state_of(parameter), parameter.grad)
-                    own = {**group, "params": [parameter]}
+                    values = (parameter, self._state_of(parameter), parameter.grad)
+                    single_group = {**group, "params": [parameter]}
                     everything = torch.tensor([[0, parameter.numel()]])
-                    self._update(one, one, everything, own, 1.0)
+                    self._update(before=values, after=values, stretches=everything, group=single_group, scale=1.0)
         return loss
 
     @torch.no_grad()
@@ -66,10 +66,10 @@ class AdamW(torch.optim.Optimizer):
                 unchanged.
         """
         count = len(self.param_groups)
-        for group, some in zip(self.param_groups, stretches[:count], strict=True):
-            self._update(before, after, some, group, scale)
-        for some in stretches[count:]:
-            loops.adamw(_tensors(before), _tensors(after), some, **KEEP)
+        for group, group_stretches in zip(self.param_groups, stretches[:count], strict=True):
+            self._update(before, after, group_stretches, group, scale)
+        for group_stretches in stretches[count:]:
+            loops.adamw(_tensors(before), _tensors(after), group_stretches, **KEEP)
 
     def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
         state = self.state[parameter]
@@ -84,7 +84,7 @@ class AdamW(torch.optim.Optimizer):
         counted = self._state_of(group["params"][0])
         counted["step"].add_(1)
         step = counted["step"].item()
-        (beta1, beta2) = group["betas"]
+        beta1, beta2 = group["betas"]
         lr = float(group["lr"])
         loops.adamw(
             _tensors(before),
@@ -101,7 +101,7 @@ class AdamW(torch.optim.Optimizer):
         )
 
 
-def _tensors(of: Shard) -> tuple[torch.Tensor, ...]:
-    values, state, gradient = of
+def _tensors(shard: Shard) -> tuple[torch.Tensor, ...]:
+    values, state, gradient = shard
     moments = (state[moment] for moment in MOMENTS)
     return (values, *moments) if gradient is None else (values, *moments, gradient)

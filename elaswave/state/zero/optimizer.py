@@ -19,7 +19,7 @@ from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import Shard
-from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover, fitted, marks, tiny
+from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover, group_marks, match_scalars, tiny_optimizer
 
 Run = tuple[int, int]
 Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter with its part of every tensor of a slot
@@ -36,24 +36,24 @@ class StepsShard(Protocol):
 
 def runs(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
     """Local (first, last) parts of a shard, given by its ascending global ranges, that are inside some global spans."""
-    found: list[Run] = []
+    local_runs: list[Run] = []
     inside = deque(intersect(ranges, spans))
     local = 0
     for start, stop in ranges:
         while inside and inside[0][0] < stop:
             first, last = inside.popleft()
-            found.append((local + first - start, local + last - start))
+            local_runs.append((local + first - start, local + last - start))
         local += stop - start
-    return join(found)
+    return join(local_runs)
 
 
 def as_float(gradient: torch.Tensor) -> torch.Tensor:
     """A reduced gradient as float32, converted if it is fixed-point sums."""
     if gradient.dtype is not torch.int64:
         return gradient
-    found = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
-    to_float(gradient, found)
-    return found
+    converted = torch.empty(gradient.shape, dtype=torch.float32, device=gradient.device)
+    to_float(gradient, converted)
+    return converted
 
 
 class ShardedOptimizer:
@@ -81,24 +81,27 @@ class ShardedOptimizer:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
         self._slots = list(slots) or [Slot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
-        self._places = self._make_places()
+        self._working_slots = self._make_working_slots()
         self._current = 0
-        found = [runs(self.ranges, spans) for spans in rule.groups.spans]
+        runs_by_group = [runs(self.ranges, spans) for spans in rule.groups.spans]
         # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
-        self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in found]
+        self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in runs_by_group]
         for sentinel in self._sentinels:
             sentinel.grad = torch.zeros(1, dtype=torch.float32)
-        in_place = not isinstance(rule.make_optimizer([[one] for one in self._sentinels]), StepsShard)
+        in_place = not isinstance(rule.make_optimizer([[sentinel] for sentinel in self._sentinels]), StepsShard)
         rest = [runs(self.ranges, rule.groups.rest)] if rule.groups.rest else []
-        self.stretches = [torch.tensor(some, dtype=torch.int64).view(-1, 2) for some in (*found, *rest)]
-        master = self._places[0].tensors[MASTER]
-        self._parameters = [
-            [(nn.Parameter(master[first:last]), first, last) for first, last in some if in_place] for some in found
+        self.stretches = [
+            torch.tensor(group_runs, dtype=torch.int64).view(-1, 2) for group_runs in (*runs_by_group, *rest)
         ]
-        self._views = [self._views_of(place) for place in self._places]
+        master = self._working_slots[0].tensors[MASTER]
+        self._parameters = [
+            [(nn.Parameter(master[first:last]), first, last) for first, last in group_runs if in_place]
+            for group_runs in runs_by_group
+        ]
+        self._views = [self._views_of(slot) for slot in self._working_slots]
         self._optimizer: torch.optim.Optimizer | None = None
 
-    def _make_places(self) -> list[Slot]:
+    def _make_working_slots(self) -> list[Slot]:
         return self._slots
 
     def _views_of(self, slot: Slot) -> Views:
@@ -140,10 +143,11 @@ class ShardedOptimizer:
     def adopt(self, version: int, scalars: Scalars) -> None:
         """Commit the state that was written into `staging()`; raises as `fitted` does."""
         slot = self._slots[self._current]
-        slot.scalars = dict(fitted(scalars, self.rule.groups))
+        slot.scalars = dict(match_scalars(scalars, self.rule.groups))
         slot.version = version
 
-    def there(self, version: int) -> Slot:
+    def on_device(self, version: int) -> Slot:
+        """A version where it is stepped."""
         return self.state(version)
 
     def committed_slot(self) -> tuple[Slot, torch.Event | None]:
@@ -192,8 +196,8 @@ class ShardedOptimizer:
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        source = self._places[self._current]
-        target = self._places[1 - self._current]
+        source = self._working_slots[self._current]
+        target = self._working_slots[1 - self._current]
         gradient = as_float(gradient) * scale
         target.raw.copy_(source.raw)
         if start is not None:
@@ -203,7 +207,7 @@ class ShardedOptimizer:
         optimizer.step()
         for parameter, *_ in chain(*self._parameters):
             parameter.grad = None
-        self._settle(optimizer, self._views[1 - self._current])
+        self._copy_back_replaced(optimizer, self._views[1 - self._current])
 
     def commit(self) -> None:
         self.select((self.committed or 0) + 1)
@@ -222,7 +226,9 @@ class ShardedOptimizer:
             parameter.data = tensors[MASTER]
         if scalars[FRESH] or self._optimizer is None:
             groups = zip(self._parameters, self._sentinels, strict=True)
-            self._optimizer = self.rule.make_optimizer([[*(one for one, *_ in some), last] for some, last in groups])
+            self._optimizer = self.rule.make_optimizer(
+                [[*(entry[0] for entry in entries), sentinel] for entries, sentinel in groups]
+            )
         if scalars[FRESH]:
             return self._optimizer
         state = self._optimizer.state
@@ -242,7 +248,11 @@ class ShardedOptimizer:
         return self._optimizer
 
     def _sentinel_of(self, group: Mapping[str, Any]) -> nn.Parameter:
-        return next(one for one in reversed(group["params"]) if any(one is sentinel for sentinel in self._sentinels))
+        return next(
+            parameter
+            for parameter in reversed(group["params"])
+            if any(parameter is sentinel for sentinel in self._sentinels)
+        )
 
     def _set_scalars(self, state: dict[str, Any], values: Scalars) -> None:
         for name, value in values.items():
@@ -254,28 +264,28 @@ class ShardedOptimizer:
             else:
                 state[name] = torch.tensor(value, dtype=dtype)
 
-    def _settle(self, optimizer: torch.optim.Optimizer, views: Views) -> None:
+    def _copy_back_replaced(self, optimizer: torch.optim.Optimizer, views: Views) -> None:
         """Copy state that the optimizer has replaced, instead of changing it in place, back into the slot."""
         for parameter, tensors in views:
             if parameter.data_ptr() != tensors[MASTER].data_ptr():
                 tensors[MASTER].copy_(parameter)
             state = optimizer.state[parameter]
             for kind, tensor in tensors.items():
-                if kind != MASTER and (made := state.get(kind)) is not None and made is not tensor:
-                    tensor.copy_(made)
+                if kind != MASTER and (replacement := state.get(kind)) is not None and replacement is not tensor:
+                    tensor.copy_(replacement)
                     state[kind] = tensor
 
     def _scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
-        found: dict[str, float | int | bool | None] = {FRESH: False, **marks(self.rule.groups)}
+        scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(self.rule.groups)}
         for index, group in enumerate(optimizer.param_groups):
             state = optimizer.state[self._sentinel_of(group)]
             for name, dtype in self.rule.schema.scalars.items():
                 if name in state:
-                    found[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
+                    scalars[f"{index}.{name}"] = state[name] if dtype is None else state[name].item()
             for name in self.rule.schema.group_scalars:
                 if name in group:
-                    found[f"{index}.group.{name}"] = group[name]
-        return found
+                    scalars[f"{index}.group.{name}"] = group[name]
+        return scalars
 
 
 BLOCK = 1 << 20  # weights in one copy to the host
@@ -292,19 +302,19 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def __init__(self, rule: Rule, ranges: Sequence[Range], device: torch.device) -> None:
         self.device = device
-        self._side = torch.Stream(device)
-        self._landing: dict[int, Arrivals] = {}  # by slot
+        self._copy_stream = torch.Stream(device)
+        self._arrivals: dict[int, Arrivals] = {}  # by slot
         super().__init__(rule, ranges, allocate=partial(pinned, device=device))
 
-    def _make_places(self) -> list[Slot]:
-        def there(size: int, dtype: torch.dtype) -> torch.Tensor:
+    def _make_working_slots(self) -> list[Slot]:
+        def allocate_on_device(size: int, dtype: torch.dtype) -> torch.Tensor:
             return torch.zeros(size, dtype=dtype, device=self.device)
 
-        return [Slot(self.rule.schema.kinds, self.num_elements, there) for _ in range(2)]
+        return [Slot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
 
-    def there(self, version: int) -> Slot:
+    def on_device(self, version: int) -> Slot:
         index = self._slots.index(super().state(version))
-        on_device = self._places[index]
+        on_device = self._working_slots[index]
         on_host = self._slots[index]
         if on_device.version != version:
             on_device.raw.copy_(on_host.raw)
@@ -313,46 +323,46 @@ class DeviceOptimizer(ShardedOptimizer):
 
     def state(self, version: int | None = None) -> Slot:
         slot = super().state(version)
-        self._land(self._slots.index(slot))
+        self._await_slot(self._slots.index(slot))
         return slot
 
     def committed_slot(self) -> tuple[Slot, torch.Event | None]:
-        arrivals = self._landing.get(self._current)
+        arrivals = self._arrivals.get(self._current)
         return self._slots[self._current], arrivals[-1][1] if arrivals else None
 
-    def made(self, slot: Slot) -> Slot:
-        return self._places[self._slots.index(slot)]
+    def device_slot(self, slot: Slot) -> Slot:
+        return self._working_slots[self._slots.index(slot)]
 
     def arrival(self, slot: Slot, num_weights: int | None = None) -> torch.Event | None:
         """Event after which a slot of the host has this many weights, by default all; None if it has them."""
-        arrivals = self._landing.get(self._slots.index(slot), [])
+        arrivals = self._arrivals.get(self._slots.index(slot), [])
         wanted = self.num_elements if num_weights is None else num_weights
         return next((event for arrived, event in arrivals if arrived >= wanted), None)
 
     def await_arrival(self, wait: Wait) -> None:
-        for index in list(self._landing):
-            self._land(index, wait)
+        for index in list(self._arrivals):
+            self._await_slot(index, wait)
 
-    def _land(self, index: int, wait: Wait = torch.Event.synchronize) -> None:
-        if index in self._landing:
-            wait(self._landing[index][-1][1])
-            del self._landing[index]
+    def _await_slot(self, index: int, wait: Wait = torch.Event.synchronize) -> None:
+        if index in self._arrivals:
+            wait(self._arrivals[index][-1][1])
+            del self._arrivals[index]
 
     def select(self, version: int) -> None:
         """Doesn't wait for the host's copy."""
         self._current = self._slots.index(super().state(version))
 
     def staging(self) -> Slot:
-        for index, on_device in enumerate(self._places):
-            self._land(index)
+        for index, on_device in enumerate(self._working_slots):
+            self._await_slot(index)
             on_device.version = None
         return super().staging()
 
     def __del__(self) -> None:
         """Wait for copies to the host, as its memory is freed next."""
         with contextlib.suppress(Exception):  # when a process ends, or a device has failed
-            for index in list(self._landing):
-                self._land(index)
+            for index in list(self._arrivals):
+                self._await_slot(index)
 
     def make_room(self) -> None:
         """Does nothing: pinned memory is in use from the beginning."""
@@ -361,7 +371,7 @@ class DeviceOptimizer(ShardedOptimizer):
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
         index, target = self._begin()
-        source = self._places[self._current].tensors
+        source = self._working_slots[self._current].tensors
         weights = source[MASTER] if start is None else start.to(self.device)
         before = weights, source, gradient.to(self.device, non_blocking=True)
         optimizer.step_shard(before, (target.tensors[MASTER], target.tensors, None), self.stretches, scale)
@@ -379,28 +389,28 @@ class DeviceOptimizer(ShardedOptimizer):
         committed = self.committed
         index = 1 - self._current
         assert committed is not None
-        self._land(index)
-        self.there(committed)
-        self._places[index].version = None
-        return index, self._places[index]
+        self._await_slot(index)
+        self.on_device(committed)
+        self._working_slots[index].version = None
+        return index, self._working_slots[index]
 
     def _copy_to_host(self, index: int) -> None:
-        self._places[index].version = (self.committed or 0) + 1
-        on_device = self._places[index]
+        self._working_slots[index].version = (self.committed or 0) + 1
+        on_device = self._working_slots[index]
         on_host = self._slots[index]
         arrivals = Arrivals()
-        self._side.wait_stream(torch.accelerator.current_stream())
+        self._copy_stream.wait_stream(torch.accelerator.current_stream())
         size = self.num_elements
         width = on_device.tensors[MASTER].itemsize
         bounds = [*range(0, size, BLOCK), size]
-        with self._side:
+        with self._copy_stream:
             for start, stop in [*pairwise(width * bound for bound in bounds), (width * size, on_device.raw.nbytes)]:
                 on_host.raw[start:stop].copy_(on_device.raw[start:stop], non_blocking=True)
                 arrived = torch.Event(self.device)
-                arrived.record(self._side)
+                arrived.record(self._copy_stream)
                 arrivals.append((stop // width, arrived))
-        on_device.raw.record_stream(self._side)  # this layout may be dropped before the copy is done
-        self._landing[index] = arrivals
+        on_device.raw.record_stream(self._copy_stream)  # this layout may be dropped before the copy is done
+        self._arrivals[index] = arrivals
 
 
 def make_shard(rule: Rule, ranges: Sequence[Range], device: torch.device) -> ShardedOptimizer:
@@ -412,7 +422,7 @@ def make_shard(rule: Rule, ranges: Sequence[Range], device: torch.device) -> Sha
 
 def _steps_on(rule: Rule, device: torch.device) -> bool:
     """Whether an optimizer gives the same bits on a device for any partition of its state; most are tested once."""
-    if isinstance(tiny(rule.make, rule.groups), StepsShard):
+    if isinstance(tiny_optimizer(rule.make, rule.groups), StepsShard):
         return True
     if device.type not in rule.tried:
         try:

@@ -1,17 +1,17 @@
 """Carry out a plan of transfers: fill a new shard from old ones, here and on other workers.
 
 Old shards are only read, so after a fault everything needed to start again still exists. Messages are sent and received
-in the background. Copying needs no messages, so another thread can do it: call `ask`, `pack`, `send`, `keeping`, and
-`take` once everything is `ready`. Callers that just wait use `start` and `finish`. Data that is contiguous in the shard
-is not packed or unpacked: it is sent from, or received in, its place.
+in the background. Copying needs no messages, so another thread can do it: call `post_receives`, `pack`, `send`,
+`local_copies`, and `unpack` once everything is `ready`. Callers that just wait use `start` and `finish`. Data that is
+contiguous in the shard is not packed or unpacked: it is sent from, or received in, its place.
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import accumulate
-from typing import Self
+from typing import NamedTuple, Self
 
 import torch
 
@@ -39,6 +39,18 @@ class Part:
 
 
 NOTHING = Part(ranges=(), tensors={})  # target of a worker that only sends
+
+
+class _Run(NamedTuple):
+    """Elements that are copied from an old shard to the target, with their offsets in both."""
+
+    shard: int
+    source: int
+    target: int
+    size: int
+
+    def is_followed_by(self, run: "_Run") -> bool:
+        return (run.shard, run.source, run.target) == (self.shard, self.source + self.size, self.target + self.size)
 
 
 class Remap:
@@ -70,7 +82,7 @@ class Remap:
         tag: int = TAG,
     ) -> None:
         self._group = group
-        self._me = group.members[group.rank]
+        self._own_id = group.members[group.rank]
         self._plan = plan
         self._sources = {shard: _Index(part) for shard, part in sources.items()}
         self._target = _Index(target)
@@ -83,27 +95,30 @@ class Remap:
         self._packed: list[tuple[int, torch.Tensor]] = []
         self._sends: list[Handle] = []
         self._receives: list[_Receive] = []
-        self.bytes_sent = self.bytes_kept = 0
-        self._incoming = [t for t in plan if t.destination == self._me != t.source]
-        self._outgoing = self._by_peer([t for t in plan if t.source == self._me != t.destination], "destination")
+        self.bytes_sent = 0
+        self.bytes_kept = 0
+        self._incoming = [transfer for transfer in plan if transfer.destination == self._own_id != transfer.source]
+        self._outgoing = self._by_peer(
+            [transfer for transfer in plan if transfer.source == self._own_id != transfer.destination], "destination"
+        )
         self.bytes_received = self._element_bytes * _size(self._incoming)
 
     def start(self) -> Self:
         """Post all messages, and copy local data meanwhile."""
-        self.ask()
+        self.post_receives()
         self.pack()
         self.send()
-        for copy in self.keeping():
+        for copy in self.local_copies():
             copy()
         return self
 
-    def ask(self) -> None:
+    def post_receives(self) -> None:
         for peer, transfers in self._by_peer(self._incoming, "source").items():
             for kind, dtype in self._kinds.items():
-                place = None if self._add else _in_place(self._target, kind, dtype, transfers)
-                message = torch.empty(_size(transfers), dtype=dtype) if place is None else place
+                in_place = None if self._add else _in_place(self._target, kind, dtype, transfers)
+                message = torch.empty(_size(transfers), dtype=dtype) if in_place is None else in_place
                 handle = self._group.irecv(message, peer, self._tag)
-                self._receives.append(_Receive(handle, kind, message, transfers if place is None else ()))
+                self._receives.append(_Receive(handle, kind, message, transfers if in_place is None else ()))
 
     @property
     def is_contiguous(self) -> bool:
@@ -115,13 +130,13 @@ class Remap:
         )
 
     def pack(self) -> None:
-        known: dict[object, torch.Tensor] = {}
+        messages: dict[object, torch.Tensor] = {}
         for peer, transfers in self._outgoing.items():
             for kind, dtype in self._kinds.items():
-                key = (kind, *((t.shard, t.start, t.stop) for t in transfers))
-                if key not in known:
-                    known[key] = self._pack(kind, dtype, transfers)
-                self._packed.append((peer, known[key]))
+                key = (kind, *((transfer.shard, transfer.start, transfer.stop) for transfer in transfers))
+                if key not in messages:
+                    messages[key] = self._pack(kind, dtype, transfers)
+                self._packed.append((peer, messages[key]))
         self.bytes_sent = sum(message.nbytes for _, message in self._packed)
 
     def send(self) -> None:
@@ -130,37 +145,37 @@ class Remap:
         ]
         self._packed = []
 
-    def keeping(self) -> list[Callable[[], object]]:
+    def local_copies(self) -> list[Callable[[], object]]:
         """Functions that copy local data, piece by piece; they need no messages."""
         copies: list[Callable[[], object]] = []
-        for shard, start, place, size in self._kept():
-            self.bytes_kept += size * self._element_bytes
-            for at in range(0, size, PIECE_ELEMENTS):
-                stop = min(at + PIECE_ELEMENTS, size)
+        for run in self._local_runs():
+            self.bytes_kept += run.size * self._element_bytes
+            for start in range(0, run.size, PIECE_ELEMENTS):
+                stop = min(start + PIECE_ELEMENTS, run.size)
                 for kind, dtype in self._kinds.items():
-                    room = self._target.tensors[kind][place + at : place + stop]
-                    piece = self._sources[shard].tensors[kind][start + at : start + stop]
-                    copies.append(partial(self._fill, room, piece, dtype))
+                    target = self._target.tensors[kind][run.target + start : run.target + stop]
+                    piece = self._sources[run.shard].tensors[kind][run.source + start : run.source + stop]
+                    copies.append(partial(self._fill, target, piece, dtype))
         return copies
 
-    def _kept(self) -> Iterator[tuple[int, int, int, int]]:
-        shard = start = place = size = 0
-        for t in self._plan:
-            if t.source == t.destination == self._me:
-                here = self._sources[t.shard].place(t.start)
-                there = self._target.place(t.start)
-                if (t.shard, here, there) != (shard, start + size, place + size):
-                    yield shard, start, place, size
-                    shard = t.shard
-                    start = here
-                    place = there
-                    size = 0
-                size += t.stop - t.start
-        yield shard, start, place, size
+    def _local_runs(self) -> list[_Run]:
+        """What stays on this worker; transfers that are adjacent in both source and target are merged."""
+        runs = list[_Run]()
+        for transfer in self._plan:
+            if not transfer.source == transfer.destination == self._own_id:
+                continue
+            source = self._sources[transfer.shard].offset_of(transfer.start)
+            target = self._target.offset_of(transfer.start)
+            run = _Run(transfer.shard, source, target, transfer.stop - transfer.start)
+            if runs and runs[-1].is_followed_by(run):
+                runs[-1] = runs[-1]._replace(size=runs[-1].size + run.size)
+            else:
+                runs.append(run)
+        return runs
 
     @property
     def ready(self) -> bool:
-        return all(handle.done for handle in self._sends) and all(one.handle.done for one in self._receives)
+        return all(handle.done for handle in self._sends) and all(receive.handle.done for receive in self._receives)
 
     def poll(self) -> None:
         """Make progress on messages without waiting; raises as `wait` does."""
@@ -168,40 +183,44 @@ class Remap:
 
     def wait(self) -> None:
         """Wait for all messages. After PeerLost, old shards are unchanged, and the target must not be used."""
-        self._group.wait([*(one.handle for one in self._receives), *self._sends])
+        self._group.wait([*(receive.handle for receive in self._receives), *self._sends])
 
-    def take(self) -> None:
+    def unpack(self) -> None:
         """Copy received data into the target; needs no messages."""
-        for one in self._receives:
-            pieces = one.message.split([t.stop - t.start for t in one.transfers]) if one.transfers else ()
-            for t, piece in zip(one.transfers, pieces, strict=True):
-                self._fill(self._target.find(one.kind, t.start, t.stop), piece, piece.dtype)
+        for receive in self._receives:
+            pieces = (
+                receive.message.split([transfer.stop - transfer.start for transfer in receive.transfers])
+                if receive.transfers
+                else ()
+            )
+            for transfer, piece in zip(receive.transfers, pieces, strict=True):
+                self._fill(self._target.find(receive.kind, transfer.start, transfer.stop), piece, piece.dtype)
         self._receives = []
         self._sends = []
 
     def finish(self) -> None:
         """Wait until the target is complete and everything has been sent; raises as `wait` does."""
         self.wait()
-        self.take()
+        self.unpack()
 
     def _by_peer(self, transfers: Sequence[Transfer], role: str) -> dict[int, list[Transfer]]:
-        found: dict[int, list[Transfer]] = {}
+        by_peer: dict[int, list[Transfer]] = {}
         for transfer in transfers:
-            found.setdefault(self._group.members.index(getattr(transfer, role)), []).append(transfer)
-        return found
+            by_peer.setdefault(self._group.members.index(getattr(transfer, role)), []).append(transfer)
+        return by_peer
 
     def _pack(self, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]) -> torch.Tensor:
-        place = _in_place(self._sources[transfers[0].shard], kind, dtype, transfers)
-        if place is not None:
-            return place
-        pieces = [self._sources[t.shard].find(kind, t.start, t.stop) for t in transfers]
+        in_place = _in_place(self._sources[transfers[0].shard], kind, dtype, transfers)
+        if in_place is not None:
+            return in_place
+        pieces = [self._sources[transfer.shard].find(kind, transfer.start, transfer.stop) for transfer in transfers]
         return torch.cat([piece.to(dtype) for piece in pieces])
 
-    def _fill(self, room: torch.Tensor, piece: torch.Tensor, dtype: torch.dtype) -> None:
+    def _fill(self, target: torch.Tensor, piece: torch.Tensor, dtype: torch.dtype) -> None:
         if self._add:
-            room.add_(piece.to(dtype))
+            target.add_(piece.to(dtype))
         else:
-            room.copy_(piece.to(dtype))
+            target.copy_(piece.to(dtype))
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,7 +234,7 @@ class _Receive:
 
 
 def _size(transfers: Sequence[Transfer]) -> int:
-    return sum(t.stop - t.start for t in transfers)
+    return sum(transfer.stop - transfer.start for transfer in transfers)
 
 
 class _Index:
@@ -225,10 +244,10 @@ class _Index:
         self._offsets = list(accumulate((stop - start for start, stop in part.ranges), initial=0))
 
     def find(self, kind: str, start: int, stop: int) -> torch.Tensor:
-        first = self.place(start)
+        first = self.offset_of(start)
         return self.tensors[kind][first : first + stop - start]
 
-    def place(self, element: int) -> int:
+    def offset_of(self, element: int) -> int:
         index = bisect_right(self._starts, element) - 1
         return self._offsets[index] + element - self._starts[index]
 

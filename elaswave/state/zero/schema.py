@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 Choose = Callable[[str, tuple[int, ...]], Mapping[str, Any] | None]
 """Name and shape of a parameter -> options of its group; None to freeze it."""
 
-DECAYED, PLAIN = dict[str, Any](), {"weight_decay": 0.0}  # options of the default groups: matrices, and the rest
+DECAYED = dict[str, Any]()  # options of the default group of matrices
+PLAIN = {"weight_decay": 0.0}  # of that of all other parameters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,27 +43,27 @@ class Groups:
     @cached_property
     def members(self) -> tuple[int, ...]:
         """Per group, a number that identifies its elements; equal in all runs of a model."""
-        return tuple(map(_number, self.spans))
+        return tuple(map(_hash_of, self.spans))
 
     @cached_property
     def trained(self) -> int:
-        return _number(join(sorted(span for spans in self.spans for span in spans)))
+        return _hash_of(join(sorted(span for spans in self.spans for span in spans)))
 
 
 def with_options(
     parameters: Sequence[Sequence[nn.Parameter]], options: Sequence[Mapping[str, Any]]
 ) -> list[dict[str, Any]]:
-    return [{"params": list(some), **given} for some, given in zip(parameters, options, strict=True)]
+    return [{"params": list(group), **group_options} for group, group_options in zip(parameters, options, strict=True)]
 
 
-def _number(spans: Ranges) -> int:
+def _hash_of(spans: Ranges) -> int:
     """A hash of 48 bits, which every JSON reader keeps exactly."""
     return int.from_bytes(hashlib.sha256(repr(spans).encode()).digest()[:6])
 
 
 def by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
     """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
-    numbers = [int(len(one.shape) < 2 and not every) if one.trained else None for one in parameters]
+    numbers = [int(len(parameter.shape) < 2 and not every) if parameter.trained else None for parameter in parameters]
     return grouped(parameters, numbers, (DECAYED, PLAIN), chosen=None in numbers)
 
 
@@ -108,7 +109,7 @@ FRESH = "fresh"
 MARKS = "groups."  # prefix of scalars that identify the groups which a user has chosen
 
 
-def marks(groups: Groups) -> Mapping[str, int]:
+def group_marks(groups: Groups) -> Mapping[str, int]:
     """Scalars that identify these groups in a checkpoint; empty for the default groups."""
     if not groups.chosen:
         return {}
@@ -116,9 +117,9 @@ def marks(groups: Groups) -> Mapping[str, int]:
     return {**members, f"{MARKS}trained": groups.trained}
 
 
-def fitted(scalars: Scalars, groups: Groups) -> Scalars:
+def match_scalars(scalars: Scalars, groups: Groups) -> Scalars:
     """Assign stored scalars to these groups; raises ConfigError if their groups can't be matched with these."""
-    now = marks(groups)
+    now = group_marks(groups)
     before = {name: value for name, value in scalars.items() if name.startswith(MARKS)}
     if now == before or scalars.get(FRESH):
         return scalars
@@ -128,16 +129,16 @@ def fitted(scalars: Scalars, groups: Groups) -> Scalars:
         if name != FRESH and name not in before and name not in others:
             group, _, rest = name.partition(".")
             by_group.setdefault(group, {})[rest] = value
-    places = {value: name.removeprefix(MARKS) for name, value in before.items()}
+    group_by_mark = {value: name.removeprefix(MARKS) for name, value in before.items()}
     are_alike = len({tuple(sorted(values.items())) for values in by_group.values()}) == 1
     if are_alike and (not before or before.get(f"{MARKS}trained") == groups.trained):
-        found = [next(iter(by_group.values()))] * len(groups.spans)
-    elif all(number in places for number in groups.members):
-        found = [by_group.get(places[number], {}) for number in groups.members]
+        matched = [next(iter(by_group.values()))] * len(groups.spans)
+    elif all(number in group_by_mark for number in groups.members):
+        matched = [by_group.get(group_by_mark[number], {}) for number in groups.members]
     else:
         why = "the checkpoint was written with other parameter groups, which can't be matched with these for certain"
         raise ConfigError("groups", len(groups.spans), f"{why}; resume with the groups of that run")
-    numbers = {f"{index}.{name}": value for index, values in enumerate(found) for name, value in values.items()}
+    numbers = {f"{index}.{name}": value for index, values in enumerate(matched) for name, value in values.items()}
     return {FRESH: False, **numbers, **others, **now}
 
 
@@ -168,11 +169,14 @@ class Schema:
 
 def discover(make: Make, options: Sequence[Mapping[str, Any]] = _DEFAULT, device: torch.device = CPU) -> Schema:
     """Find the schema of an optimizer on a device; raises ConfigError if a shard can't be stepped alone."""
-    whole, parts = (_Trial(make, options, lengths, device) for lengths in ((sum(_PARTS),), _PARTS))
-    whole.step(), parts.step()
+    whole = _Trial(make, options, (sum(_PARTS),), device)
+    parts = _Trial(make, options, _PARTS, device)
+    whole.step()
+    parts.step()
     first = whole.schema()
     for _ in range(_STEPS):
-        whole.step(), parts.step()
+        whole.step()
+        parts.step()
     schema = whole.schema()
     if (first.kinds, first.scalars) != (schema.kinds, schema.scalars):
         raise _refuse(whole.optimizer, "it keeps other state after several steps than after the first")
@@ -180,7 +184,8 @@ def discover(make: Make, options: Sequence[Mapping[str, Any]] = _DEFAULT, device
         if not torch.equal(whole.bits(kind), parts.bits(kind)):
             raise _refuse(whole.optimizer, f"{kind} of an element depends on how the others are cut")
     again = parts.copied(schema)
-    parts.step(), again.step()
+    parts.step()
+    again.step()
     if not torch.equal(parts.bits(MASTER), again.bits(MASTER)):
         why = "its steps depend on something that is neither in its state nor in its parameter groups"
         raise _refuse(whole.optimizer, why, "keep what changes from step to step in one of them")
@@ -199,10 +204,10 @@ class _Trial:
         self.random = torch.Generator().manual_seed(0)
         values = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(device)
         self.parameters = [[nn.Parameter(part.clone()) for part in values.split(lengths)] for _ in options]
-        self.optimizer = self._made(self.parameters)
+        self.optimizer = self._make_optimizer(self.parameters)
         self.before = [dict(group) for group in self.optimizer.param_groups]
 
-    def _made(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
+    def _make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
         try:
             return self._make(with_options(parameters, self._options))
         except (TypeError, ValueError) as error:
@@ -228,13 +233,13 @@ class _Trial:
         other = copy.copy(self)
         other.random = torch.Generator()
         other.random.set_state(self.random.get_state())
-        other.parameters = [[nn.Parameter(p.detach().clone()) for p in some] for some in self.parameters]
-        other.optimizer = self._made(other.parameters)
-        for mine, theirs in zip(self.optimizer.param_groups, other.optimizer.param_groups, strict=True):
-            theirs.update((name, mine[name]) for name in schema.group_scalars if name in mine)
-        for some, others in zip(self.parameters, other.parameters, strict=True):
-            for mine, theirs in zip(some, others, strict=True):
-                other.optimizer.state[theirs].update(copy.deepcopy(dict(self.optimizer.state[mine])))
+        other.parameters = [[nn.Parameter(p.detach().clone()) for p in group] for group in self.parameters]
+        other.optimizer = self._make_optimizer(other.parameters)
+        for group, copied_group in zip(self.optimizer.param_groups, other.optimizer.param_groups, strict=True):
+            copied_group.update((name, group[name]) for name in schema.group_scalars if name in group)
+        for parameters, copies in zip(self.parameters, other.parameters, strict=True):
+            for group, copied_group in zip(parameters, copies, strict=True):
+                other.optimizer.state[copied_group].update(copy.deepcopy(dict(self.optimizer.state[group])))
         return other
 
     def schema(self) -> Schema:
@@ -256,8 +261,8 @@ class _Trial:
 
     def bits(self, kind: str) -> torch.Tensor:
         parts = [p for parameters in self.parameters for p in parameters]
-        found = [p.detach() if kind == MASTER else self.optimizer.state[p].get(kind) for p in parts]
-        return torch.cat([one for one in found if one is not None]).contiguous().view(torch.uint8)
+        values = [p.detach() if kind == MASTER else self.optimizer.state[p].get(kind) for p in parts]
+        return torch.cat([tensor for tensor in values if tensor is not None]).contiguous().view(torch.uint8)
 
     def _changed(self) -> tuple[str, ...]:
         changed: dict[str, None] = {}
@@ -279,46 +284,46 @@ def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an el
     return ConfigError("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
 
 
-def maker_of(own: torch.optim.Optimizer) -> Make:
+def maker_of(optimizer: torch.optim.Optimizer) -> Make:
     """A function from parameter groups, with all options, to an optimizer like `own`, which must be a new one."""
-    kind = type(own)
+    kind = type(optimizer)
     plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
     def refusal(why: str) -> ConfigError:
         return ConfigError("optimizer", kind.__name__, why)
 
-    if own._optimizer_step_pre_hooks or own._optimizer_step_post_hooks:
+    if optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks:
         raise refusal(
             "has hooks on its steps, but steps are made on parts of the weights here; use callbacks of the job"
         )
-    defaults = copy.deepcopy(own.defaults)
-    more = {
+    defaults = copy.deepcopy(optimizer.defaults)
+    attributes = {
         name: value
-        for name, value in vars(own).items()
+        for name, value in vars(optimizer).items()
         if name not in vars(plain) and name != "_opt_called" and not hasattr(value, "_wrapped_by_lr_sched")
     }
-    known = {**more, **defaults}
+    stored = {**attributes, **defaults}
     names = [*inspect.signature(kind).parameters][1:]
-    arguments = {name: known[name] for name in names if name in known}
+    arguments = {name: stored[name] for name in names if name in stored}
 
     def make(groups: list[dict[str, Any]]) -> torch.optim.Optimizer:
         try:
-            made = kind(groups, **arguments)
+            new_optimizer = kind(groups, **arguments)
         except TypeError:  # it needs an argument that it does not store under its name
-            made = kind.__new__(kind)
-            torch.optim.Optimizer.__init__(made, groups, defaults)
-        for name, value in more.items():
+            new_optimizer = kind.__new__(kind)
+            torch.optim.Optimizer.__init__(new_optimizer, groups, defaults)
+        for name, value in attributes.items():
             if not _has_parameters(value):
-                setattr(made, name, copy.copy(value))
-            elif not hasattr(made, name):
+                setattr(new_optimizer, name, copy.copy(value))
+            elif not hasattr(new_optimizer, name):
                 why = f"keeps parameters in its attribute {name!r}; hand over a function that makes it"
                 raise refusal(f"{why}, such as `lambda groups: Adam(groups, lr=1e-3)`")
-        return made
+        return new_optimizer
 
-    group = {name: value for name, value in own.param_groups[0].items() if name != "params"}
+    group = {name: value for name, value in optimizer.param_groups[0].items() if name != "params"}
     parameter = nn.Parameter(torch.zeros(1))
     new = make([{"params": [parameter], **group}]).state[parameter]
-    for state in own.state.values():
+    for state in optimizer.state.values():
         if state.keys() - new.keys() or float(state.get("step", 0)) > 0:
             raise refusal("has made steps already; hand over a new one, and resume with checkpoint.resume")
     return make
@@ -357,7 +362,7 @@ class Rule:
         return self.make(with_options(parameters, self.groups.options))
 
 
-def tiny(make: Make, groups: Groups) -> torch.optim.Optimizer:
+def tiny_optimizer(make: Make, groups: Groups) -> torch.optim.Optimizer:
     return make(with_options([[nn.Parameter(torch.zeros(1))] for _ in groups.options], groups.options))
 
 

@@ -21,13 +21,13 @@ class Arrival:
         self.ready, self.is_contiguous, self.bytes_received = False, False, 100
         self._log, self._name, self._lost = log, name, lost
 
-    def ask(self) -> None:
+    def post_receives(self) -> None:
         self._log.append(f"ask for {self._name}")
 
     def pack(self) -> None:
         self._log.append(f"pack {self._name}")
 
-    def keeping(self) -> list[Callable[[], object]]:
+    def local_copies(self) -> list[Callable[[], object]]:
         return [lambda: self._log.append(f"keep {self._name}")]
 
     def poll(self) -> None:
@@ -41,7 +41,7 @@ class Arrival:
         if self._lost:
             raise PeerLost(9)
 
-    def take(self) -> None:
+    def unpack(self) -> None:
         self._log.append(f"take {self._name}")
 
     def finish(self) -> None:

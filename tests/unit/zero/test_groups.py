@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from elaswave.errors import ConfigError
-from elaswave.state.zero.schema import by_choice, by_decay, marks
+from elaswave.state.zero.schema import by_choice, by_decay, group_marks
 
 
 @dataclass
@@ -23,11 +23,11 @@ FROZEN = [Weight("a.weight", (2, 2), 0, 4, trained=False), *WEIGHTS[1:]]
 
 def test_matrices_are_decayed_and_frozen_ones_are_in_no_group():
     groups = by_decay(WEIGHTS)
-    assert (groups.spans, groups.rest, marks(groups)) == ((((0, 4), (6, 8)), ((4, 6),)), (), {})
+    assert (groups.spans, groups.rest, group_marks(groups)) == ((((0, 4), (6, 8)), ((4, 6),)), (), {})
     assert by_decay(WEIGHTS, every=True).spans == (((0, 8),), ())
     groups = by_decay(FROZEN)
     assert (groups.spans, groups.rest) == ((((6, 8),), ((4, 6),)), ((0, 4),))
-    assert marks(groups)
+    assert group_marks(groups)
 
 
 def test_equal_options_are_one_group():

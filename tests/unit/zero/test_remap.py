@@ -252,16 +252,16 @@ def test_what_is_copied_can_be_left_to_another_thread():
     ]
     with ThreadPoolExecutor(1) as thread:
         for remap in remaps:
-            remap.ask()
+            remap.post_receives()
             thread.submit(remap.pack).result()
-            kept = [thread.submit(copy) for copy in remap.keeping()]
+            kept = [thread.submit(copy) for copy in remap.local_copies()]
             remap.send()
             wait(kept)
         assert not all(remap.ready for remap in remaps)
         for remap in remaps:
             remap.wait()
             assert remap.ready
-            thread.submit(remap.take).result()
+            thread.submit(remap.unpack).result()
     for i, target in enumerate(targets):
         expected = part(state, new, i)
         assert all(torch.equal(target.tensors[kind], expected.tensors[kind]) for kind in KINDS)

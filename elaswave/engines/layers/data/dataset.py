@@ -151,9 +151,9 @@ class Switched:
 
     def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
         task = self._task_of(ids[0])
-        own: Any = self._parts[task]
+        part: Any = self._parts[task]
         local = [index - self._starts[task] for index in ids]
-        return own.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
+        return part.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
 
     def _task_of(self, index: int) -> int:
         return bisect_right(self._starts, index) - 1

@@ -32,11 +32,11 @@ def sample_ids(
     *, seed: int, step: int, micro_batch: int, micro_batch_size: int, train_batch_size: int, num_samples: int
 ) -> tuple[int, ...]:
     first = (step - 1) * train_batch_size + micro_batch * micro_batch_size
-    found = []
+    ids = []
     for position in range(first, first + micro_batch_size):
         round_of_data, index = divmod(position, num_samples)
-        found.append(permute(index, num_samples, mix(mix(seed) ^ round_of_data)))
-    return tuple(found)
+        ids.append(permute(index, num_samples, mix(mix(seed) ^ round_of_data)))
+    return tuple(ids)
 
 
 def permute(index: int, size: int, key: int) -> int:

@@ -115,7 +115,7 @@ def read_text_file(file: Path, encoding: str = "") -> str:
 SEPARATORS = ",;\t|"  # separators between columns; spreadsheets don't use the comma in countries that write 0,5
 CELL_MAX = 1 << 30
 SEARCHED = 20  # first lines in which the header is searched
-WHOLE = re.compile(r"\s*[+-]?\d+\s*")
+INTEGER = re.compile(r"\s*[+-]?\d+\s*")
 NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*")
 GAPS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
 """What programs write into columns of numbers where one is missing."""
@@ -131,11 +131,11 @@ class Table:
 
     def values(self) -> Iterator[str]:
         csv.field_size_limit(CELL_MAX)
-        sign, is_spaced = self._layout()
+        separator, is_spaced = self._layout()
         with self.file.open(encoding="utf-8") as opened:
-            rows = csv.reader(opened, delimiter=sign, skipinitialspace=is_spaced, strict=True)
+            rows = csv.reader(opened, delimiter=separator, skipinitialspace=is_spaced, strict=True)
             header = list[str]()
-            place = 0
+            position = 0
             number = 0
             try:
                 for row in rows:
@@ -143,20 +143,20 @@ class Table:
                         continue
                     if not header:
                         header = row
-                        place = self._place(row)
+                        position = self._position_in(row)
                         continue
                     number += 1
-                    self._check(row, len(header), place, f"row {number} (line {rows.line_num})")
-                    yield row[place]
+                    self._check(row, len(header), position, f"row {number} (line {rows.line_num})")
+                    yield row[position]
             except csv.Error as error:
                 why = f"line {rows.line_num}: {error}; put texts in quotes, and double the quotes within"
                 raise ConfigError("data.path", self.name, why) from error
 
-    def _check(self, row: Sequence[str], width: int, place: int, where: str) -> None:
+    def _check(self, row: Sequence[str], width: int, position: int, where: str) -> None:
         if any(map(str.strip, row[width:])):
             why = f"{where} has {len(row)} values for {width} columns; put texts with a separator in quotes"
             raise ConfigError("data.path", self.name, why)
-        if len(row) <= place or not row[place].strip():
+        if len(row) <= position or not row[position].strip():
             raise ConfigError("data.column", self.column, f"{where} has no value there; remove the row or fill it")
 
     def _layout(self) -> tuple[str, bool]:
@@ -169,25 +169,27 @@ class Table:
         if _names_separator(filled[0]):
             return filled[0].strip("\n")[4:5] or SEPARATORS[0], False
         for line in filled:
-            for sign in SEPARATORS:
-                names = _cells(line, sign)
-                if plain(self.column) not in map(plain, names):
+            for separator in SEPARATORS:
+                names = _cells(line, separator)
+                if normalized_name(self.column) not in map(normalized_name, names):
                     continue
                 if line is not filled[0]:
                     why = f"the header seems to be in line {lines.index(line) + 1}; delete the lines above it"
                     raise ConfigError("data.path", self.name, why)
                 others = [name for name in names[1:] if name.strip()]
-                return sign, bool(others) and all(name.startswith(" ") for name in others)
+                return separator, bool(others) and all(name.startswith(" ") for name in others)
         raise self._lacking(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
 
-    def _place(self, header: Sequence[str]) -> int:
-        found = [place for place, name in enumerate(header) if plain(name) == plain(self.column)]
-        found = [place for place in found if header[place].strip() == self.column.strip()] or found
-        if len(found) > 1:
-            raise ConfigError("data.column", self.column, f"{len(found)} columns have this name; rename all but one")
-        if not found:
+    def _position_in(self, header: Sequence[str]) -> int:
+        matches = [
+            position for position, name in enumerate(header) if normalized_name(name) == normalized_name(self.column)
+        ]
+        matches = [position for position in matches if header[position].strip() == self.column.strip()] or matches
+        if len(matches) > 1:
+            raise ConfigError("data.column", self.column, f"{len(matches)} columns have this name; rename all but one")
+        if not matches:
             raise self._lacking(header)
-        return found[0]
+        return matches[0]
 
     def _lacking(self, header: Sequence[str]) -> ConfigError:
         names = ", ".join(name.strip() for name in header if name.strip())
@@ -206,7 +208,7 @@ def hold_tokens(tables: Sequence[Table]) -> bool:
             is_number = NUMBER.fullmatch(value) is not None
             has_number |= is_number
             may_be_numbers = is_number or value.strip() in GAPS
-            may_be_tokens = may_be_tokens and WHOLE.fullmatch(value) is not None
+            may_be_tokens = may_be_tokens and INTEGER.fullmatch(value) is not None
     if not number:
         raise ConfigError("data.path", tables[0].name, "it has no rows")
     if may_be_numbers and has_number and not may_be_tokens:
@@ -214,12 +216,12 @@ def hold_tokens(tables: Sequence[Table]) -> bool:
     return may_be_numbers and may_be_tokens
 
 
-def plain(name: str) -> str:
+def normalized_name(name: str) -> str:
     return name.strip().casefold()
 
 
-def _cells(line: str, sign: str) -> list[str]:
-    return next(csv.reader([line], delimiter=sign), [])
+def _cells(line: str, separator: str) -> list[str]:
+    return next(csv.reader([line], delimiter=separator), [])
 
 
 def _names_separator(line: str) -> bool:
@@ -241,8 +243,8 @@ READERS = {
 TEXTS = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
 
 
-def rows_of(path: Path, files: Sequence[Path], data: Data, aside: Path) -> tuple[Iterator[Sequence[Any]], bool]:
-    """Batches of a column's values, and whether they are token ids; keep the files in `aside` until all are read."""
+def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
+    """Batches of a column's values, and whether they are token ids; keep `scratch` until all are read."""
     is_saved = (path / "dataset_info.json").exists()
     kinds = {"saved"} if is_saved else {READERS.get(file.suffix.lower(), "") for file in files}
     if len(kinds) != 1 or "" in kinds:
@@ -251,10 +253,10 @@ def rows_of(path: Path, files: Sequence[Path], data: Data, aside: Path) -> tuple
     kind = kinds.pop()
     if kind in ("saved", "parquet"):
         return _of_datasets(kind, path, files, data.column)
-    readable = [_in_utf8(file, data.encoding, aside / f"{number}-{file.name}") for number, file in enumerate(files)]
+    readable = [_in_utf8(file, data.encoding, scratch / f"{number}-{file.name}") for number, file in enumerate(files)]
     if kind != "csv":
         return _of_datasets(kind, path, readable, data.column)
-    tables = [Table(found, str(file), data.column) for found, file in zip(readable, files, strict=True)]
+    tables = [Table(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
     tokenized = hold_tokens(tables)
     values = (value for table in tables for value in table.values())
     cells = map(int, values) if tokenized else values
@@ -267,21 +269,23 @@ def _of_datasets(kind: str, path: Path, files: Sequence[Path], column: str) -> t
     except ImportError as error:
         raise ConfigError("data.source", "datasets", "needs the package: pip install 'elaswave[hf]'") from error
     if kind == "saved":
-        found = datasets.load_from_disk(path)
+        dataset = datasets.load_from_disk(path)
     else:
         try:
-            found = datasets.load_dataset(kind, data_files=[str(file) for file in files], split="train")
+            dataset = datasets.load_dataset(kind, data_files=[str(file) for file in files], split="train")
         except (datasets.exceptions.DatasetGenerationError, ValueError, StopIteration) as error:
             empty = isinstance(error, StopIteration) or "corresponds to no data" in str(error)
             cause = "it has no rows" if empty else " ".join(str(error.__cause__ or error).split())
             raise ConfigError("data.path", str(path), f"cannot be read as {kind}: {cause[:300]}") from error
-    if column not in found.column_names:
-        column = next((name for name in found.column_names if plain(name) == plain(column)), column)
-    if column not in found.column_names:
-        raise ConfigError("data.column", column, f"use one of {', '.join(found.column_names)}")
-    tokenized = _holds_tokens(found, column)
-    starts = range(0, len(found), ROWS_READ)
-    return (_filled(found[start : start + ROWS_READ][column], column, start) for start in starts), tokenized
+    if column not in dataset.column_names:
+        column = next(
+            (name for name in dataset.column_names if normalized_name(name) == normalized_name(column)), column
+        )
+    if column not in dataset.column_names:
+        raise ConfigError("data.column", column, f"use one of {', '.join(dataset.column_names)}")
+    tokenized = _holds_tokens(dataset, column)
+    starts = range(0, len(dataset), ROWS_READ)
+    return (_checked_rows(dataset[start : start + ROWS_READ][column], column, start) for start in starts), tokenized
 
 
 def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
@@ -292,20 +296,20 @@ def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
     return copy
 
 
-def _holds_tokens(found: Any, column: str) -> bool:
-    kind = found.features[column]
+def _holds_tokens(dataset: Any, column: str) -> bool:
+    kind = dataset.features[column]
     inner = getattr(kind, "feature", kind)
     dtype = getattr(inner, "dtype", "")
     if "int" in dtype:
         return True
-    if inner is kind and (dtype in TEXTS or all(value is None for value in found[column])):
+    if inner is kind and (dtype in TEXTS or all(value is None for value in dataset[column])):
         return False
-    texts = [name for name, kind in found.features.items() if getattr(kind, "dtype", "") in TEXTS]
+    texts = [name for name, kind in dataset.features.items() if getattr(kind, "dtype", "") in TEXTS]
     remedy = f"use one of {', '.join(texts)}" if texts else "name data with a column of texts or of token ids"
     raise ConfigError("data.column", column, f"holds {dtype or 'neither texts nor token ids'}; {remedy}")
 
 
-def _filled(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]:
+def _checked_rows(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]:
     for number, row in enumerate(rows, first + 1):
         if row is None:
             raise ConfigError("data.column", column, f"row {number} has no value there; remove the row or fill it")
@@ -323,28 +327,28 @@ def stream_of(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.
     dtype = np.dtype(np.uint8 if tokenizer is None else np.uint32 if is_large else np.uint16)
     folder = _cache()
     key = _key(data, source, files)
-    with (folder / f"{key}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as aside:
+    with (folder / f"{key}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)  # one worker per machine makes the file, the others wait
-        for made in (np.uint8, np.uint16, np.uint32):
-            if (place := folder / f"{key}.{np.dtype(made).name}").exists():
-                return _mapped(place, np.dtype(made))
+        for cached_dtype in (np.uint8, np.uint16, np.uint32):
+            if (cached := folder / f"{key}.{np.dtype(cached_dtype).name}").exists():
+                return _mapped(cached, np.dtype(cached_dtype))
         if source == "datasets":
-            rows, ready = rows_of(path, files, data, Path(aside))
+            rows, ready = rows_of(path, files, data, Path(scratch))
             dtype = np.dtype(np.uint32) if ready else dtype
             encode = iter if ready else _encoder(tokenizer)
         elif tokenizer is None:
-            rows = [joined(files, data.encoding)]
+            rows = [joined_bytes(files, data.encoding)]
             encode = partial(map, partial(np.frombuffer, dtype=np.uint8))
         else:
             rows = ([read_text_file(file, data.encoding)] for file in files)
             encode = _encoder(tokenizer)
-        place = folder / f"{key}.{dtype.name}"
-        _write(place, dtype, (tokens for texts in rows for tokens in encode(texts)))
-        return _mapped(place, dtype)
+        cached = folder / f"{key}.{dtype.name}"
+        _write(cached, dtype, (tokens for texts in rows for tokens in encode(texts)))
+        return _mapped(cached, dtype)
 
 
-def _mapped(place: Path, dtype: np.dtype) -> np.ndarray:
-    return np.memmap(place, dtype, mode="r") if place.stat().st_size else np.empty(0, dtype)
+def _mapped(cached: Path, dtype: np.dtype) -> np.ndarray:
+    return np.memmap(cached, dtype, mode="r") if cached.stat().st_size else np.empty(0, dtype)
 
 
 def _cache() -> Path:
@@ -356,15 +360,15 @@ def _cache() -> Path:
     return folder
 
 
-def _write(place: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
-    """Write a file of tokens; `place` exists only once the file is complete."""
+def _write(cached: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
+    """Write a file of tokens; `cached` exists only once the file is complete."""
 
     def write_tokens(hidden: Path) -> None:
         with hidden.open("wb") as file:
             for tokens in texts:
                 file.write(np.asarray(tokens, dtype).tobytes())
 
-    write_file(place, write_tokens)
+    write_file(cached, write_tokens)
 
 
 def _tokenizer(path: str) -> Any:
@@ -383,7 +387,7 @@ def _tokenizer(path: str) -> Any:
     return tokenizer
 
 
-def joined(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
+def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
     """The bytes of text files, in pieces, with a line end between two files."""
     for number, file in enumerate(files):
         if number:
@@ -427,7 +431,7 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
         if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
                 return stream_of(data, source, path, files)
-        return np.frombuffer(b"".join(joined(files, data.encoding)), np.uint8)
+        return np.frombuffer(b"".join(joined_bytes(files, data.encoding)), np.uint8)
     except ConfigError:
         raise
     except (OSError, ValueError) as error:
@@ -438,11 +442,11 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
 def stdlib_text() -> bytes:
     """Source text of the standard library's top-level modules, in order of name, up to `STDLIB_BYTES_MAX`."""
     parts = []
-    room = STDLIB_BYTES_MAX
+    bytes_left = STDLIB_BYTES_MAX
     for file in sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")):
-        parts.append(file.read_bytes()[:room])
-        room -= len(parts[-1])
-        if not room:
+        parts.append(file.read_bytes()[:bytes_left])
+        bytes_left -= len(parts[-1])
+        if not bytes_left:
             break
     return b"".join(parts)
 

@@ -78,14 +78,14 @@ class Collated:
 
     def collated(self, samples: list[Any]) -> tuple[Any, Any]:
         try:
-            found = self._collate(samples)
+            batch = self._collate(samples)
         except (RuntimeError, TypeError, ValueError, KeyError) as error:
             why = f"samples cannot be put together: {' '.join(str(error).split())[:300]}"
             fix = "give them one shape, or the data set a method collate(samples) that returns (inputs, targets)"
             raise self.refuse(f"{why}; {fix}") from error
-        if not isinstance(found, tuple | list) or len(found) != 2:
-            raise self.refuse(f"collate(samples) returns a {type(found).__name__}; return (inputs, targets)")
-        inputs, targets = found
+        if not isinstance(batch, tuple | list) or len(batch) != 2:
+            raise self.refuse(f"collate(samples) returns a {type(batch).__name__}; return (inputs, targets)")
+        inputs, targets = batch
         if not any(isinstance(part, torch.Tensor) for part in tree_leaves(targets)):
             raise self.refuse(f"targets are {type(targets).__name__} without a tensor; return numbers or tensors")
         return inputs, targets
@@ -120,7 +120,7 @@ class MapStyle(Collated):
 
     def __init__(self, dataset: Any) -> None:
         super().__init__(dataset)
-        self._draws = SeededLoading(never=_draws_nothing(dataset))
+        self._loading = SeededLoading(never=_draws_nothing(dataset))
         if not len(dataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
         self.check(self.sample(0))
@@ -138,14 +138,14 @@ class MapStyle(Collated):
         return self._load(probes, lambda samples: self.digest(size, samples))
 
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
-        def make(at: SeedSample) -> Any:
+        def make(seed_sample: SeedSample) -> Any:
             samples = []
-            for place, index in enumerate(ids):
-                at(place)
+            for position, index in enumerate(ids):
+                seed_sample(position)
                 samples.append(self._dataset[index])
             return use(samples)
 
-        return self._draws.load(ids, make)
+        return self._loading.load(ids, make)
 
 
 class Streamed(Collated):
@@ -167,7 +167,7 @@ class Streamed(Collated):
         self._next = 0
         self._identity = ""
         # a stream cannot always be read again, so it's too late to seed once it has drawn
-        self._draws = SeededLoading(always=True, never=_draws_nothing(dataset))
+        self._loading = SeededLoading(always=True, never=_draws_nothing(dataset))
         self.sample(0)
         if self._collate is not default_collate:
             self.probes = list(self._kept)
@@ -182,24 +182,24 @@ class Streamed(Collated):
     def _load(self, ids: Sequence[int], use: Callable[[list[Any]], Any]) -> Any:
         """Read on until these samples are there; if some are no longer kept, read again from the start."""
 
-        def make(at: SeedSample) -> Any:
+        def make(seed_sample: SeedSample) -> Any:
             if not self._identity or any(index < self._next and index not in self._kept for index in ids):
-                self._begin(at)
+                self._begin(seed_sample)
             while self._next <= max(ids):
-                at(self._next)
+                seed_sample(self._next)
                 self._keep_next(self._read())
-            at(ids[0])  # for draws during collation
+            seed_sample(ids[0])  # for draws during collation
             return use([self._kept[index] for index in ids])
 
-        return self._draws.load(SampleIds((), self._seed, 0), make)
+        return self._loading.load(SampleIds((), self._seed, 0), make)
 
-    def _begin(self, at: SeedSample) -> None:
+    def _begin(self, seed_sample: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
         self._kept.clear()
         self._stream = iter(self._dataset)
         self._next = 0
         for number in range(PROBES):
-            at(number)
+            seed_sample(number)
             for sample in self._stream:
                 self._keep_next(sample)
                 break
@@ -207,9 +207,9 @@ class Streamed(Collated):
                 break
         if self._kept:
             self.check(self._kept[0])
-            found = self.digest(0, list(self._kept.values()))
-            if found == (self._identity or found):
-                self._identity = found
+            identity = self.digest(0, list(self._kept.values()))
+            if identity == (self._identity or identity):
+                self._identity = identity
                 return
         elif not self._identity:
             raise self.refuse("yields no samples; see that it finds its files, and that it hasn't been read before")

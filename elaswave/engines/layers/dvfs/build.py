@@ -36,12 +36,12 @@ class Backend(Protocol):
 def within(settings: Dvfs, offered: Sequence[int], key: str) -> tuple[int, ...]:
     low = settings.min_mhz
     high = settings.max_mhz
-    found = sorted({mhz for mhz in offered if low <= mhz and (not high or mhz <= high)})
-    if not found:
+    allowed = sorted({mhz for mhz in offered if low <= mhz and (not high or mhz <= high)})
+    if not allowed:
         offers = f"{min(offered)} .. {max(offered)} MHz" if offered else "no clocks"
         why = f"{key} offers {offers}; widen the bounds, or set them to 0"
         raise ConfigError("dvfs.min_mhz, dvfs.max_mhz", f"{low or '-'} .. {high or '-'} MHz", why)
-    return tuple(found)
+    return tuple(allowed)
 
 
 def nearest(range_mhz: Sequence[int], mhz: float) -> int:
@@ -112,8 +112,8 @@ class Cpufreq(_Real):
 
     def nominal_mhz(self, device: int) -> int:
         """The base frequency if the kernel reports it, else the present limit."""
-        known = self._read(device, "base_frequency")
-        return self._settings.nominal_mhz or (known // KHZ if known else self.get(device))
+        base_khz = self._read(device, "base_frequency")
+        return self._settings.nominal_mhz or (base_khz // KHZ if base_khz else self.get(device))
 
     def set(self, device: int, mhz: int) -> int:
         target = nearest(self.range_mhz(device), mhz) * KHZ
@@ -251,15 +251,15 @@ def index_of(name: str, library: Any = None) -> int:
     nvml = library or _library()
     try:
         nvml.nvmlInit()
-        known = [nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(n)) for n in range(nvml.nvmlDeviceGetCount())]
+        uuids = [nvml.nvmlDeviceGetUUID(nvml.nvmlDeviceGetHandleByIndex(n)) for n in range(nvml.nvmlDeviceGetCount())]
     except nvml.NVMLError as error:
         raise _refusal(f"NVML cannot list the GPUs: {error}") from error
-    names = [one.decode() if isinstance(one, bytes) else str(one) for one in known]  # older packages give bytes
-    found = [index for index, one in enumerate(names) if name and one.startswith(name)]
-    if len(found) != 1:
-        count = "several GPUs" if found else "no whole GPU"
+    names = [uuid.decode() if isinstance(uuid, bytes) else str(uuid) for uuid in uuids]  # older packages give bytes
+    matches = [index for index, uuid in enumerate(names) if name and uuid.startswith(name)]
+    if len(matches) != 1:
+        count = "several GPUs" if matches else "no whole GPU"
         raise _refusal(f"{name!r} matches {count} of this machine: {', '.join(names)}")
-    return found[0]
+    return matches[0]
 
 
 def _library() -> Any:
@@ -274,7 +274,8 @@ def _refusal(problem: str) -> ConfigError:
 
 
 NOMINAL_MHZ = 1000
-FLOOR, CEILING = 0.5, 1.2  # the range, as shares of the nominal clock
+FLOOR = 0.5  # of the range, as a share of the nominal clock
+CEILING = 1.2
 STEP_MHZ = 10
 
 

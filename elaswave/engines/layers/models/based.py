@@ -119,8 +119,8 @@ class Based:
         """The model's loss, plus the penalty times the number of targets: their mean has the penalty once."""
         if not self._config.adapter_rank:
             return self._model.loss_sum(output, targets)
-        *parts, held = output
-        return self._model.loss_sum(_one(parts), targets) + held.float().sum() * targets.numel()
+        *parts, earlier_penalty = output
+        return self._model.loss_sum(_as_argument(parts), targets) + earlier_penalty.float().sum() * targets.numel()
 
     def _filled(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
@@ -158,11 +158,11 @@ class Adapted(nn.Module):
 
     def forward(self, x: Any) -> tuple[torch.Tensor, ...]:
         """Activations, then the penalty of all layers up to this one, (1,)."""
-        *parts, held = (x, None) if self.first else x
-        output = self.layer(_one(parts))
+        *parts, earlier_penalty = (x, None) if self.first else x
+        output = self.layer(_as_argument(parts))
         parts = list(output) if isinstance(output, tuple | list) else [output]
-        own = self._penalty() if self._strength and self._adapters else parts[0].new_zeros(1)
-        return *parts, own if held is None else held + own
+        own_penalty = self._penalty() if self._strength and self._adapters else parts[0].new_zeros(1)
+        return *parts, own_penalty if earlier_penalty is None else earlier_penalty + own_penalty
 
     def _penalty(self) -> torch.Tensor:
         fisher = {f"{name}.weight": self.get_buffer(f"importance_{n}") for n, name in enumerate(self._adapters)}
@@ -183,10 +183,10 @@ class File:
             hint = "; export it with --state importance" if name.endswith(IMPORTANCE) else ""
             raise ConfigError("model.base", self._path, f"lacks {name}{hint}")
         with torch.device("cpu"), safe_open(self._path, "pt") as file:
-            found = file.get_tensor(name)
-        if found.shape != torch.Size(shape):
-            raise ConfigError("model.base", self._path, f"{name} is {tuple(found.shape)}, the model's {tuple(shape)}")
-        return found
+            tensor = file.get_tensor(name)
+        if tensor.shape != torch.Size(shape):
+            raise ConfigError("model.base", self._path, f"{name} is {tuple(tensor.shape)}, the model's {tuple(shape)}")
+        return tensor
 
 
 def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
@@ -204,7 +204,7 @@ def _freeze(module: nn.Module) -> None:
                 part.register_buffer(name, parameter.detach())
 
 
-def _one(parts: Sequence[Any]) -> Any:
+def _as_argument(parts: Sequence[Any]) -> Any:
     return parts[0] if len(parts) == 1 else tuple(parts)
 
 
@@ -222,7 +222,7 @@ def build_model(config: Model, seed: int) -> LayeredModel:
     if config.name in KNOWN:
         model = KNOWN[config.name](config)
         return Based(model, config) if config.base else model
-    own = call_factory("model.name", config.name, import_named("model.name", config.name, KNOWN), config, seed)
-    if missing := [method for method in ("layers", "loss_sum") if not hasattr(own, method)]:
+    custom = call_factory("model.name", config.name, import_named("model.name", config.name, KNOWN), config, seed)
+    if missing := [method for method in ("layers", "loss_sum") if not hasattr(custom, method)]:
         raise ConfigError("model.name", config.name, f"lacks {' and '.join(missing)}")
-    return own
+    return custom

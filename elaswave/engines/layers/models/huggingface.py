@@ -24,7 +24,7 @@ from elaswave.errors import ConfigError
 
 READABLE = (".safetensors", ".bin")
 UNREADABLE = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
-BESIDE = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
+TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
 """Prefixes of files that transformers' Trainer leaves beside the weights."""
 MAX_NAMES = 3
 REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
@@ -32,12 +32,12 @@ REMEDY = "save the whole model there with save_pretrained, or remove its weights
 
 def find(folder: Path) -> list[Path]:
     """The files with weights in a folder; none: the model begins with random values."""
-    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(BESIDE)]
-    found = [path for path in files if path.suffix in READABLE]
-    if not found and (others := [path.name for path in files if path.suffix in UNREADABLE]):
+    files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
+    readable = [path for path in files if path.suffix in READABLE]
+    if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE]):
         why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
         raise ConfigError("model.path", str(folder), why)
-    return found
+    return readable
 
 
 class StoredWeights:
@@ -46,9 +46,9 @@ class StoredWeights:
     def __init__(self, model: Any, files: Sequence[Path]) -> None:
         self._model = model
         self._files = files
-        self._places: dict[str, Path] | None = _places(model, files)
+        self._file_of: dict[str, Path] | None = _file_by_name(model, files)
         self._loaded: dict[str, torch.Tensor] = {}
-        if self._places is None:
+        if self._file_of is None:
             self._load()
 
     def fill(self, module: nn.Module, name: str) -> None:
@@ -58,12 +58,12 @@ class StoredWeights:
                 inside[key].copy_(value)
 
     def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
-        if self._places is not None:
-            found = {}
-            for name in names & self._places.keys():
-                with safe_open(self._places[name], "pt") as stored:
-                    found[name] = stored.get_tensor(name)
-            return found
+        if self._file_of is not None:
+            values = {}
+            for name in names & self._file_of.keys():
+                with safe_open(self._file_of[name], "pt") as stored:
+                    values[name] = stored.get_tensor(name)
+            return values
         if not names & self._loaded.keys():  # used before, and dropped to save memory
             self._load()
         return {name: self._loaded.pop(name) for name in names & self._loaded.keys()}
@@ -77,7 +77,7 @@ class StoredWeights:
         logging.set_verbosity_error()  # problems are reported once, below
         logging.disable_progress_bar()
         try:
-            model, found = type(self._model).from_pretrained(
+            model, loading_info = type(self._model).from_pretrained(
                 folder,
                 config=self._model.config,
                 dtype=torch.float32,
@@ -96,30 +96,30 @@ class StoredWeights:
             ("mismatched_keys", "the files have other shapes for"),
             ("unexpected_keys", "the model has no place for"),
         ):
-            if names := sorted(str(one[0] if isinstance(one, tuple) else one) for one in found[key]):
+            if names := sorted(str(entry[0] if isinstance(entry, tuple) else entry) for entry in loading_info[key]):
                 more = f" and {len(names) - MAX_NAMES} more" if len(names) > MAX_NAMES else ""
                 why = f"{problem} {', '.join(names[:MAX_NAMES])}{more}; {REMEDY}"
                 raise ConfigError("model.path", str(folder), why)
         self._loaded = dict(model.state_dict())
 
 
-def _places(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
+def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | None:
     """The file of each value; None if the files don't have exactly the names and shapes of the model."""
     shapes = {name: tuple(value.shape) for name, value in model.state_dict().items()}
-    found: dict[str, Path] = {}
+    file_of: dict[str, Path] = {}
     for path in files:
         if path.suffix != ".safetensors":
             return None
         try:
             with safe_open(path, "pt") as stored:
                 for name in stored.keys():  # noqa: SIM118  not a mapping
-                    if name in found or shapes.get(name) != tuple(stored.get_slice(name).get_shape()):
+                    if name in file_of or shapes.get(name) != tuple(stored.get_slice(name).get_shape()):
                         return None
-                    found[name] = path
+                    file_of[name] = path
         except SafetensorError:
             return None
     needed = {name for name, _ in model.named_parameters()}  # shared ones only once
-    return found if not files or needed <= found.keys() else None
+    return file_of if not files or needed <= file_of.keys() else None
 
 
 ATTENTION_DROPOUTS = ("attention_dropout", "attn_pdrop", "attention_probs_dropout_prob")
@@ -135,16 +135,16 @@ def from_folder(config: Model) -> "CausalLM":
     if not (folder / "config.json").is_file():
         raise ConfigError("model.path", config.path, "name a folder with the config.json of a transformers model")
     try:
-        found = _transformers().AutoConfig.from_pretrained(folder, local_files_only=True)
+        model_config = _transformers().AutoConfig.from_pretrained(folder, local_files_only=True)
     except (OSError, ValueError, KeyError) as error:
         raise ConfigError("model.path", config.path, f"cannot be read: {error}") from error
-    text = found.get_text_config()
+    text = model_config.get_text_config()
     if text.vocab_size != config.vocabulary:
         raise ConfigError("model.vocabulary", config.vocabulary, f"{config.path} has {text.vocab_size}: use that")
     longest = getattr(text, "max_position_embeddings", config.sequence_length)
     if config.sequence_length > longest:
         raise ConfigError("model.sequence_length", config.sequence_length, f"{config.path} goes up to {longest}")
-    return CausalLM(found, find(folder))
+    return CausalLM(model_config, find(folder))
 
 
 class CausalLM:
@@ -169,22 +169,26 @@ class CausalLM:
         without_values = import_module("transformers.initialization").no_init_weights
         with without_values():  # memory pages that are never written take no space
             self._whole = make().train()
-        self._places = self._cut_up()
+        self._part_names = self._cut_up()
         self._weights = StoredWeights(self._shapes, weights)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence) int64 -> logits (batch, sequence, vocabulary)."""
-        places = self._places
+        part_names = self._part_names
         whole = self._shapes
-        tied = whole.get_submodule(places.head).weight is whole.get_submodule(places.token).weight
-        token = f"{places.token.removeprefix(places.trunk + '.')}.weight"
+        tied = whole.get_submodule(part_names.head).weight is whole.get_submodule(part_names.token).weight
+        token = f"{part_names.token.removeprefix(part_names.trunk + '.')}.weight"
         return [
-            LayerSpec(partial(self._build, places.trunk, 0), ties={token: TOKEN} if tied else {}, name=places.trunk),
+            LayerSpec(
+                partial(self._build, part_names.trunk, 0), ties={token: TOKEN} if tied else {}, name=part_names.trunk
+            ),
             *(
                 LayerSpec(partial(self._build, name, number), name=name)
-                for number, name in enumerate((*places.blocks, *places.behind), 1)
+                for number, name in enumerate((*part_names.blocks, *part_names.after), 1)
             ),
-            LayerSpec(partial(self._build, places.head, 0), ties={"weight": TOKEN} if tied else {}, name=places.head),
+            LayerSpec(
+                partial(self._build, part_names.head, 0), ties={"weight": TOKEN} if tied else {}, name=part_names.head
+            ),
         ]
 
     def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -196,33 +200,33 @@ class CausalLM:
         if real:
             shell.initialize_weights()
         key_dropouts(shell.get_submodule(name), number)
-        part = Part(shell, name, self._places)
+        part = Part(shell, name, self._part_names)
         if real:
             self._weights.fill(part, name)
         return part
 
-    def _cut_up(self) -> "Places":
+    def _cut_up(self) -> "PartNames":
         """Find the layers of the model: embedding, blocks, norm and head, or else head and all the rest."""
         try:
-            self._places = _places_of(self._whole)
+            self._part_names = _part_names_of(self._whole)
             self._check_between()
         except (*FAILS, Uncut):
-            self._places = _trunk_and_head(self._whole)
+            self._part_names = _trunk_and_head(self._whole)
             self._check_head()
-        return self._places
+        return self._part_names
 
     def _cut(self, whole: nn.Module, name: str) -> Any:
         """Copy the model without parameters, except for those of the module `name`."""
-        places = self._places
+        part_names = self._part_names
         spare: dict[int, Any] = {}
-        if not places.blocks:
-            spare |= {} if name == places.trunk else {id(whole.get_submodule(places.trunk)): Hidden()}
-        elif name != places.trunk:
-            spare[id(whole.get_submodule(places.token))] = Pass()
-            spare |= {id(whole.get_submodule(before)): Nothing() for before in places.before}
-        for other in (*places.drops, *places.blocks, *places.behind, places.head):
-            if other != name and not (other in places.drops and name == places.trunk):
-                spare[id(whole.get_submodule(other))] = Pass()
+        if not part_names.blocks:
+            spare |= {} if name == part_names.trunk else {id(whole.get_submodule(part_names.trunk)): HiddenStates()}
+        elif name != part_names.trunk:
+            spare[id(whole.get_submodule(part_names.token))] = PassThrough()
+            spare |= {id(whole.get_submodule(before)): ZeroEmbedding() for before in part_names.before}
+        for other in (*part_names.drops, *part_names.blocks, *part_names.after, part_names.head):
+            if other != name and not (other in part_names.drops and name == part_names.trunk):
+                spare[id(whole.get_submodule(other))] = PassThrough()
         with torch._C.DisableTorchFunction():  # see `pipeline.copies`
             return copy.deepcopy(whole, spare)
 
@@ -252,7 +256,7 @@ class Uncut(Exception):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Places:
+class PartNames:
     """Names of a model's parts, as submodules."""
 
     trunk: str  # module with the list of blocks; the first layer
@@ -260,25 +264,25 @@ class Places:
     before: tuple[str, ...]  # other embeddings, which are added to that of tokens, such as positions
     drops: tuple[str, ...]  # dropouts between the embeddings and the first block
     blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
-    behind: tuple[str, ...]  # norms between the last block and the head
+    after: tuple[str, ...]  # norms between the last block and the head
     head: str
 
 
-class Pass(nn.Module):
+class PassThrough(nn.Module):
     """Replaces a module: returns its first argument."""
 
     def forward(self, x: torch.Tensor, *others: Any, **named: Any) -> torch.Tensor:
         return x
 
 
-class Nothing(nn.Module):
+class ZeroEmbedding(nn.Module):
     """Replaces an embedding whose output is added."""
 
     def forward(self, *others: Any, **named: Any) -> torch.Tensor:
         return torch.zeros(())
 
 
-class Hidden(nn.Module):
+class HiddenStates(nn.Module):
     """Replaces everything below the head: returns its argument in the form of that module's output."""
 
     def forward(self, *others: Any, inputs_embeds: torch.Tensor, **named: Any) -> Any:
@@ -288,11 +292,11 @@ class Hidden(nn.Module):
 class Part(nn.Module):
     """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
 
-    def __init__(self, shell: Any, name: str, places: Places) -> None:
+    def __init__(self, shell: Any, name: str, part_names: PartNames) -> None:
         super().__init__()
         self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
-        self._entry = name == places.trunk
-        self._leaves = name == places.head
+        self._entry = name == part_names.trunk
+        self._leaves = name == part_names.head
         owner = shell.get_submodule(name)
         self._parameters = owner._parameters
         self._buffers = owner._buffers
@@ -318,7 +322,7 @@ def _hidden(shell: Any, x: torch.Tensor) -> torch.Tensor:
     return shell.base_model(inputs_embeds=x, use_cache=False).last_hidden_state
 
 
-def _places_of(whole: Any) -> Places:
+def _part_names_of(whole: Any) -> PartNames:
     token = whole.get_input_embeddings()
     head = whole.get_output_embeddings()
     names = {id(module): name for name, module in whole.named_modules()}
@@ -339,28 +343,28 @@ def _places_of(whole: Any) -> Places:
     middle = [name for name, _ in children].index(key)
 
     def owned(part: Sequence[tuple[str, nn.Module]]) -> tuple[str, ...]:
-        found = [(name, child) for name, child in part if child is not token]
-        return tuple(f"{trunk}.{name}" for name, child in found if next(child.parameters(), None) is not None)
+        modules = [(name, child) for name, child in part if child is not token]
+        return tuple(f"{trunk}.{name}" for name, child in modules if next(child.parameters(), None) is not None)
 
-    return Places(
+    return PartNames(
         trunk=trunk,
         token=names[id(token)],
         before=owned(children[:middle]),
         drops=tuple(f"{trunk}.{name}" for name, child in children if isinstance(child, nn.Dropout)),
         blocks=tuple(f"{trunk}.{key}.{number}" for number in range(whole.config.num_hidden_layers)),
-        behind=owned(children[middle + 1 :]),
+        after=owned(children[middle + 1 :]),
         head=names[id(head)],
     )
 
 
-def _trunk_and_head(whole: Any) -> Places:
+def _trunk_and_head(whole: Any) -> PartNames:
     names = {id(module): name for name, module in whole.named_modules()}
     trunk = whole.base_model_prefix
     head = names.get(id(whole.get_output_embeddings()), "")
     if not head or _has_more(whole, trunk, head):
         raise _no_layers(whole)
     token = names[id(whole.get_input_embeddings())]
-    return Places(trunk=trunk, token=token, before=(), drops=(), blocks=(), behind=(), head=head)
+    return PartNames(trunk=trunk, token=token, before=(), drops=(), blocks=(), after=(), head=head)
 
 
 def _has_more(whole: nn.Module, trunk: str, head: str) -> bool:

@@ -69,8 +69,10 @@ def connect(model: nn.Module, streams: MaskSource | None) -> None:
 
 def key_dropouts(model: nn.Module, layer: int) -> None:
     """Replace a module's plain dropouts with ones whose masks depend on sample and position."""
-    found = [(name, module.p) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0]
-    for site, (name, rate) in enumerate(found):
+    dropouts = [
+        (name, module.p) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0
+    ]
+    for site, (name, rate) in enumerate(dropouts):
         parent, _, last = name.rpartition(".")
         setattr(model.get_submodule(parent), last, KeyedDropout(rate, layer=layer, site=site))
 
