@@ -40,6 +40,7 @@ from elaswave.script.loop.comparison import StateComparison
 from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
+from elaswave.script.loop.once import Once
 from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.step import Step
@@ -123,6 +124,7 @@ class Loop:
         self.trackers = Trackers()
         self.files = Files(self)
         self.hints = Hints(self)
+        self.once = Once(self)
 
         self.index = -1
         self.steps_before = 0
@@ -465,6 +467,8 @@ class Loop:
             hook.remove()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
             self.replay.end()
+            if self.member.done:
+                self.once.store.clear()
         self.replay.end_training(is_last=not self.member.stays)
         openings.note_until_batches(is_on=True)
         release_freed_memory()

@@ -69,12 +69,21 @@ class Step(SharedBatches):
         self.whole = False
         self.has_finite_gradients = True
         self._has_handed_out = False
+        self._once_samples = dict[str, Any]()
 
     @property
     def batch_number(self) -> int:
         """In the loop over the batches: the number of the current one in its epoch, from 0."""
         loop = self._loop
         return 0 if loop.replay.is_on else self.batches[loop.assignment.current]  # a stand-in is the first
+
+    def once(self, work: Callable[[], Any]) -> Any:
+        """Get something for the current batch that nobody can compute again, such as the answers of a server.
+
+        Whoever computes the batch again, after a loss or to compare gradients, gets the first result in place of a new
+        one, and a replay gets a sample. Results are tensors, arrays, numbers, texts, and lists and dicts of them.
+        """
+        return self._loop.once.for_script(work, sys._getframe(1))
 
     def _journal_entry(self) -> list[int]:
         return [self.number, self.epoch, self.batches.start, self.batches.stop, self.ends_epoch, self._loop.member.size]
@@ -107,6 +116,7 @@ class Step(SharedBatches):
         loop.assignment.end()
         self.whole = True
         loop.replay.tell(Kind.PASS, lambda: [*self._results(), forms_in(caller) != forms_before])
+        loop.once.learn(self._once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
         loop.member.reach(StepPart.SNAPSHOT)  # next the script's code runs, which may evaluate for minutes
@@ -209,6 +219,7 @@ class Step(SharedBatches):
         with (
             loop.member.part(StepPart.FORWARD, micro_batch=number),
             loop.generators.seeded(loop.seed, self.number, self.passes, number),
+            loop.once.computing(self.number, self.passes, number, batch),
             NoCommunication() if is_watched else nullcontext(),
         ):
             yield batch
@@ -234,6 +245,7 @@ class Step(SharedBatches):
         sparse_rows = self._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
         statistics, of_first_batch = self._reduce_buffers(reports)
         collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
+        self._once_samples = loop.once.exchange([report["once"] for report in reports])
         loop.reports.ballot(self, sorted(loop.assignment.done))
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
@@ -273,6 +285,7 @@ class Step(SharedBatches):
             "of_first_batch": sorted(loop.buffers.first),
             "state": loop.comparison.report(),
             "collects": bool(self._own_collected),
+            "once": loop.once.report(),
             "side": [side_report.make() for side_report in side_reports],
         }
         loop.member.reach(StepPart.REDUCE)

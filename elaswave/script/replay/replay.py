@@ -40,6 +40,7 @@ class Kind(StrEnum):
     END = "end"  # of a loop that was not left by `break`
     EVALUATION = "evaluation"
     RESULT = "result"  # of `job.on_main`
+    ONCE = "once"  # samples of what `step.once` has returned in the pass before
 
 
 DOING = {
@@ -69,6 +70,7 @@ class Replay:
         is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
         has_run: this process has run code of the script without the state.
         was_resumed: this training goes on from a checkpoint.
+        once_samples: those of all lines that were written or read, also of lines that were passed over.
     """
 
     _workers: "ActiveWorkers | None" = None
@@ -78,6 +80,7 @@ class Replay:
         self.journal = Journal()
         self.numbers = Numbers()
         self.shortcuts = Shortcuts()
+        self.once_samples = dict[str, list[Any]]()
         self._is_off = wanted is ScriptState.OFF
         self.is_skipping = self.has_run = self.was_resumed = False
         self._told: list[Event] = []  # of the line that is being made
@@ -184,6 +187,7 @@ class Replay:
     def _end_line(self) -> None:
         if self._told:
             self.journal.add(self._told)
+            self._note_samples(self._told)
             self._told = []
             self.write()
 
@@ -228,11 +232,21 @@ class Replay:
             elif self.journal.has_unread:
                 self._write_inherited()
                 self._newcomer.keep_up()
-                self._events.extend(map(Event._make, self.journal.next_line()))
+                line = [*map(Event._make, self.journal.next_line())]
+                self._note_samples(line)
+                self._events.extend(event for event in line if event.kind != Kind.ONCE)
             elif workers.has_state:
                 return None
             else:
                 self._newcomer.wait(can_join=can_join)
+
+    def _note_samples(self, line: list[Event]) -> None:
+        for event in line:
+            if event.kind == Kind.ONCE:
+                self.once_samples.update(event.values)
+
+    def lacks_sample(self, key: str) -> bool:
+        return not self._is_off and key not in self.once_samples
 
     def expect(self, kind: Kind) -> bool:
         """Whether the next event is of this kind; false if the others were told nothing here.

@@ -161,12 +161,13 @@ class ReplayedSteps:
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
-            self._batch = loop.batches.get_alone((step.epoch, 0))
+            self._batch = loop.once.stand_in(lambda: loop.batches.get_alone((step.epoch, 0)))
             loop.replay.shortcuts.begin()
         loop.is_computing = True
         try:
             for number in range(0, len(step.batches), loop.script.one_of or len(step.batches)):
                 loop.assignment.current = number
+                loop.once.begin_stand_in()
                 with rng.restoring(loop.generators.keys):
                     yield tree_map(_shallow_copy, self._batch)
         finally:

@@ -1,0 +1,185 @@
+"""`step.once`: what nobody can compute again is got once for a batch, whoever computes that, and however often.
+
+A replay must not ask for it at all. So the journal has samples: for each line of the script that calls `step.once`, the
+results of the first batch that has come there.
+"""
+
+import linecache
+import zlib
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from elaswave.errors import ConfigError
+from elaswave.run.events import StepPart
+from elaswave.script.once_store import OnceStore, Span
+from elaswave.script.replay.numbers import place_of
+from elaswave.script.replay.replay import Kind
+from elaswave.state import states
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+SEEDS = -5  # in place of a step: the random numbers that follow a kept result
+BATCH = "batch"  # in place of a line: the result is the batch itself, which the loader has asked for
+SAMPLES_MAX = 4  # of one line; a replay gets the last one for further calls
+SAMPLE_BYTES_MAX = 1 << 20  # of a larger result, a replay gets zeros of the same shapes
+Samples = dict[str, list[Any]]  # encoded for the journal, by loop and line
+
+
+@dataclass(slots=True)
+class Computation:
+    """Of a batch; `place`: step, pass, and the batch's number in the step."""
+
+    place: tuple[int, int, int]
+    batch: Any
+    calls: int = 0
+    is_in_work: bool = False
+    samples: Samples = field(default_factory=dict)
+
+
+def _line_of(caller: FrameType) -> str:
+    """By the text of the line, and by those of its callers."""
+    text = linecache.getline(caller.f_code.co_filename, caller.f_lineno).strip()
+    return f"{zlib.crc32(text.encode(errors='replace')):x} {place_of(caller)}"
+
+
+class Once:
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.store = OnceStore(loop.member.run_folder)
+        self._computation: Computation | None = None
+        self._new_samples: Samples = {}  # that the journal lacks
+        self._sampled_batch = 0  # the first one that they are of
+        self._replayed_calls = Counter[str]()
+
+    @contextmanager
+    def computing(self, step: int, pass_number: int, number: int, batch: Any) -> Iterator[None]:
+        """The script computes a batch in this context."""
+        computation = self._computation = Computation((step, pass_number, number), batch)
+        try:
+            yield
+        finally:
+            self._computation = None
+        if computation.samples and not self._new_samples:
+            self._sampled_batch = number
+        self._new_samples = computation.samples | self._new_samples
+
+    @property
+    def is_in_batch(self) -> bool:
+        """Whether a result would be kept now; within the work for another one, it is part of that."""
+        return self._computation is not None and not self._computation.is_in_work
+
+    # -- results -----------------------------------------------------------------------------------------------
+
+    def get(self, work: Callable[[], Any]) -> Any:
+        """The next result of the present batch."""
+        computation = self._computation
+        assert computation is not None
+        computation.calls += 1
+        step, pass_number, number = computation.place
+        result = self.get_shared(f"{pass_number}-{number}-{computation.calls}", Span(step, step), work)
+        self.reseed(*computation.place, computation.calls)
+        return result
+
+    def get_shared(self, name: str, span: Span, work: Callable[[], Any], saved: Path | None = None) -> Any:
+        """A result that the batches of several steps may use; see `OnceStore.get`, and `reseed`."""
+        computation = self._computation
+        assert computation is not None
+        computation.is_in_work = True
+        try:
+            return self.store.get(name, span, computation.place[0], work, self._loop.member.device, saved)
+        finally:
+            computation.is_in_work = False
+
+    def reseed(self, *place: int) -> None:
+        """What follows a result must draw the same numbers, whether the work for it has run here or not."""
+        self._loop.seed_generators(SEEDS, *place)
+        self._loop.generators.seed(self._loop.seed, SEEDS, *place)
+
+    def for_script(self, work: Callable[[], Any], caller: FrameType) -> Any:
+        """See `Step.once`."""
+        loop = self._loop
+        line = self._key(_line_of(caller))
+        computation = self._computation
+        if computation is None:
+            return self._outside_of_batches(line, work)
+        if computation.is_in_work:
+            return work()
+
+        def marked_work() -> tuple[Any, bool]:
+            loop.member.liveness.loads(loop.member.step)  # a server may be slow for all, as storage may
+            result = work()
+            loop.member.liveness.reached(loop.member.step, StepPart.FORWARD)
+            return result, result is computation.batch
+
+        result, is_batch = self.get(marked_work)
+        for key in (line, self._key(BATCH)) if is_batch else (line,):
+            self._note_sample(computation.samples, key, result)
+        return result
+
+    # -- samples for replays -----------------------------------------------------------------------------------
+
+    def _key(self, line: str) -> str:
+        return f"{self._loop.member.training} {self._loop.index} {line}"
+
+    def _note_sample(self, samples: Samples, key: str, result: Any) -> None:
+        replay = self._loop.replay
+        if replay.lacks_sample(key) and len(samples.setdefault(key, [])) < SAMPLES_MAX:
+            encoded = replay.encode(result, SAMPLE_BYTES_MAX)
+            if not isinstance(encoded, str) or len(encoded) <= 4 * SAMPLE_BYTES_MAX:  # lists have no shapes
+                samples[key].append(encoded)
+
+    def report(self) -> int | None:
+        """For the other workers: the first batch of which this one has new samples."""
+        return self._sampled_batch if self._new_samples else None
+
+    def exchange(self, reports: Sequence[int | None]) -> Samples:
+        """The new samples of the worker with the first batch, as that is the one which a replay computes."""
+        offers = [(number, member) for member, number in enumerate(reports) if number is not None]
+        return states.broadcast(self._loop.workers.group, self._new_samples, min(offers)[1]) if offers else {}
+
+    def learn(self, samples: Samples) -> None:
+        """All workers have agreed on a pass, and the journal has its event."""
+        if samples:
+            self._new_samples = {key: new for key, new in self._new_samples.items() if key not in samples}
+            self._loop.replay.tell(Kind.ONCE, lambda: samples)
+
+    def stand_in(self, load: Callable[[], Any]) -> Any:
+        """The batch of a replay; it isn't loaded if the script keeps its batches, as their loader asks a server."""
+        samples = self._loop.replay.once_samples.get(self._key(BATCH))
+        return self._loop.replay.decode(samples[0]) if samples else load()
+
+    def begin_stand_in(self) -> None:
+        self._replayed_calls.clear()
+
+    def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:
+        loop = self._loop
+        known = loop.replay.once_samples
+        if loop.step_is_abandoned and not known.get(line):
+            return work()  # nothing of this step counts
+        if not (loop.replay.is_on or loop.step_is_abandoned):
+            why = "belongs in the loop over the step's batches; elsewhere job.on_main(work) gets something for all"
+            raise ConfigError("step.once", f"step {loop.member.step + 1}", why)
+        if line not in known:
+            line = self._likely_line(line)
+        if not (samples := known.get(line)):
+            why = (
+                "has no result for a replay, which asks nobody: the others have not called it, or its result has "
+                "megabytes that are no tensors. --elasticity.script_state=off leaves out the replay"
+            )
+            raise ConfigError("step.once", f"step {loop.member.step + 1}", why)
+        self._replayed_calls[line] += 1
+        return loop.replay.decode(samples[min(self._replayed_calls[line], len(samples)) - 1])
+
+    def _likely_line(self, line: str) -> str:
+        """The script was edited before it resumed: the same line with other callers, or else the lines in order."""
+        known = [key for key in self._loop.replay.once_samples if key != self._key(BATCH)]
+        for prefix in (line.rpartition(" ")[0], self._key("")):
+            if lines := [key for key in known if key.startswith(prefix)]:
+                return next((key for key in lines if key not in self._replayed_calls), lines[-1])
+        return line

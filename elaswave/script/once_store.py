@@ -1,0 +1,176 @@
+"""Results that nobody can compute again, such as answers of a server, kept for whoever computes their batch again.
+
+A result is written to the run folder, which all hosts share, before anybody uses it. Of several workers that get one
+for the same place, the first writer wins, and all use its result.
+"""
+
+import json
+import os
+import re
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import safetensors.torch
+import torch
+
+from elaswave.base.device import bring
+from elaswave.base.files import write_file
+from elaswave.errors import ConfigError
+from elaswave.launch import seal
+from elaswave.state import states
+
+FOLDER = "once"  # in the run folder; it has a folder for each span of steps
+SPAN_NAME = re.compile(r"(\d{1,18})-(\d{1,18})")
+RESULT_BYTES_MAX = 1 << 30
+SKELETON = "skeleton"  # the entry of a file that has all but the tensors, as JSON
+
+
+class Span(NamedTuple):
+    """The steps that need a result: it is got in the first."""
+
+    first: int
+    last: int
+
+    def is_over(self, step: int) -> bool:
+        """The step before may be offered again. A span in the future is left over from a run that has crashed."""
+        return self.last < step - 1 or self.first > step
+
+
+def encode(result: Any) -> bytes:
+    """A result in the format of safetensors, which runs no code and has no more data than bytes."""
+    tensors = list[torch.Tensor]()
+    try:
+        skeleton = states.pack(result, tensors)
+    except ConfigError as error:
+        raise ConfigError("step.once", "its result", error.remedy) from None
+    text = json.dumps([skeleton, [not tensor.is_cpu for tensor in tensors]])
+    entries = {SKELETON: torch.frombuffer(bytearray(text.encode()), dtype=torch.uint8)}
+    for number, tensor in enumerate(tensors):
+        entries[str(number)] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+    return safetensors.torch.save(entries)
+
+
+def decode(data: bytes, device: torch.device) -> Any:
+    """The inverse of `encode`; tensors that were on an accelerator come to `device`. Raises ValueError."""
+    try:
+        entries = safetensors.torch.load(data)
+        skeleton, were_on_device = json.loads(entries.pop(SKELETON).numpy().tobytes())
+        tensors = [entries[str(number)].clone() for number in range(len(entries))]  # aligned, as new tensors are
+        pairs = zip(tensors, were_on_device, strict=True)
+        return states.unpack(skeleton, [bring(tensor, device) if is_moved else tensor for tensor, is_moved in pairs])
+    except torch.OutOfMemoryError:
+        raise
+    except Exception as error:  # each parser has errors of its own
+        raise ValueError(f"it is damaged ({type(error).__name__})") from error
+
+
+def _read(path: Path) -> bytes:
+    """Raises OSError, or ValueError for what no worker can have written."""
+    with os.fdopen(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as file:  # a pipe would block
+        status = os.fstat(file.fileno())
+        if not stat.S_ISREG(status.st_mode) or status.st_size > RESULT_BYTES_MAX:
+            raise ValueError(f"it is no file of at most {RESULT_BYTES_MAX >> 20} MiB")
+        return file.read(status.st_size)
+
+
+class OnceStore:
+    """One worker's access to the kept results; without a run folder they stay in its memory."""
+
+    def __init__(self, run_folder: Path | None) -> None:
+        self._folder = run_folder and run_folder / FOLDER
+        self._unwritten: dict[tuple[Span, str], bytes] = {}
+        self._has_warned = False
+
+    def get(
+        self, name: str, span: Span, step: int, work: Callable[[], Any], device: torch.device, saved: Path | None = None
+    ) -> Any:
+        """The result that is kept under a name, or else that of `work`.
+
+        It is a new copy in both cases: the first computation must not get other strides or types than later ones.
+
+        Args:
+            step: the present one.
+            saved: a folder that `save` has written, where the result may be.
+        """
+        self._unwritten = {key: data for key, data in self._unwritten.items() if not key[0].is_over(step)}
+        if (span, name) in self._unwritten:
+            return decode(self._unwritten[span, name], device)
+        path = self._folder and self._folder / f"{span.first}-{span.last}" / name
+        with suppress(LookupError):
+            return self._load(path, device)
+        try:
+            result = self._load(saved and saved / name, device)
+        except LookupError:
+            result = work()
+        data = encode(result)
+        if path is not None and self._write(path, data, step):
+            with suppress(LookupError):
+                return self._load(path, device)  # another worker may have been first
+        self._unwritten[span, name] = data
+        return decode(data, device)
+
+    def _load(self, path: Path | None, device: torch.device) -> Any:
+        """Raises LookupError if there is no result that can be used."""
+        if path is None:
+            raise LookupError
+        try:
+            return decode(_read(path), device)
+        except (FileNotFoundError, NotADirectoryError):
+            raise LookupError from None
+        except (OSError, ValueError) as error:
+            self._warn(f"the kept result {path} is got anew, as {error}")
+            with suppress(OSError):
+                path.unlink()
+            raise LookupError from None
+
+    def _write(self, path: Path, data: bytes, step: int) -> bool:
+        """A full disk must not end the training."""
+        try:
+            if len(data) > RESULT_BYTES_MAX:
+                raise OSError(0, f"it has more than {RESULT_BYTES_MAX >> 20} MiB")
+            with suppress(FileExistsError):
+                path.parent.mkdir(parents=True)
+                self._remove_spans(step)
+            write_file(path, lambda hidden: hidden.write_bytes(data), overwrites=False)
+        except OSError as error:
+            self._warn(f"{path} can't be kept ({error.strerror}); a worker that takes over its batch gets a new result")
+            return False
+        return True
+
+    def _warn(self, text: str) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            seal.print_line(text)
+
+    def _spans(self) -> dict[Span, Path]:
+        if self._folder is None or not self._folder.is_dir():
+            return {}
+        matches = [SPAN_NAME.fullmatch(name) for name in os.listdir(self._folder)]
+        return {Span(int(match[1]), int(match[2])): self._folder / match[0] for match in matches if match}
+
+    def _remove_spans(self, step: int) -> None:
+        """The worker that makes the folder of a span does this for all."""
+        for span, folder in self._spans().items():
+            if span.is_over(step):
+                shutil.rmtree(folder, ignore_errors=True)
+
+    def save(self, step: int, target: Path) -> None:
+        """For a checkpoint: copy the results that are got by the end of a step, and that later ones need."""
+        results = {name: data for (span, name), data in self._unwritten.items() if span.first <= step < span.last}
+        for span, folder in self._spans().items():
+            for path in folder.glob("[!.]*") if span.first <= step < span.last else ():
+                with suppress(OSError, ValueError):
+                    results[path.name] = _read(path)
+        for name, data in results.items():
+            target.mkdir(parents=True, exist_ok=True)
+            write_file(target / name, lambda hidden, data=data: hidden.write_bytes(data))
+
+    def clear(self) -> None:
+        """The training has come to its end."""
+        self._unwritten.clear()
+        if self._folder is not None:
+            shutil.rmtree(self._folder, ignore_errors=True)
