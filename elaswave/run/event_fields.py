@@ -413,6 +413,18 @@ class Scales(Event):
     message: str
 
 
+@event(Kind.SERVER)
+class Server(Event):
+    """A worker has found a generation server lost or back, or waits as all are lost; each worker reports for itself."""
+
+    step: int
+    what: str
+    """`lost`, `back` or `awaited`."""
+    url: str
+    """Empty if all are awaited."""
+    message: str
+
+
 @event(Kind.REST)
 class Rest(Event):
     """A newcomer has to wait, as the last workers at its place were lost soon after they joined."""

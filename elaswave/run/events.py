@@ -66,6 +66,7 @@ class Kind(StrEnum):
     SPARE = "spare"
     METRICS = "metrics"
     CHECKPOINT = "checkpoint"
+    SERVER = "server"
     ERROR = "error"
 
 

@@ -95,13 +95,15 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
     for event in sorted(events, key=time_of) if isinstance(events, Sequence) else events:
         if not is_time(t := event.get("t")):
             continue
-        run.observe(event)
+        line = run.observe(event)
         ended_t = float(t)
         kind = str(event.get("kind"))
         if kind == Kind.RUN:
             run_event = run_event or event
         elif kind in (Kind.JOINED, Kind.LEFT) and event.get("worker_id"):
             joins_and_leaves.setdefault((kind, str(event["worker_id"])), event)
+        elif kind == Kind.SERVER and line is None:
+            continue  # another worker has reported the same
         if reader := _READERS.get(kind):
             try:
                 fact = reader(event)
@@ -240,6 +242,9 @@ def _note(event: Raw) -> Note:
         case Kind.REST:
             e = read(event_fields.Rest, event)
             return Note(t=t, kind="rest", rank=None, text=f"node {e.node_id}: {e.message}")
+        case Kind.SERVER:
+            e = read(event_fields.Server, event)
+            return Note(t=t, kind="server", rank=None, text=f"step {e.step}: {e.message}")
         case Kind.SCALES:
             e = read(event_fields.Scales, event)
             return Note(t=t, kind="scales", rank=None, text=f"step {e.step}: {e.message}")
@@ -256,7 +261,7 @@ _READERS: dict[str, Callable[[Raw], object]] = {
     Kind.FAULT: _fault,
     Kind.DEATH: partial(read, Death),
     Kind.SPAN: partial(read, Span),
-    **dict.fromkeys((Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.CHECKPOINT), _note),
+    **dict.fromkeys((Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.CHECKPOINT), _note),
 }
 
 

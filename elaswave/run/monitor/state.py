@@ -114,6 +114,8 @@ class RunState:
     agents: dict[str, Agent] = field(default_factory=dict)  # by node id
     leader: str = ""  # the primary's node, which has published the newest view
     spares: set[int] = field(default_factory=set)  # process ids of waiting spares
+    lost_servers: set[str] = field(default_factory=set)  # URLs of generation servers
+    awaits_server: bool = False  # all of them are lost
     seen: Counter[str] = field(default_factory=Counter)  # number of events of each kind
     error: str = ""  # that ended the job, or the last error of a node
     checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
@@ -185,7 +187,7 @@ class RunState:
             case State.STARTING:
                 return "starting: the workers import torch and find each other"
             case State.RUNNING | State.WAITING:
-                return f"{state}, {step} is done" if self.step else str(state)
+                return (f"{state}, {step} is done" if self.step else str(state)) + self._about_servers()
             case State.FINISHED if self.total_steps > self.step:
                 return f"finished by the script {after}"
             case State.FAILED if self.error:
@@ -194,6 +196,12 @@ class RunState:
                 return f"lost {after}: its processes have ended without an error message"
             case _:
                 return f"{state} {after}"
+
+    def _about_servers(self) -> str:
+        if not self.lost_servers:
+            return ""
+        what = "waits for a generation server" if self.awaits_server else "lost generation servers"
+        return f"; {what}: {', '.join(sorted(self.lost_servers))}"
 
     def summary(self) -> str:
         parts = [f"step {self.step}" + (f"/{self.total_steps}" if self.total_steps else "")]
@@ -412,6 +420,22 @@ class RunState:
     def _on_slow(self, event: Raw) -> tuple[str, Tone]:
         self._slot(event["target_rank"]).slowdown = float(event["factor"]) if event["slow"] else 1.0
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
+
+    def _on_server(self, event: Raw) -> tuple[str, Tone] | None:
+        """Only the first worker's line when all find the same."""
+        what = event["what"]
+        message = str(event["message"])
+        before = len(self.lost_servers), self.awaits_server
+        if what == "lost":
+            self.lost_servers.add(str(event["url"]))
+        elif what == "back":
+            self.lost_servers.discard(str(event["url"]))
+            self.awaits_server = False
+        elif what == "awaited":
+            self.awaits_server = True
+        if before == (len(self.lost_servers), self.awaits_server):
+            return None
+        return message, Tone.GOOD if what == "back" else Tone.BAD
 
     def _on_scales(self, event: Raw) -> tuple[str, Tone]:
         return f"step {event.get('step')}: {event['message']}", Tone.CALM

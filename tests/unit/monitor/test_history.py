@@ -9,6 +9,7 @@ from support.events import CONFIG, Kill, MadeUpRun, worker_id
 from elaswave.run.events import Kind
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
+from elaswave.run.monitor.state import RunState, State
 from elaswave.run.monitor.summary import as_json, build_report
 from elaswave.run.monitor.trace import trace
 
@@ -108,3 +109,23 @@ def test_a_report_can_be_made_of_what_is_left_of_a_run(seed, kept, config):
     assert page(report).startswith("<!doctype html>")
     for one in report.recoveries:
         assert one.mttr_s is None or abs(one.mttr_s - sum(one.phases_s.values()) - (one.redo_s or 0.0)) < 1e-6
+
+
+def test_what_all_workers_report_of_a_generation_server_is_shown_once():
+    run = RunState()
+    events = []
+    headlines = []
+    for what, url in (("lost", "a"), ("lost", "b"), ("awaited", ""), ("back", "a"), ("back", "b"), ("lost", "a")):
+        for rank in (0, 1):
+            fields = {"rank": rank, "step": 3, "what": what, "url": url, "message": f"{url} {what}"}
+            events.append({"t": 1.0 + len(events), "kind": Kind.SERVER, **fields})
+            run.observe(events[-1])
+        headlines.append(run.describe(State.RUNNING))
+    lines = ["a lost", "b lost", " awaited", "a back", "b back", "a lost"]
+    assert [line.text for line in run.lines] == lines
+    assert [note.text for note in build_history(events).notes] == [f"step 3: {line}" for line in lines]
+    assert headlines[2:5] == [
+        "running; waits for a generation server: a, b",
+        "running; lost generation servers: b",
+        "running",
+    ]
