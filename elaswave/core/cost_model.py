@@ -25,7 +25,7 @@ Pass = str  # a kind of pass, and the layer, such as F12
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class SlownessRules:
     """A member becomes slow at `slow`, and is cleared below `cleared`, after so many reports in a row."""
 
     slow: float
@@ -34,7 +34,7 @@ class Rules:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class CostReport:
     """Measured times of one member's layers since its last report; work is what they are proportional to."""
 
     worker_id: str
@@ -72,7 +72,7 @@ class AgreedCosts:
         return _digest(self.history, self.costs, *slow, self.relieved)
 
 
-def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[Report], rules: Rules) -> AgreedCosts:
+def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], rules: SlownessRules) -> AgreedCosts:
     """Take in the reports of all members from the commit of a step, and forget former members.
 
     If all members are slow, none counts as slow; times of a slow member do not make its layers seem more expensive.
@@ -104,7 +104,7 @@ def _judge(
     paces: Mapping[Pass, Sequence[float]],
     before: Mapping[str, Suspicion],
     rows: Sequence[tuple[str, Pass, float, float]],
-    rules: Rules,
+    rules: SlownessRules,
 ) -> dict[str, Suspicion]:
     """Update what is known of each member's speed after a step, from rows of (worker id, pass, seconds, work).
 
@@ -130,12 +130,12 @@ def _judge(
     return judged
 
 
-def _excess(suspicion: Suspicion, rules: Rules) -> float:
+def _excess(suspicion: Suspicion, rules: SlownessRules) -> float:
     """Factor by which to divide a member's last times; even a first sign of slowness counts, to learn no slow times."""
     return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
 
 
-def _next(before: Suspicion, slowdown: float, rules: Rules) -> Suspicion:
+def _next(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
     """Mark a member as slow, or clear it, only after enough consecutive steps agree."""
     recent = (*before.recent, slowdown)[-rules.steps :]
     slow = before.slow

@@ -11,7 +11,7 @@ from elaswave.config import Config
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.core.carrier import gather_json
 from elaswave.core.choice import Choice, Outlook, decide
-from elaswave.core.cost_model import AgreedCosts, Report, Rules, add_reports, slowdowns
+from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
 from elaswave.core.views import Seen, merge
@@ -37,7 +37,9 @@ class Speeds:
         planner = config.planner
         self._config = config
         self._every = planner.measure_steps
-        self._rules = Rules(slow=planner.slow_factor, cleared=planner.cleared_factor, steps=planner.slow_reports)
+        self._rules = SlownessRules(
+            slow=planner.slow_factor, cleared=planner.cleared_factor, steps=planner.slow_reports
+        )
         self._profile: Profile | None = None
         self._agreed: AgreedCosts | None = None
         self.standby: tuple[Seen, dict[str, int]] | None = None
@@ -55,7 +57,7 @@ class Speeds:
         return self._every > 0 and step % self._every == 0
 
     def add_reports(
-        self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[Report]
+        self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
         seen = merge([row[1:] for row in spares], member.config.training.steps)
         self.standby = seen, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}

@@ -306,8 +306,8 @@ def _buffers_for(skeleton: Any) -> list[tuple[torch.Tensor, bool]]:
     """Memory for the tensors of a packed value, and whether they were on a device."""
     buffers = list[tuple[torch.Tensor, bool]]()
 
-    def make(kind: str, shape: list[int], stride: list[int], there: bool) -> torch.Tensor:
-        buffers.append((torch.empty_strided(shape, stride, dtype=getattr(torch, kind)), there))
+    def make(kind: str, shape: list[int], stride: list[int], was_on_device: bool) -> torch.Tensor:
+        buffers.append((torch.empty_strided(shape, stride, dtype=getattr(torch, kind)), was_on_device))
         return buffers[-1][0]
 
     _unpack(skeleton, make)

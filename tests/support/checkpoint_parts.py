@@ -12,7 +12,7 @@ from elaswave.core.checkpoints import Checkpoints
 from elaswave.run.events import Recorder
 from elaswave.state.checkpoint import folders, tensors
 from elaswave.state.checkpoint.folders import Manifest
-from elaswave.state.checkpoint.tensors import Part
+from elaswave.state.checkpoint.tensors import CheckpointPart
 
 SPANS = [("w", 0, 60), ("b", 60, 100)]
 RANGES = [[(0, 30), (60, 70)], [(30, 60), (70, 100)]]
@@ -31,11 +31,11 @@ def tensors_size(ranges: list[tuple[int, int]]) -> int:
     return sum(stop - start for start, stop in ranges)
 
 
-def part_of(index: int, step: int) -> Part:
+def part_of(index: int, step: int) -> CheckpointPart:
     whole = Manifest(
         step=step, digest="0", num_parts=2, scalars={}, shapes={"w": (60,)}, config={}, corpus="", versions={}
     )
-    return Part(index=index, epoch=1, spans=SPANS, ranges=RANGES[index], manifest=whole)
+    return CheckpointPart(index=index, epoch=1, spans=SPANS, ranges=RANGES[index], manifest=whole)
 
 
 def checkpoints_in(parent: Path, keep: int = 1) -> Checkpoints:

@@ -4,19 +4,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from elaswave.base.ranges import Range, join
-from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, Rule, discover, options_of, tiny_optimizer
+from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, UpdateRule, discover, options_of, tiny_optimizer
 
 
-def rule_of(make: Make, groups: Groups) -> Rule:
+def rule_of(make: Make, groups: Groups) -> UpdateRule:
     """A rule whose options are constant."""
     schema = discover(make, groups.options)
     options = options_of(tiny_optimizer(make, groups), schema.group_scalars)
-    return Rule(make=make, groups=groups, schema=schema, options=lambda step: options)
+    return UpdateRule(make=make, groups=groups, schema=schema, options=lambda step: options)
 
 
 def decaying(
     make: Make, decayed: Sequence[Range], size: int, rate: Callable[[int], float] | float | None = None
-) -> Rule:
+) -> UpdateRule:
     """A rule for `size` elements.
 
     Args:

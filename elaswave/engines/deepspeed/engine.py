@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from elaswave.engines.deepspeed.training import Training
 
 
-class Engine:
+class EngineProxy:
     """Forwards everything to the current real engine, and is used like that: called, with `backward` and `step`."""
 
     def __init__(self, seed: int, driver: "Training") -> None:

@@ -10,7 +10,7 @@ from elaswave.base.device import Block, Slot
 from elaswave.base.topology import View, failure_domains
 from elaswave.config import ZeroLayout
 from elaswave.core.carrier import gather_json, gather_rows, signed, unsigned
-from elaswave.engines.deepspeed.engine import Engine
+from elaswave.engines.deepspeed.engine import EngineProxy
 from elaswave.errors import ConfigError, CorruptState, Unrecoverable
 from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest
@@ -264,16 +264,16 @@ COUNTERS = ("global_steps", "global_samples", "skipped_steps", "micro_steps")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Restored:
+class RestoredStep:
     step: int
     loss: float
     digest: int
 
 
-class State:
+class EngineState:
     """The last two versions of this worker's part of the state, copies of others' parts, and state that all share."""
 
-    def __init__(self, engine: Engine, copies: int) -> None:
+    def __init__(self, engine: EngineProxy, copies: int) -> None:
         self._engine = engine
         self._copies = copies
         self.kept: list[KeptLayout] = []  # the newest layout first
@@ -316,7 +316,7 @@ class State:
         kept = self.kept[0]
         kept.pool.start(kept.own.state(step))
 
-    def restore(self, view: View, group: Group, *, began: bool) -> Restored | None:
+    def restore(self, view: View, group: Group, *, began: bool) -> RestoredStep | None:
         """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
 
         If another member is lost meanwhile, the kept state is unchanged.
@@ -335,7 +335,7 @@ class State:
         self._buffers = older | {newest.version: self._copy_buffers()}
         self.kept = [new, *(older_state for older_state in self.kept if older_state.number == newest.number)]
         new.pool.start(slot)
-        return Restored(step=newest.version, loss=newest.numbers["loss"], digest=new.digests[newest.version])
+        return RestoredStep(step=newest.version, loss=newest.numbers["loss"], digest=new.digests[newest.version])
 
     def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
         layout = layout_of(self._engine.zero, group.size)

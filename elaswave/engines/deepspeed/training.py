@@ -16,7 +16,7 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Denormals
 from elaswave.core import speeds
 from elaswave.core.carrier import gather_json
-from elaswave.core.cost_model import Report, slowdowns
+from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
@@ -25,7 +25,7 @@ from elaswave.core.speeds import Speeds
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed import checkpoints, engine
 from elaswave.engines.deepspeed.settings import SIZES, Batch, batch_of
-from elaswave.engines.deepspeed.state import State, layout_of
+from elaswave.engines.deepspeed.state import EngineState, layout_of
 from elaswave.errors import Unrecoverable
 from elaswave.links.group import GroupSpec
 from elaswave.run.event_fields import Ballot, Commit, RecoveryFields
@@ -59,7 +59,7 @@ class EngineSpeeds(Speeds):
         if not rows[0]:
             return
         reports = [
-            Report(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
+            CostReport(worker_id=worker_id, rows=((0, row[-2], 0, 0, row[-1]),))
             for worker_id, row in zip(member.world().members, rows, strict=True)
         ]
         self.add_reports(member, step, [row[: speeds.SPARES_WORDS] for row in rows], reports)
@@ -92,8 +92,8 @@ class Training(Engine):
         member.checkpoints.format = checkpoints.UNIVERSAL
         self.settings = settings
         self.build = build
-        self.engine = engine.Engine(config.training.seed, self)
-        self.state = State(self.engine, config.snapshot.copies)
+        self.engine = engine.EngineProxy(config.training.seed, self)
+        self.state = EngineState(self.engine, config.snapshot.copies)
         self.speeds = EngineSpeeds(config)
         self.batch: Batch | None = None
         self._tried_saving_step = 0

@@ -19,13 +19,13 @@ from elaswave.state.checkpoint.folders import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
 
 if TYPE_CHECKING:
-    from elaswave.state.checkpoint.tensors import Part
+    from elaswave.state.checkpoint.tensors import CheckpointPart
 
 
 class ArrivingShard(NamedTuple):
     """A shard that is still on its way from a device to the host."""
 
-    part: "Part"
+    part: "CheckpointPart"
     shard: Slot
     arrived: torch.Event
 
@@ -117,13 +117,13 @@ class ShardSaver:
         self._checkpoints.poll()
 
     def _save(self, step: int) -> None:
-        from elaswave.state.checkpoint.tensors import Part
+        from elaswave.state.checkpoint.tensors import CheckpointPart
 
         holding = self._state.holding
         layers = self._layers()
         shard, arrived = holding.optimizer.committed_slot()
         manifest = self._checkpoints.manifest(self._member, step, combine(holding.digests[step]), layers.table.shapes())
-        part = Part(
+        part = CheckpointPart(
             index=holding.index,
             epoch=holding.number,
             spans=layers.table.named_spans(),
@@ -137,7 +137,7 @@ class ShardSaver:
             self._arriving = ArrivingShard(part, shard, arrived)
             self.poll_arrival()
 
-    def _start_writing(self, part: "Part", shard: Slot) -> None:
+    def _start_writing(self, part: "CheckpointPart", shard: Slot) -> None:
         from elaswave.state.checkpoint.tensors import write
 
         if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):

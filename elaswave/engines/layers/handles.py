@@ -36,8 +36,8 @@ from elaswave.state.zero.schema import (
     Groups,
     Make,
     Options,
-    Rule,
     Schema,
+    UpdateRule,
     maker_of,
     options_of,
     tiny_optimizer,
@@ -253,7 +253,7 @@ class OptimizerHandle:
             raise ConfigError("schedule", type(schedule).__name__, why)
         state_schema = schema.discover(make, chosen.options)
         options = self._options(make, chosen, state_schema, schedule or schedule_for_script_optimizer(config))
-        self.rule = Rule(make=make, groups=chosen, schema=state_schema, options=options)
+        self.rule = UpdateRule(make=make, groups=chosen, schema=state_schema, options=options)
         self.measures = getattr(tiny_optimizer(make, chosen), "measures", None)
         if self.measures is not None:
             check_squares(config)

@@ -6,7 +6,7 @@ from dataclasses import replace
 from elaswave.base import device
 from elaswave.base.topology import View
 from elaswave.config import Config, PolicyName
-from elaswave.core.cost_model import Report, freeze, has_news, message_of, message_s, pass_times, slowdowns
+from elaswave.core.cost_model import CostReport, freeze, has_news, message_of, message_s, pass_times, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
 from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
@@ -199,11 +199,11 @@ def _announce(
     )
 
 
-def _report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> Report:
+def _report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
     took_ns, messages_work, *row = row
     rows = []
     for position, layer in enumerate(layers):
         forward, inputs, weights, work = row[position * LAYER_WORDS : (position + 1) * LAYER_WORDS]
         if work:
             rows.append((layer, forward, inputs, weights, work))
-    return Report(worker_id=worker_id, rows=tuple(rows), messages=(took_ns, messages_work))
+    return CostReport(worker_id=worker_id, rows=tuple(rows), messages=(took_ns, messages_work))

@@ -16,7 +16,7 @@ from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.tensors import MASTER, Part, Span, pieces, read_into, write
+from elaswave.state.checkpoint.tensors import MASTER, CheckpointPart, Span, pieces, read_into, write
 from elaswave.state.zero.layout import Layout
 
 if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class RowSaver(checkpoints.StateSaver):
     def _snapshot(self, digest: str) -> Content:
         snapshot = self._committed()
         state = {**snapshot.unsharded, **self._stored()}
-        part = Part(
+        part = CheckpointPart(
             index=snapshot.own_part,
             epoch=snapshot.cut,
             spans=_spans(snapshot.layout),

@@ -227,7 +227,7 @@ class _Targets(DefaultLoadPlanner):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Part:
+class CheckpointPart:
     """One worker's part of a checkpoint, in the view `epoch`.
 
     Attributes:
@@ -243,7 +243,7 @@ class Part:
     files: Mapping[str, Callable[[IO[bytes]], object]] = field(default_factory=dict)
 
 
-def write(part: Part, tensors: Mapping[str, torch.Tensor], final: Path) -> folders.Outcome:
+def write(part: CheckpointPart, tensors: Mapping[str, torch.Tensor], final: Path) -> folders.Outcome:
     """Write a part, whose flat `tensors` are given by kind; the outcome has a path if this has completed the whole."""
     shard = [*pieces(part.spans, part.ranges, tensors)]
     if part.index == 0:
@@ -253,13 +253,13 @@ def write(part: Part, tensors: Mapping[str, torch.Tensor], final: Path) -> folde
     return folders.Outcome(step=part.manifest.step, num_bytes=num_bytes, path=final if is_published else None)
 
 
-def _write_files(part: Part, folder: Path) -> None:
+def _write_files(part: CheckpointPart, folder: Path) -> None:
     if part.index == 0:
         for name, content in part.files.items():
             write_file(folder / name, content)
 
 
-def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
+def _write_local(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
     unfinished = folders.unfinished_path(final.parent, part.manifest.step, part.epoch)
     num_parts = part.manifest.num_parts
     unfinished.mkdir(parents=True, exist_ok=True)
@@ -278,7 +278,7 @@ def _write_local(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, 
     return num_bytes, folders.publish(unfinished, final)
 
 
-def _write_remote(part: Part, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
+def _write_remote(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> tuple[int, bool]:
     """The same for places without a rename, such as object stores.
 
     `.metadata` refers to files in `data-<which state, by which members>/`. The manifest is written last; it makes the

@@ -19,7 +19,7 @@ from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import Shard
-from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover, group_marks, match_scalars, tiny_optimizer
+from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover, group_marks, match_scalars, tiny_optimizer
 
 Run = tuple[int, int]
 Views = list[tuple[nn.Parameter, dict[str, torch.Tensor]]]  # every parameter with its part of every tensor of a slot
@@ -71,7 +71,7 @@ class ShardedOptimizer:
 
     def __init__(
         self,
-        rule: Rule,
+        rule: UpdateRule,
         ranges: Sequence[Range],
         slots: Sequence[Slot] = (),
         *,
@@ -300,7 +300,7 @@ class DeviceOptimizer(ShardedOptimizer):
     Reading a version waits for its copy.
     """
 
-    def __init__(self, rule: Rule, ranges: Sequence[Range], device: torch.device) -> None:
+    def __init__(self, rule: UpdateRule, ranges: Sequence[Range], device: torch.device) -> None:
         self.device = device
         self._copy_stream = torch.Stream(device)
         self._arrivals: dict[int, Arrivals] = {}  # by slot
@@ -413,14 +413,14 @@ class DeviceOptimizer(ShardedOptimizer):
         self._arrivals[index] = arrivals
 
 
-def make_shard(rule: Rule, ranges: Sequence[Range], device: torch.device) -> ShardedOptimizer:
+def make_shard(rule: UpdateRule, ranges: Sequence[Range], device: torch.device) -> ShardedOptimizer:
     """This worker's shard: stepped on the device if its optimizer supports that, else on the host."""
     if device == CPU or not _steps_on(rule, device):
         return ShardedOptimizer(rule, ranges)
     return DeviceOptimizer(rule, ranges, device)
 
 
-def _steps_on(rule: Rule, device: torch.device) -> bool:
+def _steps_on(rule: UpdateRule, device: torch.device) -> bool:
     """Whether an optimizer gives the same bits on a device for any partition of its state; most are tested once."""
     if isinstance(tiny_optimizer(rule.make, rule.groups), StepsShard):
         return True

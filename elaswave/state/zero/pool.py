@@ -23,7 +23,7 @@ from elaswave.links.inbox import Handle
 from elaswave.links.spans import Messages, blocks
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
 from elaswave.state.zero.ring import ShardOffer
-from elaswave.state.zero.schema import Rule
+from elaswave.state.zero.schema import UpdateRule
 
 DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
 
@@ -40,7 +40,7 @@ class Copy:
     """
 
     def __init__(
-        self, ranges: Sequence[tuple[int, int]], kinds: Mapping[str, torch.dtype], rule: Rule | None = None
+        self, ranges: Sequence[tuple[int, int]], kinds: Mapping[str, torch.dtype], rule: UpdateRule | None = None
     ) -> None:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)

@@ -343,7 +343,7 @@ Options = tuple[Mapping[str, Any], ...]  # options of each parameter group, by n
 
 
 @dataclass(frozen=True, kw_only=True)
-class Rule:
+class UpdateRule:
     """Everything that decides a step besides weights, state and gradient; equal on all members.
 
     Attributes:

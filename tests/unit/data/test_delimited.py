@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.engines.layers.data.tokens import Table, hold_tokens
+from elaswave.engines.layers.data.tokens import TableColumn, hold_tokens
 from elaswave.errors import ConfigError
 
 TEXTS = ["first text", "second, text"]
@@ -33,9 +33,9 @@ REFUSED = {
 }
 
 
-def table(folder: Path, text: str) -> Table:
+def table(folder: Path, text: str) -> TableColumn:
     (folder / "rows.csv").write_bytes(text.encode())
-    return Table(folder / "rows.csv", "rows.csv", "text")
+    return TableColumn(folder / "rows.csv", "rows.csv", "text")
 
 
 @pytest.mark.parametrize("saved", SAVED)

@@ -15,7 +15,7 @@ from support.stages import Sums, layers_of, units_of
 from elaswave.base.ranges import ranges_of
 from elaswave.engines.layers.holding import bring_together
 from elaswave.engines.layers.pipeline.executor import all_passes
-from elaswave.engines.layers.pipeline.gradients import Gradients
+from elaswave.engines.layers.pipeline.gradients import StageGradients
 from elaswave.engines.layers.pipeline.table import Buckets
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import make_plan
@@ -167,7 +167,7 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
     expected: Sums = {unit: torch.zeros(size, dtype=torch.int64) for unit, size in enumerate(sizes)}
     arriving = []
     for index, units in enumerate(has.values()):
-        gradients = Gradients(Buckets(layers.table, ()), Accumulator)
+        gradients = StageGradients(Buckets(layers.table, ()), Accumulator)
         for unit in units:
             part = torch.arange(sizes[unit]) * (index + 2) + unit
             gradients.set_aside[unit] = part

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from elaswave.base.kernels import in_torch
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.layers.pipeline.gradients import Gradients
+from elaswave.engines.layers.pipeline.gradients import StageGradients
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan, ParameterUse, tabulate
 from elaswave.engines.layers.pipeline.weights import Weights
 from elaswave.state.numerics.digests import Digests, digest
@@ -189,11 +189,11 @@ def test_a_parameter_is_a_view_in_its_own_shape():
 # -- gradients -------------------------------------------------------------------------------------------------
 
 
-def gradients_of(mine: list[BucketKey]) -> Gradients:
-    return Gradients(Buckets(TABLE, mine), Accumulator)
+def gradients_of(mine: list[BucketKey]) -> StageGradients:
+    return StageGradients(Buckets(TABLE, mine), Accumulator)
 
 
-def add(gradients: Gradients, micro_batch: int, layers: list[int]) -> None:
+def add(gradients: StageGradients, micro_batch: int, layers: list[int]) -> None:
     """One in every element of the units of these layers, per layer that uses it."""
     for layer in layers:
         for unit, users in enumerate(TABLE.users):
@@ -203,7 +203,7 @@ def add(gradients: Gradients, micro_batch: int, layers: list[int]) -> None:
     gradients.record(micro_batch, layers)
 
 
-def total(gradients: Gradients, unit: int) -> torch.Tensor:
+def total(gradients: StageGradients, unit: int) -> torch.Tensor:
     """What is here of a unit, set aside or not."""
     found = gradients.set_aside.get(unit, torch.zeros(SIZES[unit], dtype=torch.int64)).clone()
     if unit in gradients.buckets.units:

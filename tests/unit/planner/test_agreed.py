@@ -10,10 +10,19 @@ from hypothesis import strategies as st
 from support.planning import config_of, model_of, view_of
 
 from elaswave.control.protocol.codec import from_json, to_json
-from elaswave.core.cost_model import AgreedCosts, Report, Rules, add_reports, freeze, has_news, message_of, slowdowns
+from elaswave.core.cost_model import (
+    AgreedCosts,
+    CostReport,
+    SlownessRules,
+    add_reports,
+    freeze,
+    has_news,
+    message_of,
+    slowdowns,
+)
 from elaswave.engines.layers.planner.scheduler import make_plan, step_time
 
-RULES = Rules(slow=1.5, cleared=1.2, steps=3)
+RULES = SlownessRules(slow=1.5, cleared=1.2, steps=3)
 LAYERS = 4
 PROFILE = model_of([1.0] * LAYERS)
 TRUE_NS = (1_000_000, 1_000_000, 1_000_000, 4_000_000)
@@ -24,7 +33,7 @@ def fresh() -> AgreedCosts:
     return AgreedCosts(profile=PROFILE)
 
 
-def reports(rng: random.Random, slow: dict[str, float], noise: float = 0.05, workers: int = 4) -> list[Report]:
+def reports(rng: random.Random, slow: dict[str, float], noise: float = 0.05, workers: int = 4) -> list[CostReport]:
     """Of members that hold all layers, and had work of very different length."""
     found = []
     for worker in (f"w{i}" for i in range(workers)):
@@ -37,7 +46,7 @@ def reports(rng: random.Random, slow: dict[str, float], noise: float = 0.05, wor
             )
             for layer, ns in enumerate(TRUE_NS)
         )
-        found.append(Report(worker_id=worker, rows=rows))  # type: ignore[arg-type]
+        found.append(CostReport(worker_id=worker, rows=rows))  # type: ignore[arg-type]
     return found
 
 
@@ -80,7 +89,7 @@ def test_a_slow_member_without_work_is_tried_again():
     rng = random.Random(2)
     agreed = freeze(after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 20.0}))
     for _ in range(40):
-        idle = [r if r.worker_id != "w1" else Report(worker_id="w1", rows=()) for r in reports(rng, {})]
+        idle = [r if r.worker_id != "w1" else CostReport(worker_id="w1", rows=()) for r in reports(rng, {})]
         agreed = add_reports(agreed, agreed.step + 8, idle, RULES)
     assert slowdowns(agreed)["w1"] < 2
 

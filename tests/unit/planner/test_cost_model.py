@@ -8,17 +8,25 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.planning import model_of
 
-from elaswave.core.cost_model import AgreedCosts, Report, Rules, add_reports, message_s, pass_times, slowdowns
+from elaswave.core.cost_model import (
+    AgreedCosts,
+    CostReport,
+    SlownessRules,
+    add_reports,
+    message_s,
+    pass_times,
+    slowdowns,
+)
 
 STAGES = ((0, 2), (1, 3))
 WORKERS = ("w0", "w1", "w2", "w3")
 TRUE_NS = (1_000_000, 1_000_000, 2_000_000, 1_000_000)
 """Per token, of each layer's forward and the two halves of its backward; the profile takes all layers for equal."""
-RULES = Rules(slow=1.2, cleared=1.1, steps=3)
+RULES = SlownessRules(slow=1.2, cleared=1.1, steps=3)
 FRESH = AgreedCosts(profile=model_of([1.0] * 4))
 
 
-def step(rng: random.Random, slow: dict[str, float], *, noise: float = 0.03, alone: bool = False) -> list[Report]:
+def step(rng: random.Random, slow: dict[str, float], *, noise: float = 0.03, alone: bool = False) -> list[CostReport]:
     """Four micro-batches of unequal length through two stages of two members, or of one."""
     rows: dict[str, dict[int, list[int]]] = {worker: {} for worker in WORKERS}
     for micro_batch in range(4):
@@ -30,7 +38,7 @@ def step(rng: random.Random, slow: dict[str, float], *, noise: float = 0.03, alo
                 row[kind] += round(ns * tokens * slow.get(worker, 1.0) * (1 + rng.uniform(-noise, noise)))
             row[3] += tokens
     return [
-        Report(worker_id=worker, rows=tuple((layer, *row) for layer, row in mine.items()))  # type: ignore[misc]
+        CostReport(worker_id=worker, rows=tuple((layer, *row) for layer, row in mine.items()))  # type: ignore[misc]
         for worker, mine in rows.items()
     ]
 
@@ -75,7 +83,7 @@ def test_one_odd_step_is_none():
 def test_a_member_is_as_slow_as_all_its_time_however_that_is_shared_among_layers():
     times = {"w0": [1, 1, 1, 1], "w1": [1, 1, 1, 1], "w2": [1, 1, 1, 9]}
     reports = [
-        Report(worker_id=worker, rows=tuple((layer, ns, 0, 0, 1) for layer, ns in enumerate(mine)))
+        CostReport(worker_id=worker, rows=tuple((layer, ns, 0, 0, 1) for layer, ns in enumerate(mine)))
         for worker, mine in times.items()
     ]
     agreed = add_reports(FRESH, 1, reports[:2], RULES)
@@ -122,7 +130,7 @@ def test_one_slow_link_and_one_odd_message_are_not_what_messages_take():
     agreed = FRESH
     for odd in (1, 1, 900, 1):
         took_ms = {"w0": (0, 0), "w1": (200 * odd, 100), "w2": (200 * odd, 100), "w3": (50_000, 100)}
-        reports = [Report(worker_id=w, rows=(), messages=(ms * 10**6, work)) for w, (ms, work) in took_ms.items()]
+        reports = [CostReport(worker_id=w, rows=(), messages=(ms * 10**6, work)) for w, (ms, work) in took_ms.items()]
         agreed = add_reports(agreed, agreed.step + 1, reports, RULES)
     assert message_s(agreed) == pytest.approx(0.002)
 

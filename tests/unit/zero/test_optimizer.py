@@ -14,7 +14,7 @@ from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer, runs
-from elaswave.state.zero.schema import FRESH, MASTER, Rule, discover
+from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover
 
 LAYERS = (700, 515)
 SIZE = sum(LAYERS)
@@ -100,7 +100,7 @@ def pick(flat: torch.Tensor, ranges) -> torch.Tensor:
 
 
 @functools.cache
-def rule(name: str) -> Rule:
+def rule(name: str) -> UpdateRule:
     return decaying(OPTIMIZERS[name], DECAYED, SIZE, rate)
 
 

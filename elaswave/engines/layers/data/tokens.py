@@ -122,7 +122,7 @@ GAPS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class TableColumn:
     """A column of a table in UTF-8, with any line ends; its name without regard to case and outer spaces."""
 
     file: Path
@@ -196,7 +196,7 @@ class Table:
         return ConfigError("data.column", self.column, f"use one of {names}")
 
 
-def hold_tokens(tables: Sequence[Table]) -> bool:
+def hold_tokens(tables: Sequence[TableColumn]) -> bool:
     """Read all rows to check them; returns whether the column has whole numbers alone, which are token ids."""
     number = 0
     may_be_tokens = True
@@ -256,7 +256,7 @@ def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tup
     readable = [_in_utf8(file, data.encoding, scratch / f"{number}-{file.name}") for number, file in enumerate(files)]
     if kind != "csv":
         return _of_datasets(kind, path, readable, data.column)
-    tables = [Table(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
+    tables = [TableColumn(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
     tokenized = hold_tokens(tables)
     values = (value for table in tables for value in table.values())
     cells = map(int, values) if tokenized else values

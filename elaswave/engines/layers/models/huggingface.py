@@ -194,13 +194,13 @@ class CausalLM:
     def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
 
-    def _build(self, name: str, number: int) -> "Part":
+    def _build(self, name: str, number: int) -> "ModuleLayer":
         real = torch.get_default_device().type != "meta"
         shell = self._cut(self._whole if real else self._shapes, name)
         if real:
             shell.initialize_weights()
         key_dropouts(shell.get_submodule(name), number)
-        part = Part(shell, name, self._part_names)
+        part = ModuleLayer(shell, name, self._part_names)
         if real:
             self._weights.fill(part, name)
         return part
@@ -289,14 +289,14 @@ class HiddenStates(nn.Module):
         return import_module("transformers.modeling_outputs").MoeModelOutputWithPast(last_hidden_state=inputs_embeds)
 
 
-class Part(nn.Module):
+class ModuleLayer(nn.Module):
     """One layer: it has the parameters of one module, under the same names, and runs it inside the cut-down model."""
 
     def __init__(self, shell: Any, name: str, part_names: PartNames) -> None:
         super().__init__()
         self._shell = (shell,)  # a tuple, so that it isn't registered as a submodule
-        self._entry = name == part_names.trunk
-        self._leaves = name == part_names.head
+        self._is_trunk = name == part_names.trunk
+        self._is_head = name == part_names.head
         owner = shell.get_submodule(name)
         self._parameters = owner._parameters
         self._buffers = owner._buffers
@@ -311,9 +311,9 @@ class Part(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         """Tokens (batch, sequence), or activations (batch, sequence, width) -> activations, or logits."""
         (shell,) = self._shell
-        if self._leaves:
+        if self._is_head:
             return shell(inputs_embeds=x, use_cache=False).logits
-        if self._entry:
+        if self._is_trunk:
             return shell.base_model(input_ids=x, use_cache=False).last_hidden_state
         return _hidden(shell, x)
 

@@ -30,7 +30,7 @@ class SumTarget:
     span: BucketSpan
 
 
-class Gradients:
+class StageGradients:
     """Gradient sums per bucket."""
 
     def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
@@ -123,10 +123,10 @@ class Gradients:
         return {micro_batch: ranges_of(layers) for micro_batch, layers in self.layers.items()}
 
 
-class GradientSink:
+class SummingSink:
     """Adds the gradients of a micro-batch to the sums, one by one, so that their grouping doesn't matter."""
 
-    def __init__(self, gradients: Gradients, targets: Mapping[torch.Tensor, SumTarget], micro_batch: int) -> None:
+    def __init__(self, gradients: StageGradients, targets: Mapping[torch.Tensor, SumTarget], micro_batch: int) -> None:
         self._gradients = gradients
         self._targets = targets
         self._micro_batch = micro_batch
@@ -145,10 +145,10 @@ class GradientSink:
             self.add(parameter, (rows.t() @ columns).to(parameter.dtype))
 
 
-class SquaresSink:
+class SquaringSink:
     """Collects the gradients of one micro-batch, and adds their squares to the sums in `close`."""
 
-    def __init__(self, sums: GradientSink, scale: float) -> None:
+    def __init__(self, sums: SummingSink, scale: float) -> None:
         self._sums = sums
         self._scale = scale
         self._gradients: dict[torch.Tensor, torch.Tensor] = {}

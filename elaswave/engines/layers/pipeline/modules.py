@@ -99,7 +99,7 @@ _Product = tuple[torch.Tensor, torch.Tensor | None, torch.Tensor, torch.Tensor]
 """Data for the gradients of one use of a linear layer: weight, bias, inputs, and the gradient of its output."""
 
 
-class Sink(Protocol):
+class GradientSink(Protocol):
     """Receives the gradients of weights, or parts of them; that of a product is `rows.t() @ columns`."""
 
     def add(self, parameter: torch.Tensor, gradient: torch.Tensor) -> None: ...
@@ -109,7 +109,7 @@ class Sink(Protocol):
 class Deferred:
     """Postponed products, with their inputs; a sink receives each at once, while its inputs are in the cache."""
 
-    def __init__(self, sink: Sink | None = None) -> None:
+    def __init__(self, sink: GradientSink | None = None) -> None:
         self._sink = sink
         self._products: list[_Product] = []
 
@@ -123,7 +123,7 @@ class Deferred:
         return len(self._products)
 
     @torch.no_grad()
-    def compute(self, sink: Sink) -> None:
+    def compute(self, sink: GradientSink) -> None:
         while self._products:
             _compute(*self._products.pop(0), sink)
 
@@ -176,7 +176,7 @@ def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
 
 
 def _compute(
-    weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: Sink
+    weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
 ) -> None:
     rows = _rows(gradient)
     sink.add_product(weight, rows, _rows(inputs))

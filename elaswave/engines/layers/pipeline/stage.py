@@ -18,7 +18,7 @@ from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import ChangeWatch, unchanged
 from elaswave.engines.layers.pipeline.counting import Loss
 from elaswave.engines.layers.pipeline.embeddings import protect_layer
-from elaswave.engines.layers.pipeline.gradients import Gradients, GradientSink, SquaresSink, SumTarget
+from elaswave.engines.layers.pipeline.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
 from elaswave.engines.layers.pipeline.mirror import Mirror
@@ -75,7 +75,7 @@ class Stage:
         self.held: tuple[int, ...] = ()
         self.meter = Meter(layers.num_layers)
         self.weights = Weights(empty, dtype)
-        self.gradients = Gradients(empty, make_accumulator)
+        self.gradients = StageGradients(empty, make_accumulator)
         self._make_accumulator = make_accumulator
         self._seeded_layers = SeededLayers(layers.seed)
         self._device_weights: DeviceWeights | None = None
@@ -103,7 +103,7 @@ class Stage:
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
         self.weights.device_parts = self._device_weights.parts
-        self.gradients = Gradients(self.weights.buckets, partial(self._make_accumulator, device=device))
+        self.gradients = StageGradients(self.weights.buckets, partial(self._make_accumulator, device=device))
 
     # -- what is held ------------------------------------------------------------------------------------------
 
@@ -325,16 +325,16 @@ class Stage:
         """The second half: add the gradients of the weights to the sums."""
         leg = self._passes.pop((micro_batch, start))
         sums = self._sums(micro_batch, start, stop, leg.missing)
-        sink = SquaresSink(sums, self._square_scale) if leg.squared else sums
+        sink = SquaringSink(sums, self._square_scale) if leg.squared else sums
         leg.deferred.compute(sink)
         for parameter, gradient in leg.gradients.items():
             sink.add(parameter, gradient)
-        if isinstance(sink, SquaresSink):
+        if isinstance(sink, SquaringSink):
             sink.close()
         self.gradients.record(micro_batch, within(leg.missing, start, stop))
 
-    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> GradientSink:
-        return GradientSink(self.gradients, self._targets(start, stop, missing), micro_batch)
+    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:
+        return SummingSink(self.gradients, self._targets(start, stop, missing), micro_batch)
 
     def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
         table = self.layers.table

@@ -41,7 +41,7 @@ class Legs:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Rules:
+class ScheduleLimits:
     """Limits that a schedule sets."""
 
     waiting: Sequence[int] | None  # legs per member that may wait for their `I`; None: no limit, but all forwards first
@@ -50,7 +50,7 @@ class Rules:
     in_order: bool  # a member starts its forwards strictly in order, even if a later one is ready earlier
 
 
-def simulate(legs: Legs, num_members: int, rules: Rules) -> tuple[float, list[int]]:
+def simulate(legs: Legs, num_members: int, rules: ScheduleLimits) -> tuple[float, list[int]]:
     """The end in ticks, and the operations in order of their start."""
     columns = (legs.member, legs.times, legs.is_first, legs.forward, legs.backward)
     compiled_result = library.simulate(columns, num_members, (rules.waiting, rules.held), rules.split, rules.in_order)
@@ -60,7 +60,7 @@ def simulate(legs: Legs, num_members: int, rules: Rules) -> tuple[float, list[in
 class PipelineSimulation:
     """State of the simulation; every list has one entry per member, unless it says otherwise."""
 
-    def __init__(self, legs: Legs, num_members: int, rules: Rules) -> None:
+    def __init__(self, legs: Legs, num_members: int, rules: ScheduleLimits) -> None:
         self._legs = legs
         self._rules = rules
         self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
@@ -317,12 +317,12 @@ def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
 
 def rules_of(
     schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "EarlyLegs", virtual_stages: int
-) -> Rules:
+) -> ScheduleLimits:
     """The limits that a schedule sets for each of these members."""
     if schedule is Schedule.GPIPE:
-        return Rules(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
+        return ScheduleLimits(waiting=None, held=None, split=False, in_order=virtual_stages > 1)
     waiting, held = _leg_limits(early, stages, members, virtual_stages)
-    return Rules(waiting=waiting, held=held, split=schedule is Schedule.SPLIT, in_order=virtual_stages > 1)
+    return ScheduleLimits(waiting=waiting, held=held, split=schedule is Schedule.SPLIT, in_order=virtual_stages > 1)
 
 
 EarlyLegs = Mapping[tuple[int, int], int]
