@@ -10,6 +10,8 @@ from support.training import digests
 
 from elaswave.faults.hosts import Hosts
 
+LONG_LEASE = "--elasticity.suspicion_s=3"  # a pod that starts must not make the other pods of a busy machine seem lost
+
 
 def becomes_of(status: int, *, deleted: bool) -> str:
     """What Kubernetes makes of a container that has ended, in a pod with `restartPolicy: OnFailure` of a Job.
@@ -29,7 +31,7 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     (container,) = workers["template"]["spec"]["template"]["spec"]["containers"]
     names = Names(job.folder / "dns", hosts, jobset["spec"]["network"]["subdomain"])
     *options, _script = container["args"]
-    command = [*options, "--nnodes=3:4096", *job.command()]  # three pods of eight, and a config as its comment says
+    command = [*options, "--nnodes=3:4096", *job.command(LONG_LEASE)]  # three pods of eight, and a config
     variables = recipes.pod_variables(container, {})
 
     def start(pod: int, host: int):
@@ -46,7 +48,9 @@ def test_pods_come_back_under_their_names(job: TrainJob, hosts: Hosts, unharmed:
     job.wait_size(2, since)
     since = job.poll()
     start(0, 3)
-    job.wait_size(3, since)
+    members = job.wait_size(3, since)
+    view = job.wait_members(list(members.values()), since)
+    job.wait_running(view["epoch"], 3, since)  # the newcomer holds state once it has committed a step
 
     os.kill(pods[1].pid, signal.SIGKILL)
     assert becomes_of(job.ended(pods[1]), deleted=False) == "another container"
