@@ -90,7 +90,7 @@ SCALES = "scale."  # name prefix of scalars that belong to the sums of gradients
 ALIGNMENT = 64  # in bytes; every tensor begins at a multiple of this, which keeps vector loads aligned
 
 
-class Block:
+class TensorBlock:
     """Named flat tensors in one buffer, `raw`; blocks of the same kinds and length have the same memory layout."""
 
     def __init__(
@@ -110,7 +110,7 @@ class Block:
         }
 
 
-class Slot(Block):
+class ShardSlot(TensorBlock):
     """A block with one version of a shard."""
 
     def __init__(

@@ -9,7 +9,7 @@ from elaswave.cli import launch, report
 from elaswave.cli.arguments import Parser
 from elaswave.errors import ConfigError
 from elaswave.run.monitor.history import History
-from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.runs import write_report
 
 CONFIG = "configs/train/gpt_tiny.toml"
@@ -52,7 +52,7 @@ def show_result(wounded: Path, unharmed: Path) -> int:
     return 0 if result.recoveries and not result.failures else 1
 
 
-def _show_replacement(history: History, recovery: Recovery) -> None:
+def _show_replacement(history: History, recovery: MeasuredRecovery) -> None:
     rank = recovery.lost_ranks[0]
     since = [commit for commit in history.commits if commit.rank == rank and commit.epoch >= recovery.epoch]
     commit = next((commit for commit in since if commit.worker_id not in recovery.lost_workers), None)

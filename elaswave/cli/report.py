@@ -15,7 +15,7 @@ from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.summary import Report, as_json, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.summary import RunReport, as_json, carriers_text, devices_text, energy_text
 from elaswave.run.run_folder import find_run, trainings_of
 
 EPILOG = """\
@@ -45,7 +45,7 @@ def run(argv: Sequence[str]) -> int:
     return int(report.state.is_bad)
 
 
-def show(report: Report, folder: Path) -> None:
+def show(report: RunReport, folder: Path) -> None:
     width = shutil.get_terminal_size().columns
     print(recovery_table(report.recoveries, width))
     print()
@@ -64,7 +64,7 @@ def _lines(name: str, value: str, width: int) -> str:
     return f"{name:<{NAMES}}" + f"\n{'':<{NAMES}}".join(lines)
 
 
-def facts(report: Report) -> list[tuple[str, str]]:
+def facts(report: RunReport) -> list[tuple[str, str]]:
     ledger = report.ledger
     mttrs_s = report.mttrs_s
     last = ledger.steps[-1] if ledger.steps else None

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from elaswave.base.clock import SYSTEM
 from elaswave.faults.leftovers import left_over
-from elaswave.faults.run_record import Event, Record, read
+from elaswave.faults.run_record import Event, RunRecord, read_record
 from elaswave.run.events import Kind, StepPart
 
 PATIENCE_S = 10.0  # tolerance on top of every deadline, as a busy machine may notice late that it has passed
@@ -31,20 +31,22 @@ class Rule(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class RuleVerdict:
     rule: Rule
     looked_at: str  # what was checked, such as `20 steps`; empty if there was nothing
     violations: tuple[str, ...]  # one line each
 
 
-def check(folder: str | Path, *, reference: Mapping[int, str] | None = None, over: bool = True) -> tuple[Verdict, ...]:
+def check(
+    folder: str | Path, *, reference: Mapping[int, str] | None = None, over: bool = True
+) -> tuple[RuleVerdict, ...]:
     """Check a run, also against the `digests` of an unharmed one; if it is `over`, also for what it has left behind."""
     now_t = SYSTEM.wall()
-    record = read(Path(folder))
+    record = read_record(Path(folder))
     return tuple(_judge(record if over else record.until(now_t - WRITTEN_S), reference, over))
 
 
-def _judge(record: Record, reference: Mapping[int, str] | None, over: bool) -> Iterator[Verdict]:
+def _judge(record: RunRecord, reference: Mapping[int, str] | None, over: bool) -> Iterator[RuleVerdict]:
     steps = _count({event["step"] for event in record.all(Kind.STEP_COMMITTED)}, "step")
     workers = _count(record.workers, "worker")
     primaries = _count({view["node_id"] for view in record.all(Kind.VIEW)}, "primary", "primaries")
@@ -59,7 +61,7 @@ def _judge(record: Record, reference: Mapping[int, str] | None, over: bool) -> I
     if over:
         results[Rule.LEFTOVERS] = (_count(record.processes, "process", "processes"), left_over(record))
     for rule, (looked_at, broken) in results.items():
-        yield Verdict(rule=rule, looked_at=looked_at, violations=tuple(broken))
+        yield RuleVerdict(rule=rule, looked_at=looked_at, violations=tuple(broken))
 
 
 def _count(items: Sized, noun: str, plural: str = "") -> str:
@@ -68,14 +70,14 @@ def _count(items: Sized, noun: str, plural: str = "") -> str:
 
 
 def digests(folder: str | Path) -> dict[int, str]:
-    return {event["step"]: event["digest"] for event in read(Path(folder)).all(Kind.STEP_COMMITTED)}
+    return {event["step"]: event["digest"] for event in read_record(Path(folder)).all(Kind.STEP_COMMITTED)}
 
 
-def violations(verdicts: Sequence[Verdict]) -> list[str]:
+def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
     return [f"{verdict.rule}: {text}" for verdict in verdicts for text in verdict.violations]
 
 
-def _ledger(record: Record) -> Iterator[str]:
+def _ledger(record: RunRecord) -> Iterator[str]:
     commits = record.all(Kind.STEP_COMMITTED)
     yield from _missing_steps(record, sorted({event["step"] for event in commits}))
     ballots: dict[tuple[int, int], dict[str, Event]] = {}
@@ -92,7 +94,7 @@ def _ledger(record: Record) -> Iterator[str]:
     yield from _lost_commits(record)
 
 
-def _missing_steps(record: Record, steps: Sequence[int]) -> Iterator[str]:
+def _missing_steps(record: RunRecord, steps: Sequence[int]) -> Iterator[str]:
     finished = any(event.get("reason") == "finished" for event in record.all(Kind.LEFT))
     last = record.settings.training.steps if finished else max(steps, default=0)
     first = min(steps, default=last + 1) if record.settings.checkpoint.resume else 1
@@ -119,7 +121,7 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
             yield f"gradients of micro-batch {micro_batch} count (layer: times) {wrong}"
 
 
-def _lost_commits(record: Record) -> Iterator[str]:
+def _lost_commits(record: RunRecord) -> Iterator[str]:
     """A worker commits every step in order, and a recovery takes back at most one step."""
     newest: dict[int, int] = {}
     for event in record.all(Kind.STEP_COMMITTED):
@@ -140,7 +142,7 @@ def _lost_commits(record: Record) -> Iterator[str]:
                     yield f"{problem} on worker {worker_id}"
 
 
-def _digests(record: Record, reference: Mapping[int, str] | None) -> Iterator[str]:
+def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
     """With exact numerics, every execution of a step has the same bits on every worker."""
     exact = record.settings.training.numerics != "fast"
     workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
@@ -156,7 +158,7 @@ def _digests(record: Record, reference: Mapping[int, str] | None) -> Iterator[st
                 yield f"step {step}: worker {worker_id} has {digest}, the reference {wanted}"
 
 
-def _survivors(record: Record) -> Iterator[str]:
+def _survivors(record: RunRecord) -> Iterator[str]:
     """A worker id belongs to one process with one memory, from its first view to its last."""
     ranks: dict[str, tuple[int, int]] = {}
     for epoch, published in record.views.items():
@@ -176,7 +178,7 @@ def _survivors(record: Record) -> Iterator[str]:
                 yield f"worker {worker_id} has lost its memory before epoch {event['epoch']}"
 
 
-def _views(record: Record) -> Iterator[str]:
+def _views(record: RunRecord) -> Iterator[str]:
     """Workers continue together only in views that follow from one another."""
     follows = {epoch: published[0]["follows"] for epoch, published in record.views.items()}
     members = {epoch: _worker_ids(published[0]) for epoch, published in record.views.items()}
@@ -211,7 +213,7 @@ def _branches(lived: Sequence[int], follows: Mapping[int, int]) -> Iterator[str]
             yield f"steps were committed in views {earlier} and {later}, though {later} does not follow from {earlier}"
 
 
-def _primaries(record: Record) -> Iterator[str]:
+def _primaries(record: RunRecord) -> Iterator[str]:
     for epoch, published in record.views.items():
         if len(published) > 1:
             nodes = ", ".join(str(view["node_id"]) for view in published)
@@ -223,7 +225,7 @@ def _primaries(record: Record) -> Iterator[str]:
             yield f"view {later} is of term {after['term']}, view {earlier} before it of term {before['term']}"
 
 
-def _deadlines(record: Record) -> Iterator[str]:
+def _deadlines(record: RunRecord) -> Iterator[str]:
     """Every member writes events in time: no wait is longer than its limit."""
     elastic = record.settings.elasticity
     operation_s = elastic.collective_timeout_s

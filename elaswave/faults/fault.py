@@ -239,7 +239,7 @@ class Fault(Section):
     ) -> None:
         """Write the event that tells whom it hits, and where."""
         fields = {"what": self.what, "name": name, "target_rank": rank, "target_pid": pid, "more": self.extra_fields()}
-        recorder.emit(event_fields.Fault, step=step, phase=phase, **fields, **more)
+        recorder.emit(event_fields.FaultInjected, step=step, phase=phase, **fields, **more)
 
     def extra_fields(self) -> dict[str, object]:
         """Fields of the scenario that the event has in `more`: all but who was meant, and when."""

@@ -109,7 +109,7 @@ def _send(victims: Sequence[Process], number: signal.Signals) -> None:
 # -- what a worker does to itself ---------------------------------------------------------------------------------
 
 
-class Error(Fault):
+class Raise(Fault):
     """An exception in the worker."""
 
     what: Literal["error"] = "error"
@@ -158,7 +158,7 @@ class Flip(Fault):
             yield "what", problem
 
 
-class Slow(Fault):
+class Slowdown(Fault):
     """Forward and backward passes of the worker take `factor` times as long, from `step` to `until`."""
 
     what: Literal["slow"] = "slow"
@@ -243,7 +243,9 @@ class Reset(Fault):
         job = worker.job
 
         def reset() -> None:
-            for member in job.view.members if job.view is not None else ():
+            if job.view is None:
+                return
+            for member in job.view.members:
                 link = job.mesh.links.get(member.worker_id)
                 if link is not None and self.peer in (None, member.rank):
                     _reset(link.sock)
@@ -271,7 +273,7 @@ def _reset(connection: socket.socket) -> None:
         raise OSError(error, os.strerror(error))
 
 
-class Clock(Fault):
+class ClockJump(Fault):
     """The wall clock of the worker is set."""
 
     what: Literal["clock"] = "clock"

@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterator
 from contextlib import suppress
 
-from elaswave.faults.run_record import Record
+from elaswave.faults.run_record import RunRecord
 from elaswave.run.events import Kind
 
 RUN_FOLDER = b"ELASWAVE_RUN_FOLDER="
@@ -13,7 +13,7 @@ _SOCKET = "socket {}"
 _MEMORY = "shared memory {}"
 
 
-def left_over(record: Record) -> Iterator[str]:
+def left_over(record: RunRecord) -> Iterator[str]:
     known = {(event["pid"], event["started_ticks"]) for event in record.processes}
     owners = {_SOCKET.format(inode): event["pid"] for event in record.processes for inode in event["listeners"]}
     owners |= {_MEMORY.format(event["memory"]): event["pid"] for event in record.all(Kind.JOINED)}

@@ -134,7 +134,9 @@ class Nemesis:
         active.undo()
         more = {"what": active.fault.what, **active.fault.extra_fields()}
         step = self.run.step + 1
-        self.recorder.emit(event_fields.Fault, what="heal", target_rank=None, target_pid=None, step=step, more=more)
+        self.recorder.emit(
+            event_fields.FaultInjected, what="heal", target_rank=None, target_pid=None, step=step, more=more
+        )
 
     def _undo_later(self, event: Raw, now: float) -> None:
         """Remember to undo what a worker has done to itself and cannot undo, as it has stopped."""

@@ -104,11 +104,11 @@ def wrong_with(event: Mapping[str, Any]) -> str | None:
     try:
         _KINDS.get(str(event.get("kind")), Statement).model_validate(event)
     except ValidationError as error:
-        return explain(error)
+        return _describe(error)
     return None
 
 
-def explain(error: ValidationError) -> str:
+def _describe(error: ValidationError) -> str:
     first = error.errors(include_url=False, include_context=False)[0]
     return f"{'.'.join(map(str, first['loc']))}: {first['msg']}"
 
@@ -117,7 +117,7 @@ Event = Mapping[str, Any]
 
 
 @dataclass(frozen=True)
-class Record:
+class RunRecord:
     folder: Path  # of the run
     settings: Settings  # of the run; defaults if they were not written
     files: Mapping[str, Sequence[Event]]  # by file name the events of one process, in the order in which it wrote them
@@ -142,7 +142,7 @@ class Record:
     def processes(self) -> list[Event]:
         return [*self.all(Kind.NODE), *self.all(Kind.JOINED)]
 
-    def until(self, t: float) -> "Record":
+    def until(self, t: float) -> "RunRecord":
         files = {name: [event for event in events if event["t"] <= t] for name, events in self.files.items()}
         return replace(self, files=files)
 
@@ -151,12 +151,12 @@ class Record:
         return sorted(of_kind, key=lambda event: event["t"])
 
 
-def read(folder: Path) -> Record:
+def read_record(folder: Path) -> RunRecord:
     """Read a run folder. Skips lines that a killed process or a full disk has truncated; raises for invalid events."""
     files = {path.name: _in_true_time(list(_events(path))) for path in sorted((folder / "events").glob("*.jsonl"))}
     if not any(files.values()):
         raise ConfigError("run", str(folder), "has no events that could be checked")
-    return Record(folder=folder, settings=_settings(folder / "config.json"), files=files)
+    return RunRecord(folder=folder, settings=_settings(folder / "config.json"), files=files)
 
 
 def _settings(path: Path) -> Settings:
@@ -167,7 +167,7 @@ def _settings(path: Path) -> Settings:
     try:
         return Settings.model_validate(given)
     except ValidationError as error:
-        raise ConfigError("run", str(path), f"cannot be the settings of a run: {explain(error)}") from None
+        raise ConfigError("run", str(path), f"cannot be the settings of a run: {_describe(error)}") from None
 
 
 def _events(path: Path) -> Iterator[Event]:

@@ -22,7 +22,7 @@ __all__ = [
     "Target",
     "Victim",
     "What",
-    "check",
+    "check_keys",
     "check_limits",
     "limits_of",
     "load",
@@ -61,7 +61,7 @@ def load(path: str | Path) -> Scenario:
         key = ".".join(str(part) for part in problem["loc"])
         remedy = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
         raise ConfigError(f"{path}: {key}", problem["input"], remedy) from error
-    check(str(path), scenario.fault)
+    check_keys(str(path), scenario.fault)
     return scenario
 
 
@@ -81,7 +81,7 @@ def scenario_toml(faults: Iterable[Fault]) -> str:
     return "\n\n".join(parts)
 
 
-def check(path: str, faults: Sequence[Fault]) -> None:
+def check_keys(path: str, faults: Sequence[Fault]) -> None:
     """Raise ConfigError for the first fault that no job could have."""
     if not faults:
         raise ConfigError(f"{path}: fault", [], "write at least one [[fault]]")

@@ -322,7 +322,7 @@ class RecoveryFields(TypedDict, total=False):
 
 
 @event(Kind.CLOCKS)
-class Clock(ByWorker):
+class ClocksApplied(ByWorker):
     """A worker knows which of the planned clocks were applied."""
 
     epoch: int
@@ -337,7 +337,7 @@ class Clock(ByWorker):
 
 
 @event(Kind.FAULT)
-class Fault(Event):
+class FaultInjected(Event):
     """A fault is about to be injected."""
 
     what: str
@@ -362,7 +362,7 @@ class Fault(Event):
 
 
 class HarmFields(TypedDict, total=False):
-    """Fields of `Fault` that a worker knows of what it does to itself."""
+    """Fields of `FaultInjected` that a worker knows of what it does to itself."""
 
     where: str
     shard: int | None

@@ -14,7 +14,7 @@ from support.training import MiniJob, Starter, fault
 
 from elaswave.cli import check as command
 from elaswave.errors import ConfigError
-from elaswave.faults.checker import Rule, Verdict, check, digests, violations
+from elaswave.faults.checker import Rule, RuleVerdict, check, digests, violations
 from elaswave.run.event_fields import FIELDS
 from elaswave.run.events import Kind
 
@@ -31,7 +31,7 @@ def wounded(starter: Starter, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def broken(verdicts: tuple[Verdict, ...]) -> list[Rule]:
+def broken(verdicts: tuple[RuleVerdict, ...]) -> list[Rule]:
     return [verdict.rule for verdict in verdicts if verdict.violations]
 
 

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 from support.training import TINY, MiniJob, Starter, digests, fault
 
-from elaswave.run.monitor.history import Clock, History
+from elaswave.run.event_fields import ClocksApplied
+from elaswave.run.monitor.history import History
 from elaswave.run.monitor.summary import energy_of
 
 STEPS = 6
@@ -37,7 +38,7 @@ def wounded(starter: Starter, folder: Path, *overrides: str) -> History:
         return job.wait()
 
 
-def rounds(history: History) -> list[dict[int, Clock]]:
+def rounds(history: History) -> list[dict[int, ClocksApplied]]:
     """After the loss, by commit, what each rank heard of its clock."""
     lost = max(one.epoch for one in history.recovered if one.lost)
     steps = sorted({clock.step for clock in history.clocks if clock.epoch == lost})

@@ -6,7 +6,7 @@ import pytest
 from support.training import ROOT, MiniJob, Starter, digests, fault
 
 from elaswave.faults.leftovers import left_over
-from elaswave.faults.run_record import read
+from elaswave.faults.run_record import read_record
 
 EXAMPLES = ROOT / "examples"
 SMALL = {
@@ -50,4 +50,4 @@ def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starte
         assert len(history.faults) == 1
         assert digests(history) == reference
         assert last in lines(job), job.log()
-        assert list(left_over(read(job.folder))) == []
+        assert list(left_over(read_record(job.folder))) == []

@@ -94,7 +94,7 @@ def test_down_to_one_and_back_up(starter: Starter, folder: Path, reference: dict
     with MiniJob(starter, folder, faults=faults, overrides=patient) as job:
 
         def all_are_back() -> bool:
-            return len(job.statuses) == held and len(job.running) == WORKERS and job.settled
+            return len(job.statuses) == held and len(job.running) == WORKERS and job.all_have_joined
 
         with as_soon_as(all_are_back, lambda: release(folder, held)):
             history = job.wait()

@@ -16,12 +16,12 @@ from support.training import MiniJob, Starter, digests, fault
 
 from elaswave.config import Config
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.campaign import Case, Grid, run_case
+from elaswave.lab.bench.campaign import Case, JobShape, run_case
 from elaswave.lab.bench.schedules import random_faults
 from elaswave.lab.continual.classp import CLASSP
 from elaswave.run.monitor.history import History, config_toml
 
-GRID = Grid(stages=2, replicas=2)
+GRID = JobShape(stages=2, replicas=2)
 EWC_FIRST = ["ewc", *(pytest.param(name, marks=pytest.mark.slow) for name in payloads.NAMES if name != "ewc")]
 """One payload in every run of the tests, the others with the slow ones."""
 USUAL = {("backward", "binary"), ("commit", "ewc")}

@@ -24,7 +24,7 @@ def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, fo
     with MiniJob(starter, folder, workers=2, steps=STEPS, faults=faults, **options) as job:
         job.await_loss(Kind.RECOVERY)
         job.spawn(1)
-        wait_until(lambda: job.settled)
+        wait_until(lambda: job.all_have_joined)
         release(folder, HOLD)
         job.await_loss(Kind.SPAN)
         job.spawn(1)

@@ -23,7 +23,7 @@ def test_as_long_as_simulated_and_with_the_same_losses(schedule: Schedule) -> No
 
 
 def test_a_deviation_is_told() -> None:
-    case = throughput.Case(name="2x2", grid=GRID, lost=1)
+    case = throughput.LossCase(name="2x2", grid=GRID, lost=1)
     good = emulate(GRID, throughput.lost_ranks(case, 0), Schedule.SPLIT, throughput.MACHINE)
     assert all(target.met for target in throughput.emulation_targets(case, good))
     bad = {

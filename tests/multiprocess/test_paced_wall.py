@@ -8,7 +8,7 @@ from elaswave.lab.bench.throughput_emulated import OVERSHOOT_MOST, Emulated, emu
 from elaswave.lab.simulator.pipeline import Grid, Overheads
 
 GRID = Grid(replicas=2, stages=2, layers=6, micro_batches=8)
-CASE = throughput.Case(name="2x2", grid=GRID, lost=1)
+CASE = throughput.LossCase(name="2x2", grid=GRID, lost=1)
 
 
 @pytest.mark.parametrize("schedule", [Schedule.SPLIT, pytest.param(Schedule.ONE_F_ONE_B, marks=pytest.mark.slow)])

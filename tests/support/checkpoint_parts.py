@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from elaswave.base.device import Slot
+from elaswave.base.device import ShardSlot
 from elaswave.config import from_mapping
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.run.events import Recorder
@@ -18,10 +18,10 @@ SPANS = [("w", 0, 60), ("b", 60, 100)]
 RANGES = [[(0, 30), (60, 70)], [(30, 60), (70, 100)]]
 
 
-def slot(part: int, step: int) -> Slot:
+def slot(part: int, step: int) -> ShardSlot:
     """Values that tell their step and their place."""
     ranges = RANGES[part]
-    own = Slot({"master": torch.float32}, tensors_size(ranges))
+    own = ShardSlot({"master": torch.float32}, tensors_size(ranges))
     own.tensors["master"].copy_(torch.cat([torch.arange(*span) for span in ranges]) + 1000.0 * step)
     own.version = step
     return own
@@ -42,7 +42,7 @@ def checkpoints_in(parent: Path, keep: int = 1) -> Checkpoints:
     return Checkpoints(from_mapping({"checkpoint": {"folder": str(parent), "keep": keep}}), None, Recorder())
 
 
-def write(parent: Path, index: int, step: int, keep: int = 1, shard: Slot | None = None, **changes) -> Path | None:
+def write(parent: Path, index: int, step: int, keep: int = 1, shard: ShardSlot | None = None, **changes) -> Path | None:
     """Write a part as a worker does; returns the checkpoint if this has completed it."""
     part = replace(part_of(index, step), **changes)
     checkpoints = checkpoints_in(parent, keep)

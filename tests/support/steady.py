@@ -7,7 +7,7 @@ from torch.nn import functional
 
 from elaswave.config import Config, Model
 from elaswave.engines.layers.models.transformer import LayerSpec
-from elaswave.lab.bench.paced import Block, Vectors
+from elaswave.lab.bench.paced import PacedBlock, Vectors
 
 LAYER_S = 0.006
 WIDTH = 64
@@ -23,7 +23,7 @@ class Steady:
         self._config = config
 
     def layers(self) -> list[LayerSpec]:
-        make = partial(Block, WIDTH, self.layer_s)
+        make = partial(PacedBlock, WIDTH, self.layer_s)
         return [LayerSpec(make, name=f"blocks.{i}") for i in range(self._config.layers)]
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import Block
+from elaswave.base.device import TensorBlock
 from elaswave.config import Config
 from elaswave.core.carrier import gather_json, gather_rows
 from elaswave.core.checkpoints import Format, agree_on_origin, checked_folder, describe_failure, find_undamaged
@@ -87,7 +87,7 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     parameters = parameters_of(engine.optimizer)
     by_parameter = _whole_parameters(kept.layout, parameters, group.size)
     ranges = by_parameter.ranges(group.rank)
-    block = Block(kept.own.building.kinds, count(ranges))
+    block = TensorBlock(kept.own.building.kinds, count(ranges))
     plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
@@ -122,7 +122,9 @@ def _finish(unfinished: Path, parameters: Parameters, engine: Any, numbers: Mapp
     return Outcome(step=step, path=folder, num_bytes=sum(file.stat().st_size for file in folder.rglob("*.pt")))
 
 
-def _write_parameters(folder: Path, parameters: Parameters, ranges: Sequence[Range], source: Block, step: int) -> None:
+def _write_parameters(
+    folder: Path, parameters: Parameters, ranges: Sequence[Range], source: TensorBlock, step: int
+) -> None:
     """Write the parameters that begin in one of the ranges; the source has all their elements."""
     first = 0
     for name, shape, start in parameters:
@@ -169,10 +171,10 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
 
 def _read_universal(
     folder: Path, zero: Any, layout: Layout, rank: int, step: int
-) -> tuple[Block, list[dict[str, Any]]]:
+) -> tuple[TensorBlock, list[dict[str, Any]]]:
     parameters = parameters_of(zero)
     kinds = {MASTER: torch.float32} | dict.fromkeys(export.kinds_of(folder, parameters[0][0]), torch.float32)
-    target = Block(kinds, count(layout.ranges(rank)))
+    target = TensorBlock(kinds, count(layout.ranges(rank)))
     spans = [(name, start, start + math.prod(shape)) for name, shape, start in parameters]
     export.read_universal_into(folder, list(pieces(spans, layout.ranges(rank), target.tensors)))
     state = {"step": ["float32", step]}
@@ -201,7 +203,9 @@ PARTS = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{}_mp_
 """Files of a rank, in fp32 and in bf16."""
 
 
-def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) -> tuple[Block, list[dict[str, Any]]]:
+def _read_native(
+    folder: Path, zero: Any, layout: Layout, rank: int, step: int
+) -> tuple[TensorBlock, list[dict[str, Any]]]:
     """A rank's part of the state, and per parameter group what all ranks have; unpickled, as by DeepSpeed."""
     parts = _parts(folder)
     sizes = [sum(len(part["single_partition_of_fp32_groups"][group]) for part in parts) for group in _groups(parts[0])]
@@ -210,7 +214,7 @@ def _read_native(folder: Path, zero: Any, layout: Layout, rank: int, step: int) 
         raise ConfigError(RESUME_SETTING, str(folder), why)
     kinds = {MASTER: torch.float32}
     kinds |= {name: value.dtype for name, value in _native_state(parts[0], 0).items() if getattr(value, "shape", ())}
-    target = Block(kinds, count(layout.ranges(rank)))
+    target = TensorBlock(kinds, count(layout.ranges(rank)))
     local = 0
     for first, last in layout.ranges(rank):
         start = 0  # of the stretch that one rank has written of one group

@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from elaswave.base.device import Block, Slot
+from elaswave.base.device import ShardSlot, TensorBlock
 from elaswave.base.topology import View, failure_domains
 from elaswave.config import ZeroLayout
 from elaswave.core.carrier import gather_json, gather_rows, signed, unsigned
@@ -79,7 +79,7 @@ def kinds_of(zero: Any) -> dict[str, torch.dtype]:
     return kinds
 
 
-def copy_from_engine(zero: Any, layout: Layout, rank: int, target: Block) -> None:
+def copy_from_engine(zero: Any, layout: Layout, rank: int, target: TensorBlock) -> None:
     """Copy a rank's part of the state into a block of `kinds_of`."""
     weights = zero.single_partition_of_fp32_groups
     for group, first, last in _stretches(layout, rank):
@@ -88,7 +88,7 @@ def copy_from_engine(zero: Any, layout: Layout, rank: int, target: Block) -> Non
             tensor[first:last].copy_(source.detach()[: last - first])
 
 
-def copy_into_engine(zero: Any, layout: Layout, rank: int, source: Block) -> None:
+def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) -> None:
     """The inverse of `copy_from_engine`; creates missing optimizer state. Weights must be gathered afterwards."""
     with torch.no_grad():
         for group, first, last in _stretches(layout, rank):
@@ -177,7 +177,7 @@ class KeptLayout:
         copy = self.own if shard == self.rank else self.pool.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
-    def own_digest(self, slot: Slot) -> int:
+    def own_digest(self, slot: ShardSlot) -> int:
         return digest(self.layout.ranges(self.rank), slot.tensors)
 
 
@@ -224,7 +224,7 @@ def find_newest_state(kept: Sequence[KeptLayout], group: Group, began: bool) -> 
     )
 
 
-def fetch(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> Slot:
+def fetch(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> ShardSlot:
     """Fill this member's part of a new layout with the version that `find_newest_state` found; every member calls it.
 
     If a member is lost meanwhile, the kept state is unchanged.

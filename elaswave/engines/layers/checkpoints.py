@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import torch
 
-from elaswave.base.device import Slot, Wait
+from elaswave.base.device import ShardSlot, Wait
 from elaswave.core.carrier import gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
@@ -26,7 +26,7 @@ class ArrivingShard(NamedTuple):
     """A shard that is still on its way from a device to the host."""
 
     part: "CheckpointPart"
-    shard: Slot
+    shard: ShardSlot
     arrived: torch.Event
 
 
@@ -38,7 +38,7 @@ class ShardSaver:
         self._checkpoints = member.checkpoints
         self._state = state
         self._layers = layers
-        self._copy: Slot | None = None
+        self._copy: ShardSlot | None = None
         self._arriving: ArrivingShard | None = None
         if self._checkpoints.are_on:
             import_module("elaswave.state.checkpoint.tensors")  # takes a second, for which no step should wait
@@ -137,10 +137,10 @@ class ShardSaver:
             self._arriving = ArrivingShard(part, shard, arrived)
             self.poll_arrival()
 
-    def _start_writing(self, part: "CheckpointPart", shard: Slot) -> None:
+    def _start_writing(self, part: "CheckpointPart", shard: ShardSlot) -> None:
         from elaswave.state.checkpoint.tensors import write
 
         if self._copy is None or (self._copy.kinds, self._copy.num_elements) != (shard.kinds, shard.num_elements):
-            self._copy = Slot(shard.kinds, shard.num_elements)
+            self._copy = ShardSlot(shard.kinds, shard.num_elements)
         self._copy.raw.copy_(shard.raw)
         self._checkpoints.start_writing(part.manifest.step, partial(write, part, self._copy.tensors))

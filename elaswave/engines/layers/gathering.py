@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, Slot, bring
+from elaswave.base.device import CPU, ShardSlot, bring
 from elaswave.core.carrier import Carrying, Via
 from elaswave.engines.layers.holding import collect
 from elaswave.engines.layers.pipeline.table import BucketKey
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.engine import LayersEngine
 
 
-def gather_weights(engine: "LayersEngine", state: Slot, version: int) -> None:
+def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> None:
     """Gather the new weights from all members' shards, in place of those that the step was computed with."""
     holding = engine.holding
     stage = engine.stage
@@ -49,7 +49,7 @@ def gather_weights(engine: "LayersEngine", state: Slot, version: int) -> None:
 
 
 def _gather_buckets(
-    engine: "LayersEngine", state: Slot, version: int, complete_on_host: Container[BucketKey], via: Via
+    engine: "LayersEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], via: Via
 ) -> dict[BucketKey, torch.Tensor]:
     """Gather all buckets but those that are `complete_on_host`; returns weights gathered on the device."""
     holding = engine.holding
@@ -78,7 +78,7 @@ def _gather_buckets(
 
 
 def _gather_on_host(
-    engine: "LayersEngine", state: Slot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
+    engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
 ) -> None:
     """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
     holding = engine.holding

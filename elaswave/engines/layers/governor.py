@@ -18,7 +18,7 @@ from elaswave.engines.layers.planner.frequency import AvailableClocks, Clocks, c
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.errors import ConfigError
 from elaswave.launch.node_client import given_local_rank
-from elaswave.run.event_fields import Clock, CommitFields
+from elaswave.run.event_fields import ClocksApplied, CommitFields
 from elaswave.run.events import Recorder
 
 NOT_YET = 0  # reported in place of a clock by a member that has not applied the last choice yet, or sets no clock
@@ -130,7 +130,7 @@ class Governor:
         self._rounds += 1
         self.settled = tuple(applied) == asked.mhz or self._rounds > len(applied)
         self._recorder.emit(
-            Clock,
+            ClocksApplied,
             epoch=self._epoch,
             step=step,
             asked_mhz=asked.mhz[self._member],

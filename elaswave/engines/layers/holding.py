@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 import torch
 
 from elaswave.base.clock import SYSTEM
-from elaswave.base.device import Read, Scalars, Slot, fetch_all
+from elaswave.base.device import Read, Scalars, ShardSlot, fetch_all
 from elaswave.base.ranges import Range, join
 from elaswave.config import Config, Snapshot, SnapshotMode
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -104,7 +104,7 @@ class Holding:
     def holdings(self) -> tuple[ring.ShardOffer, ...]:
         return self.pool.holdings(self.optimizer.versions) if self.whole else ()
 
-    def state(self, shard: int, version: int) -> Slot:
+    def state(self, shard: int, version: int) -> ShardSlot:
         if shard == self.index:
             return self.optimizer.state(version)
         return self.pool.copies[shard].state(version)
@@ -139,7 +139,7 @@ class Holding:
         start: torch.Tensor | None,
         scalars: Scalars,
         exchange: DeviceExchange | None,
-    ) -> tuple[Slot, int, Proof]:
+    ) -> tuple[ShardSlot, int, Proof]:
         """Compute the next version of the own shard, and start to send what holders of copies can compute it from.
 
         Returns it, with these `scalars` added; the digest of the old one, or 0 if `checks` turn it off; and the proof

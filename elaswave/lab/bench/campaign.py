@@ -31,7 +31,7 @@ MODELS: Mapping[str, Mapping[str, Mapping[str, Any]]] = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Grid:
+class JobShape:
     """`loop`: the script has a training loop of its own, and FSDP2 shards the model over all workers."""
 
     stages: int
@@ -47,8 +47,8 @@ class Grid:
 
 
 GRIDS = (
-    *(Grid(stages=s, replicas=r) for s, r in ((2, 2), (4, 2), (2, 3), (1, 4), (4, 1))),
-    Grid(stages=1, replicas=4, loop=True),
+    *(JobShape(stages=s, replicas=r) for s, r in ((2, 2), (4, 2), (2, 3), (1, 4), (4, 1))),
+    JobShape(stages=1, replicas=4, loop=True),
 )
 TEXT_MODELS = "gpt", "tied gpt"  # that loops train
 IN_LOOP = {"backward": "forward", "vote": "reduce", "step": "snapshot", "gather": "commit"}
@@ -58,7 +58,7 @@ IN_LOOP = {"backward": "forward", "vote": "reduce", "step": "snapshot", "gather"
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Case:
     seed: int
-    grid: Grid
+    grid: JobShape
     model: str
     config: Config
     schedule: FaultSchedule
@@ -191,7 +191,7 @@ def run_case(
     )
 
 
-def _replicas(history: History, epoch: int, grid: Grid) -> int:
+def _replicas(history: History, epoch: int, grid: JobShape) -> int:
     view = history.view_at(epoch)
     return max(1, (len(view.members) if view is not None else grid.workers) // grid.stages)
 

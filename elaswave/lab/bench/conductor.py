@@ -114,7 +114,7 @@ class Conductor:
             self._leaves.remove(leave)
             for pid in [member.pid for member in view.members if member.rank == leave.rank]:
                 self._job.leave(pid)
-        if self._job.settled:
+        if self._job.all_have_joined:
             first = min((item.step for item in (*self._starts, *self._leaves)), default=self._step + 2)
             for number in [n for n, step in self._holds.items() if step <= self._step + 1 and step < first]:
                 del self._holds[number]

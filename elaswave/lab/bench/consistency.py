@@ -128,7 +128,9 @@ def deviations(played: Sequence[CaseResult]) -> dict[str, dict[str, list[float]]
     exact = [run for run in played if not run.failure and run.case.config.training.precision is Precision.FP32]
     usable = [run for run in exact if min(run.replicas.values()) < run.case.grid.replicas][:DEVIATION_RUNS]
     by_behaviour = {}
-    for behaviour in Behaviour if usable else ():
+    if not usable:
+        return by_behaviour
+    for behaviour in Behaviour:
         each = [
             deviation(behaviour, reference_config(run.case), run.replicas, run.case.grid.replicas) for run in usable
         ]

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from elaswave.config import Config
 from elaswave.lab.bench import jobs, train
-from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Outcome, Processes
+from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
 from elaswave.launch.launch_settings import SPARES, free_port
 from elaswave.run import run_folder
-from elaswave.run.event_fields import Fault
+from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.event_reading import Raw
 from elaswave.run.events import Kind, Recorder
@@ -60,11 +60,11 @@ class ElasWaveJob(LoggedJob):
         recorder = Recorder((JsonlSink(self.folder, node_id="bench"),))
         step = max(commit.step for commit in self.commits()) + 1
         for slot, pid in pids.items():
-            recorder.emit(Fault, what=str(blow), target_rank=slot, target_pid=pid, step=step, phase=None)
+            recorder.emit(FaultInjected, what=str(blow), target_rank=slot, target_pid=pid, step=step, phase=None)
         recorder.close()
         return super().strike(processes, blow, pids)
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
         """With the phases that the run's report tells."""
         outcome = super().outcome(processes, struck)
         if outcome is None:
@@ -127,7 +127,7 @@ class RestartJob(LoggedJob):
         """Ranks go by when nodes have come, so the slots may be those of the other half."""
         return processes.end(f"torchrun-{int(blow is FaultKind.NODE)}")
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
         commits = self.commits()
         if struck.blow is FaultKind.JOIN:
             return jobs.joined(commits, struck.t, self._workers)
@@ -166,7 +166,7 @@ class UniversalJob(RestartJob):
     def start(self, processes: Processes, blow: FaultKind) -> None:
         super().start(processes, FaultKind.KILL)
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
         fewer = next(n for n in range(self._workers - len(struck.pids), 0, -1) if self._config.micro_batches % n == 0)
         if self._stage == 0:
             processes.end("torchrun-0")
@@ -246,7 +246,7 @@ FIXED_SIZE = "its checkpoints are for as many workers as wrote them"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Contender:
+class RecoveryContender:
     """One way to go on after a loss."""
 
     does: str  # a sentence for the reader of the figures
@@ -257,41 +257,41 @@ class Contender:
     cannot: Mapping[FaultKind, str] = field(default_factory=dict)  # what it has no answer to, and why
 
 
-CONTENDERS: Mapping[str, Contender] = {
-    ELASWAVE: Contender(
+CONTENDERS: Mapping[str, RecoveryContender] = {
+    ELASWAVE: RecoveryContender(
         does="survivors keep their processes and finish the step that was hit; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "layers"),
     ),
-    LOOP: Contender(
+    LOOP: RecoveryContender(
         does="a training loop of one's own under stock torchrun: survivors get the lost batches of the step that was "
         "hit; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "loop"),
     ),
-    SHARDED: Contender(
+    SHARDED: RecoveryContender(
         does="a training loop of one's own whose model FSDP2 has sharded: survivors cut its state anew and repeat the "
         "step that was hit; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "sharded"),
     ),
-    TORCHFT: Contender(
+    TORCHFT: RecoveryContender(
         does="the other replicas go on without the lost one, which torchrun starts again; settings as they come: a "
         "replica counts as dead after 5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=5000, heartbeat_ms=100, tick_ms=100),
         needs="torchft",
         times=20,
     ),
-    TORCHFT_TUNED: Contender(
+    TORCHFT_TUNED: RecoveryContender(
         does="the same with about the shortest times that a busy machine bears: dead after 0.5 s",
         make=lambda config, workers, _: TorchftJob(config, workers, timeout_ms=500, heartbeat_ms=50, tick_ms=10),
         needs="torchft",
         times=2,
     ),
-    RESTART: Contender(
+    RESTART: RecoveryContender(
         does="torchrun ends all workers and starts them again; they load the newest checkpoint from disk, which is of "
         "the last step unless --checkpoint-steps says otherwise",
         make=RestartJob,
         times=50,
     ),
-    UNEDITED: Contender(
+    UNEDITED: RecoveryContender(
         does="the same script under ElasWave's agent, as it is: all workers are forked again, and load the same "
         "checkpoint",
         make=UneditedJob,
@@ -299,13 +299,13 @@ CONTENDERS: Mapping[str, Contender] = {
             (FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), "it keeps its processes, on one machine"
         ),
     ),
-    FSDP: Contender(
+    FSDP: RecoveryContender(
         does="torchrun ends all workers of plain FSDP2 and starts them again; they load torch's newest distributed "
         "checkpoint, which is as old as that of torchrun restart",
         make=partial(RestartJob, word="fsdp"),
         beside=SHARDED,
     ),
-    DEEPSPEED: Contender(
+    DEEPSPEED: RecoveryContender(
         does="torchrun ends all workers and starts them again; stock engines load DeepSpeed's own checkpoint from "
         f"disk, which is at most {SAVED_EVERY} times --checkpoint-steps old",
         make=partial(RestartJob, word="deepspeed"),
@@ -314,7 +314,7 @@ CONTENDERS: Mapping[str, Contender] = {
         times=5,
         cannot=dict.fromkeys((FaultKind.JOIN, FaultKind.NODE, FaultKind.COORDINATOR), FIXED_SIZE),
     ),
-    UNIVERSAL: Contender(
+    UNIVERSAL: RecoveryContender(
         does="fewer workers go on: the job is ended at once, DeepSpeed converts the same checkpoint to a universal "
         "one, and torchrun starts stock engines that load it",
         make=UniversalJob,
@@ -323,7 +323,7 @@ CONTENDERS: Mapping[str, Contender] = {
         times=5,
         cannot={FaultKind.JOIN: "a job that is under way does not take anybody in"},
     ),
-    KEPT: Contender(
+    KEPT: RecoveryContender(
         does="the same stock engine in a job of ElasWave under stock torchrun: survivors keep their processes and "
         "build the engine anew in them, with the state of the last step from memory; a warm spare takes the lost place",
         make=lambda config, workers, _: ElasWaveJob(config, workers, "engine"),

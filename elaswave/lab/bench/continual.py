@@ -92,7 +92,9 @@ def _accuracies(part: Experiment) -> list[Table | Text]:
         bar = Bar(1, of.mean - of.half_width, of.mean + of.half_width, width=PAGE_WIDTH // 2)
         chart.add_row(contender, bar, str(of))
     pieces: list[Table | Text] = [chart] if order else []
-    for contender in order if part.matrices else ():
+    if not part.matrices:
+        return pieces
+    for contender in order:
         matrix = part.matrices[contender]
         tasks = [str(number + 1) for number in range(len(matrix))]
         shown = Table("after task", *tasks)

@@ -78,7 +78,7 @@ class LoggedCommit:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class RecoveryCost:
     """What one blow has cost. Where somebody joins: the longest pause between two commits of the same worker."""
 
     struck_t: float
@@ -141,13 +141,13 @@ def outcome(
     recovered: LoggedCommit,
     back_t: float | None,
     since_t: float | None = None,
-) -> Outcome:
+) -> RecoveryCost:
     """`since_t`: when it began to cost something, if not with the blow."""
     healthy_s = healthy_step_s(commits, struck_t, survivors)
     since_t = struck_t if since_t is None else since_t
     of_slot = [commit for commit in commits if commit.slot == recovered.slot and commit.t <= recovered.t]
     last = next((commit for commit in reversed(of_slot) if commit.t <= since_t), None)
-    return Outcome(
+    return RecoveryCost(
         struck_t=struck_t,
         slot=recovered.slot,
         recovered_t=recovered.t,
@@ -159,7 +159,7 @@ def outcome(
     )
 
 
-def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> Outcome | None:
+def joined(commits: Sequence[LoggedCommit], started_t: float, workers: int) -> RecoveryCost | None:
     """What it has cost that a worker has come, which has the slot behind all others; None while it is not there."""
     members = range(workers)
     came_t = next((commit.t for commit in commits if commit.slot == workers), math.inf)
@@ -372,7 +372,7 @@ class LoggedJob:
     def survivors(self, struck: InjectedFault) -> list[int]:
         return [slot for slot in range(self._workers) if slot not in struck.pids]
 
-    def outcome(self, processes: Processes, struck: InjectedFault) -> Outcome | None:
+    def outcome(self, processes: Processes, struck: InjectedFault) -> RecoveryCost | None:
         """What it has cost, once survivors have gone on and those who were lost are back; None before."""
         commits = self.commits()
         survivors = self.survivors(struck)

@@ -135,7 +135,7 @@ class MiniJob:
         return pid
 
     @property
-    def settled(self) -> bool:
+    def all_have_joined(self) -> bool:
         """Every worker that runs is a member, and every node with a worker has told its workers so."""
         nodes = {self._nodes.get(local_rank, self.service) for local_rank in self.running.values()}
         views = [node.view for node in (self.service, *nodes)]

@@ -35,7 +35,7 @@ from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
 from elaswave.lab.bench import jobs, repair
 from elaswave.lab.bench.contenders import CONTENDERS, ELASWAVE, KEPT, LOOP, RESTART, SHARDED, TORCHFT, TORCHFT_TUNED
-from elaswave.lab.bench.jobs import FaultKind, LoggedJob, Outcome, Processes
+from elaswave.lab.bench.jobs import FaultKind, LoggedJob, Processes, RecoveryCost
 from elaswave.lab.bench.miniature import MiniJob, Starter
 from elaswave.lab.bench.repair import GRIDS
 from elaswave.lab.bench.result import (
@@ -86,7 +86,7 @@ class Row:
     workers: int
     repetition: int
     raw: str  # folder of its events, beside the table; empty when nothing was run
-    outcome: Outcome | None  # None when `why` says why not
+    outcome: RecoveryCost | None  # None when `why` says why not
     why: str = ""
 
     @property
@@ -273,7 +273,9 @@ def _result(arguments: argparse.Namespace, config: Config, rows: Sequence[Row], 
             if metrics := figures(its_rows):
                 result.contenders[label] = metrics
             home = beside if (beside := CONTENDERS[name].beside) in contenders else ELASWAVE
-            for metric in ("mttr_s", "stall_s") if name != home and home in contenders else ():
+            if name == home or home not in contenders:
+                continue
+            for metric in ("mttr_s", "stall_s"):
                 sides = [[getattr(row.outcome, metric, None) for row in side] for side in (its_rows, contenders[home])]
                 if len(sides[0]) == len(sides[1]) and (pairs := paired_ratios(*sides)):
                     result.ratios[f"{label} / {home}, {metric}"] = spread(pairs)
@@ -314,7 +316,7 @@ def _rounds(
             yield Row(**row, raw="" if cannot else str(raw.relative_to(folder)), outcome=outcome, why=why)
 
 
-def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> Outcome:
+def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Path) -> RecoveryCost:
     """Start the job, hurt it in the middle of a step, and wait until all are back; else raises BenchError."""
 
     def under_way() -> dict[int, int] | None:
@@ -332,7 +334,7 @@ def once(job: LoggedJob, workers: int, blow: FaultKind, repetition: int, raw: Pa
         time.sleep(random.Random(f"{SEED} {repetition}").random() * step_s)  # it is hurt at any point of a step
         struck = job.strike(processes, blow, {slot: pids[slot] for slot in jobs.victims(blow, workers, repetition)})
 
-        def look() -> Outcome | None:
+        def look() -> RecoveryCost | None:
             outcome = job.outcome(processes, struck)
             for commit in job.commits():
                 processes.watch(commit.pid)
@@ -382,7 +384,9 @@ def figures(rows: Sequence[Row]) -> Metrics:
     """What recovering has cost one contender; empty if it never did."""
     outcomes = [row.outcome for row in rows if row.outcome is not None]
     values = {metric: [v for outcome in outcomes if (v := getattr(outcome, metric)) is not None] for metric in METRICS}
-    for phase in outcomes[0].phases_s if outcomes else ():
+    if not outcomes:
+        return {}
+    for phase in outcomes[0].phases_s:
         values[f"{phase}_s"] = [outcome.phases_s[phase] for outcome in outcomes]
     return {metric: spread(each) for metric, each in values.items() if each}
 

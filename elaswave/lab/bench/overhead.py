@@ -25,7 +25,7 @@ from elaswave.lab.bench.part_meter import METER
 from elaswave.lab.bench.process_memory import forget_peak, now_bytes, peak_bytes
 from elaswave.lab.bench.result import Measured, Metrics, Result, Spread, Target, at_most, paired_ratios, spread, summary
 from elaswave.lab.bench.train import FOR_DEEPSPEED
-from elaswave.lab.bench.turns import Contender, Trainer, take_turns
+from elaswave.lab.bench.turns import Contender, TurnTaker, take_turns
 from elaswave.state.numerics.threads import flush
 
 EXACT = "elaswave exact"
@@ -183,7 +183,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
         values["parallelism"] |= {"stages": workers, "schedule": "1f1b"}
     config = from_mapping(values)
 
-    def start(worker: int) -> Trainer:
+    def start(worker: int) -> TurnTaker:
         if in_parts:
             METER.begin()
         if plain != name:  # with ElasWave's settings of a process; that of denormals is for all threads that it begins
@@ -207,7 +207,7 @@ def contender(name: str, base: Config, workers: int, *, in_parts: bool) -> Conte
 class _Watched:
     """A worker that has done its first step."""
 
-    def __init__(self, trainer: Trainer, idle_bytes: int) -> None:
+    def __init__(self, trainer: TurnTaker, idle_bytes: int) -> None:
         trainer.steps(1)
         self._trainer = trainer
         self._idle_bytes = idle_bytes

@@ -26,7 +26,7 @@ class Blocks:
 
     def __init__(self, layers: int, width: int, layer_s: float) -> None:
         self._layers = layers
-        self._make = partial(Block, width, layer_s)
+        self._make = partial(PacedBlock, width, layer_s)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence, width) -> the same."""
@@ -54,7 +54,7 @@ class Vectors:
         return rows[:, :-1], rows[:, 1:]
 
 
-class Block(nn.Module):
+class PacedBlock(nn.Module):
     def __init__(self, width: int, layer_s: float) -> None:
         super().__init__()
         self._layer_s = layer_s

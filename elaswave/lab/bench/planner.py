@@ -30,7 +30,7 @@ OBJECTS_MAX = 96  # workers up to which `make_plan`, with an object for every le
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Grid:
+class PlannerCase:
     ranks: int
     stages: int
     layers: int
@@ -57,10 +57,10 @@ class Grid:
 
 
 GRIDS = (
-    Grid(ranks=96, stages=8, layers=48, per_pipeline=96, dead=4),
-    Grid(ranks=10_000, stages=16, layers=80, per_pipeline=32, dead=100),
-    Grid(ranks=100_000, stages=32, layers=96, per_pipeline=64, dead=1000),
-    Grid(ranks=1_000_000, stages=64, layers=128, per_pipeline=128, dead=10_000),
+    PlannerCase(ranks=96, stages=8, layers=48, per_pipeline=96, dead=4),
+    PlannerCase(ranks=10_000, stages=16, layers=80, per_pipeline=32, dead=100),
+    PlannerCase(ranks=100_000, stages=32, layers=96, per_pipeline=64, dead=1000),
+    PlannerCase(ranks=1_000_000, stages=64, layers=128, per_pipeline=128, dead=10_000),
 )
 
 
@@ -124,7 +124,7 @@ def _result(arguments: argparse.Namespace, balances: Mapping[str, Mapping[str, f
     )
 
 
-def balance(grid: Grid) -> dict[str, float]:
+def balance(grid: PlannerCase) -> dict[str, float]:
     """Policy -> work per live worker over that of the busiest one."""
     alive = grid.alive()
     profile = grid.profile()
@@ -137,7 +137,7 @@ def balance(grid: Grid) -> dict[str, float]:
     return {WHOLE: ideal / float(whole.loads.max()), FLUID: ideal / float(fluid.max()), DROP: ideal / dropped}
 
 
-def _calls(grid: Grid) -> dict[str, Callable[[], object]]:
+def _calls(grid: PlannerCase) -> dict[str, Callable[[], object]]:
     alive = grid.alive()
     profile = grid.profile()
     micro_batches = grid.num_micro_batches

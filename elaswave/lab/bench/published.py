@@ -12,9 +12,9 @@ from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.lab.bench.result import PROGRESS, Result, spread
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, failures
-from elaswave.lab.simulator.goodput import COSTS, Job, live
+from elaswave.lab.simulator.goodput import COSTS, SimulatedJob, live
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare, throughput
-from elaswave.lab.simulator.workload import Workload
+from elaswave.lab.simulator.workload import SimulatedWork
 
 # Nothing is tuned to fit. What a source does not say is assumed here in the open, and `why` says what can make the two
 # differ. Bamboo, Varuna and Unicron are left out: they publish ratios without a set-up that could be simulated.
@@ -62,11 +62,11 @@ def recycle_over_oobleck() -> float:
 def committed(mtbf_s: float, step_s: float = 10.0, hours: float = 4.0) -> float:
     """Share of torchft's steps that no failure spoils, with 30 replicas of 10 devices."""
     grid = Grid(replicas=30, stages=10, layers=10, micro_batches=30 * 8)
-    work = Workload(profile=grid.profile(), stages=10, micro_batches=30 * 8, schedule=Schedule.ONE_F_ONE_B)
+    work = SimulatedWork(profile=grid.profile(), stages=10, micro_batches=30 * 8, schedule=Schedule.ONE_F_ONE_B)
     cluster = Cluster(ranks=300, per_node=10, mtbf_h=300 * mtbf_s / HOUR_S, hang_share=0.0, repair_h=30 / HOUR_S)
     drawn = failures(cluster, hours, np.random.default_rng(0))
     costs = {"torchft": replace(COSTS["torchft"], change_s=0.0, join_s=0.0)}
-    account = live(cluster, Job(work=work, step_s=step_s), drawn, hours, Timeouts(), costs)["torchft"]
+    account = live(cluster, SimulatedJob(work=work, step_s=step_s), drawn, hours, Timeouts(), costs)["torchft"]
     steps = (hours * HOUR_S - account.stopped_s) / step_s
     return max(0.0, 1 - account.losses / steps)
 
@@ -76,11 +76,13 @@ def effective_time(policy: str, devices: int, days: float, **costs: Any) -> floa
     workers = devices // TENSOR_PARALLEL
     hours = 24 * days
     grid = Grid(replicas=workers // 16, stages=16, layers=128, micro_batches=workers // 16 * 32)
-    work = Workload(profile=grid.profile(), stages=16, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B)
+    work = SimulatedWork(
+        profile=grid.profile(), stages=16, micro_batches=grid.micro_batches, schedule=Schedule.ONE_F_ONE_B
+    )
     cluster = Cluster(ranks=workers, per_node=1, mtbf_h=LLAMA_MTBF_H / TENSOR_PARALLEL, hang_share=0.0, repair_h=1.0)
     drawn = failures(cluster, hours, np.random.default_rng(0))
     pays = {policy: replace(COSTS[policy], **costs)}
-    account = live(cluster, Job(work=work, step_s=10.0), drawn, hours, Timeouts(), pays)[policy]
+    account = live(cluster, SimulatedJob(work=work, step_s=10.0), drawn, hours, Timeouts(), pays)[policy]
     moving = max(0.0, 1 - account.stopped_s / (hours * HOUR_S))
     gained = account.done_s + account.again_s
     return moving * account.done_s / gained if gained else 0.0

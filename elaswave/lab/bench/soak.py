@@ -29,11 +29,11 @@ from elaswave.lab.bench.result import PROGRESS, Result, at_least, at_most, summa
 from elaswave.lab.bench.vitals import Sample, growth, sample_process
 from elaswave.launch import launch_settings
 from elaswave.run import run_folder
-from elaswave.run.event_fields import Fault
+from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.events import Kind, Phase, Recorder
 from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.recoveries import Recovery, recoveries
+from elaswave.run.monitor.recoveries import MeasuredRecovery, recoveries
 from elaswave.run.monitor.state import RunState
 
 NODES = 2
@@ -273,7 +273,7 @@ class SoakJob:
         if kind not in (LEAVE, FREEZE):  # whoever is lost by these is lost without a fault
             for rank, pid in victims.items():
                 step = max(self.digests, default=0) + 1
-                self._recorder.emit(Fault, what=kind, target_rank=rank, target_pid=pid, step=step, phase=None)
+                self._recorder.emit(FaultInjected, what=kind, target_rank=rank, target_pid=pid, step=step, phase=None)
         for number, pid in enumerate(victims.values() if ranks else ()):
             if number and kind is AGAIN:
                 time.sleep(RECOVERY_S * rng.random())
@@ -358,7 +358,7 @@ def _result(
     )
 
 
-def by_cause(measured: Sequence[Recovery]) -> dict[str, dict[str, list[float]]]:
+def by_cause(measured: Sequence[MeasuredRecovery]) -> dict[str, dict[str, list[float]]]:
     """What recoveries have taken, the most frequent cause first."""
     causes: dict[str, list[dict[str, float]]] = {}
     for recovery in measured:

@@ -28,7 +28,7 @@ LARGE_RANKS = 1000  # grids from here on are simulated for a single draw of lost
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Case:
+class LossCase:
     name: str
     grid: Grid
     lost: int
@@ -39,14 +39,14 @@ class Case:
 
 FOUR = Grid(replicas=4, stages=4, layers=24, micro_batches=64)
 CASES = (
-    Case(name="2x6", grid=PAPER, lost=1),
-    Case(name="4x4", grid=FOUR, lost=1),
-    Case(name="4x4", grid=FOUR, lost=2),
-    Case(name="8x12", grid=Grid(replicas=8, stages=12, layers=48, micro_batches=256), lost=4),
-    Case(name="12x8", grid=Grid(replicas=12, stages=8, layers=48, micro_batches=384), lost=4),
-    Case(name="640x16", grid=Grid(replicas=640, stages=16, layers=80, micro_batches=5120), lost=100),
+    LossCase(name="2x6", grid=PAPER, lost=1),
+    LossCase(name="4x4", grid=FOUR, lost=1),
+    LossCase(name="4x4", grid=FOUR, lost=2),
+    LossCase(name="8x12", grid=Grid(replicas=8, stages=12, layers=48, micro_batches=256), lost=4),
+    LossCase(name="12x8", grid=Grid(replicas=12, stages=8, layers=48, micro_batches=384), lost=4),
+    LossCase(name="640x16", grid=Grid(replicas=640, stages=16, layers=80, micro_batches=5120), lost=100),
 )
-EMULATED = (Case(name="2x4", grid=Grid(replicas=2, stages=4, layers=24, micro_batches=24), lost=1), CASES[0])
+EMULATED = (LossCase(name="2x4", grid=Grid(replicas=2, stages=4, layers=24, micro_batches=24), lost=1), CASES[0])
 """What 8 and 12 workers do in real processes."""
 PACED = tuple(replace(case, grid=replace(case.grid, micro_batches=case.grid.micro_batches // 2)) for case in EMULATED)
 """The same on a wall clock: steps half as long, of operations so long that waking up in time is little beside them."""
@@ -121,13 +121,13 @@ def run(arguments: argparse.Namespace) -> Result:
     return result
 
 
-def lost_ranks(case: Case, draw: int) -> tuple[int, ...]:
+def lost_ranks(case: LossCase, draw: int) -> tuple[int, ...]:
     """Who is lost, ascending; drawn without regard to stages and replicas."""
     rng = np.random.default_rng([SEED, draw])
     return tuple(sorted(rng.choice(case.grid.ranks, case.lost, replace=False).tolist()))
 
 
-def pacing_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
+def pacing_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
     """On a wall clock a step takes as long as simulated; nothing is said where the machine did not keep the pace."""
     accepted = [row.deviation for row in rows.values() if row.accepted]
     if accepted:
@@ -135,7 +135,7 @@ def pacing_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Targe
         yield at_most(f"paced beside simulated, {case}, deviation, {count}", max(accepted), DEVIATION_GOAL)
 
 
-def emulation_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
+def emulation_targets(case: LossCase, rows: "Mapping[str, Emulated]") -> Iterator[Target]:
     """The pipeline takes as long as the simulator says, and all policies find the same losses."""
     worst = max(row.deviation for row in rows.values())
     yield at_most(f"emulated beside simulated, {case}, all policies, deviation", worst, DEVIATION_GOAL)
@@ -143,7 +143,7 @@ def emulation_targets(case: Case, rows: "Mapping[str, Emulated]") -> Iterator[Ta
     yield at_most(f"different losses among policies, {case}", distinct, 1)
 
 
-def targets_of(case: Case, result: Result) -> Iterator[Target]:
+def targets_of(case: LossCase, result: Result) -> Iterator[Target]:
     """What is promised of one case: near the bound in every draw, and no rival ahead in any."""
     paper = case.grid == PAPER
     goal = PAPER_BOUND_GOAL if paper else BOUND_GOAL

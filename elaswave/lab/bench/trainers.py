@@ -79,7 +79,7 @@ class LayersTrainer:
 # Training loops as people write them, once with torch and once elastic; both get the same samples in order.
 
 
-class Block(nn.Module):
+class ResidualBlock(nn.Module):
     def __init__(self, channels_in: int, channels: int, stride: int) -> None:
         super().__init__()
         self.first = nn.Conv2d(channels_in, channels, 3, stride, 1, bias=False)
@@ -115,7 +115,7 @@ def _resnet() -> tuple[nn.Module, TensorDataset, int]:
     parts = [nn.Conv2d(3, 32, 3, 1, 1, bias=False), nn.BatchNorm2d(32), nn.ReLU()]
     channels = 32
     for wanted, stride in ((32, 1), (64, 2), (128, 2), (256, 2)):
-        parts += [Block(channels, wanted, stride), Block(wanted, wanted, 1)]
+        parts += [ResidualBlock(channels, wanted, stride), ResidualBlock(wanted, wanted, 1)]
         channels = wanted
     model = nn.Sequential(*parts, nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Linear(channels, 10))
     return model, TensorDataset(torch.randn(512, 3, 32, 32), torch.randint(0, 10, (512,))), 16

@@ -24,7 +24,7 @@ Lap = dict[str, float | None]
 Service = Callable[[], AbstractContextManager[Mapping[str, str]]]
 
 
-class Trainer(Protocol):
+class TurnTaker(Protocol):
     def steps(self, count: int) -> None: ...
 
     def figures(self) -> Mapping[str, float | None]:
@@ -35,7 +35,7 @@ class Trainer(Protocol):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Contender:
     service: Service  # what must run beside the workers, and yields their environment
-    start: Callable[[int], Trainer]  # makes a worker by its index, ready for its first step, in a process of its own
+    start: Callable[[int], TurnTaker]  # makes a worker by its index, ready for its first step, in a process of its own
 
 
 def take_turns(
@@ -86,7 +86,7 @@ def take_turns(
     return complete(measured)
 
 
-def _compute(me: Rank, start: Callable[[], Trainer], turn: int, turns: int, steps: int, repetitions: int) -> None:
+def _compute(me: Rank, start: Callable[[], TurnTaker], turn: int, turns: int, steps: int, repetitions: int) -> None:
     for _ in range(2 * turn + 1):  # one job starts after the other
         me.meet()
     trainer = start()
@@ -99,7 +99,7 @@ def _compute(me: Rank, start: Callable[[], Trainer], turn: int, turns: int, step
             me.exchange(_block(trainer, steps) if number == turn else None)
 
 
-def _block(trainer: Trainer, steps: int) -> Lap:
+def _block(trainer: TurnTaker, steps: int) -> Lap:
     trainer.steps(WARM_UP_STEPS)  # caches hold the memory of the job before
     start = time.monotonic()
     cpu_s = time.process_time()

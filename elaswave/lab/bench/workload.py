@@ -18,7 +18,7 @@ from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.state.rng import Streams
 
 
-class Whole(nn.Module):
+class WholeModel(nn.Module):
     """All layers, built here and computed in order; a weight that several layers share is a single parameter."""
 
     def __init__(self, layers: Layers) -> None:
@@ -58,10 +58,10 @@ class Workload:
         self._streams = Streams(config.training.seed)
         self.model = self.new_model()
 
-    def new_model(self) -> Whole:
+    def new_model(self) -> WholeModel:
         """From now on the one that is trained, with the initial weights again."""
         seed = self.config.training.seed
-        self.model = Whole(Layers(build_model(self.config.model, seed), seed=seed)).to(self._device)
+        self.model = WholeModel(Layers(build_model(self.config.model, seed), seed=seed)).to(self._device)
         connect(self.model, self._streams)
         return self.model
 

@@ -19,8 +19,8 @@ from elaswave.engines.layers.planner.frequency import profile_of as clocks_of
 from elaswave.engines.layers.planner.scheduler import check_stages
 from elaswave.errors import ConfigError
 from elaswave.lab.simulator.cluster import Cluster
-from elaswave.lab.simulator.goodput import Job, Study, by_policy, page, report_of, summary
-from elaswave.lab.simulator.workload import Workload
+from elaswave.lab.simulator.goodput import SimulatedJob, Study, by_policy, page, report_of, summary
+from elaswave.lab.simulator.workload import SimulatedWork
 
 EPILOG = """\
 A worker fails with any of its --devices-per-worker, and so that much more
@@ -74,10 +74,10 @@ def _study(arguments: argparse.Namespace, config: Config, profile: Profile, clus
     schedule = config.parallelism.schedule
     kept = {"copies": config.snapshot.copies, "min_workers": config.elasticity.min_workers}
 
-    def job(where: Cluster) -> Job:
+    def job(where: Cluster) -> SimulatedJob:
         micro_batches = where.ranks // stages * arguments.per_pipeline
-        work = Workload(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
-        return Job(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **kept)
+        work = SimulatedWork(profile=profile, stages=stages, micro_batches=micro_batches, schedule=schedule)
+        return SimulatedJob(work=work, step_s=arguments.step_s, checkpoint_s=arguments.checkpoint_s, **kept)
 
     return Study(
         cluster=cluster,

@@ -110,7 +110,9 @@ class ByParameter(torch.optim.Optimizer):
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         parameters = [parameter for group in self.param_groups for parameter in group["params"]]
         for number, parameter in zip(numbers, parameters, strict=True):
-            for name in self.state_names if number in state_dict["state"] else ():
+            if number not in state_dict["state"]:
+                continue
+            for name in self.state_names:
                 kept = state_dict["state"][number][name]
                 self.state[parameter][name] = kept.to(_wide(parameter), copy=True)
 

@@ -84,7 +84,10 @@ def failures(cluster: Cluster, hours: float, rng: np.random.Generator) -> tuple[
         (FailureKind.RACK_DOWN, cluster.rack_mtbf_h, cluster.racks, cluster.repair_h),
         (FailureKind.SLOW, cluster.slow_mtbf_h, cluster.ranks, cluster.slow_h),
     ):
-        for at in np.sort(rng.random(rng.poisson(num_units * hours / mtbf_h))) if mtbf_h else ():
+        if not mtbf_h:
+            continue
+        num_failures = rng.poisson(num_units * hours / mtbf_h)
+        for at in np.sort(rng.random(num_failures)):
             unit = int(rng.integers(num_units))
             size = cluster.per_node * cluster.nodes_per_rack if kind is FailureKind.RACK_DOWN else 1
             ranks = range(unit * size, min((unit + 1) * size, cluster.ranks))
@@ -112,7 +115,7 @@ def _seen(kind: FailureKind, passed_s: float, timeouts: Timeouts) -> bool:
     return kind is not FailureKind.HANGS or examine_worker(timeouts, silence_s=passed_s) is not None
 
 
-class World:
+class ControlPlane:
     """All nodes, as the primary sees them, and the newest view."""
 
     def __init__(self, cluster: Cluster, min_workers: int) -> None:
@@ -195,7 +198,7 @@ def moments(
     cluster: Cluster, min_workers: int, copies: int, happenings: Sequence[Failure], hours: float, timeouts: Timeouts
 ) -> Iterator[Moment]:
     """The changes, with the views of the production membership; what comes back after the end is left out."""
-    world = World(cluster, min_workers)
+    world = ControlPlane(cluster, min_workers)
     everyone = np.arange(cluster.ranks)
     slow_until = np.zeros(cluster.ranks)
     queue = [(failure.at_s, 1, order, failure) for order, failure in enumerate(happenings)]

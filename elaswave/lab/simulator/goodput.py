@@ -17,13 +17,13 @@ from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.engines.layers.planner.plan import PASSES
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, Moment, failures, moments
-from elaswave.lab.simulator.workload import Periods, Workload, busy
+from elaswave.lab.simulator.workload import Periods, SimulatedWork, busy
 
 OURS = "elaswave"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Costs:
+class PolicyCosts:
     """What a policy pays beside its plan."""
 
     source: str
@@ -34,27 +34,27 @@ class Costs:
     sheds_slow: bool = False  # slow workers are left out where that is faster
 
 
-COSTS: Mapping[str, Costs] = {
-    OURS: Costs(
+COSTS: Mapping[str, PolicyCosts] = {
+    OURS: PolicyCosts(
         keeps=True,
         sheds_slow=True,
         source="ElasWave publishes less than 1 s for its communicator, which is most of it "
         "(https://arxiv.org/abs/2510.00606); `bench mttr` measures less on one host",
     ),
-    "torchft": Costs(
+    "torchft": PolicyCosts(
         source="less than 1 s for a replica with gloo, of torchft's run on 300 GPUs; its users report far more "
         "(https://github.com/meta-pytorch/torchft/issues/329)"
     ),
-    "recycle": Costs(
+    "recycle": PolicyCosts(
         source="assumed as short as torchft's: the abstract gives no time (https://arxiv.org/abs/2405.14009)"
     ),
-    "oobleck": Costs(
+    "oobleck": PolicyCosts(
         change_s=10.0,
         join_s=10.0,
         source="assumed: layers are fetched from other pipelines and groups built anew, of which no abstract gives a "
         "time (https://arxiv.org/abs/2309.08125); a full rebuild of groups takes 12-16 s in ElasWave's measurements",
     ),
-    "restart": Costs(
+    "restart": PolicyCosts(
         change_s=300.0,
         join_s=math.inf,
         to_checkpoint=True,
@@ -66,10 +66,10 @@ COSTS: Mapping[str, Costs] = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class SimulatedJob:
     """`step_s`: of the full grid under the job's schedule, with our plan. Writing checkpoints costs nothing."""
 
-    work: Workload
+    work: SimulatedWork
     step_s: float
     checkpoint_s: float = 1800.0
     copies: int = 2
@@ -99,11 +99,11 @@ class Account:
 
 def live(
     cluster: Cluster,
-    job: Job,
+    job: SimulatedJob,
     happenings: Sequence[Failure],
     hours: float,
     timeouts: Timeouts,
-    costs: Mapping[str, Costs] = COSTS,
+    costs: Mapping[str, PolicyCosts] = COSTS,
     reached: Callable[[float], None] = lambda hours: None,
 ) -> dict[str, Account]:
     """Let all policies live through the same failures, ascending; `reached` is told the hours simulated so far."""
@@ -135,7 +135,9 @@ def live(
 
 
 class _Life:
-    def __init__(self, name: str, costs: Costs, job: Job, cluster: Cluster, periods: Periods, unit_s: float) -> None:
+    def __init__(
+        self, name: str, costs: PolicyCosts, job: SimulatedJob, cluster: Cluster, periods: Periods, unit_s: float
+    ) -> None:
         self.account = Account()
         self._name = name
         self._costs = costs
@@ -234,7 +236,7 @@ class Study:
     """What is simulated; `reached` is told how many hours of the life on hand have been."""
 
     cluster: Cluster
-    job: Callable[[Cluster], Job]
+    job: Callable[[Cluster], SimulatedJob]
     days: float
     seeds: int
     timeouts: Timeouts

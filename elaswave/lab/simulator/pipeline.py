@@ -127,7 +127,7 @@ PAPER = Grid(replicas=2, stages=6, layers=36, micro_batches=32)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Outcome:
+class PolicyOutcome:
     """A policy after a loss."""
 
     throughput: float  # samples per unit of cost; 0 where it cannot go on
@@ -137,7 +137,7 @@ class Outcome:
 
 def compare(
     grid: Grid, lost: Iterable[int], schedule: Schedule, policies: Mapping[str, Policy] = POLICIES
-) -> dict[str, Outcome]:
+) -> dict[str, PolicyOutcome]:
     """What each policy does with what is left of a grid.
 
     Policies that need another schedule have that, and are compared with its healthy throughput.
@@ -155,10 +155,10 @@ def compare(
         try:
             plan = policy.make_plan(config, grid.view(), grid.view(gone, epoch=2), profile)
         except ConfigError:
-            outcomes[name] = Outcome(throughput=0.0, of_healthy=0.0, of_bound=0.0)
+            outcomes[name] = PolicyOutcome(throughput=0.0, of_healthy=0.0, of_bound=0.0)
             continue
         rate = throughput(plan, config, profile, staggered=policy.staggered)
         share = rate / healthy[key]
         bound = (grid.ranks - len(gone)) / grid.ranks
-        outcomes[name] = Outcome(throughput=rate, of_healthy=share, of_bound=share / bound)
+        outcomes[name] = PolicyOutcome(throughput=rate, of_healthy=share, of_bound=share / bound)
     return outcomes

@@ -171,7 +171,7 @@ def _buckets(profile: Profile, cuts: Cuts, num_stages: int) -> tuple[tuple[tuple
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Workload:
+class SimulatedWork:
     profile: Profile
     stages: int
     micro_batches: int
@@ -183,7 +183,7 @@ class Workload:
         return turns * sum(self.profile.costs) * (depth - 1) / depth
 
 
-def elaswave(work: Workload, alive: np.ndarray) -> float:
+def elaswave(work: SimulatedWork, alive: np.ndarray) -> float:
     """Time of a step in the production planner's plan; infinite with nobody left."""
     if not alive.any():
         return math.inf
@@ -192,7 +192,7 @@ def elaswave(work: Workload, alive: np.ndarray) -> float:
     return float(plan.loads.max()) + work.filling(depth, work.schedule)
 
 
-def oobleck(work: Workload, alive: np.ndarray) -> float:
+def oobleck(work: SimulatedWork, alive: np.ndarray) -> float:
     """The same in Oobleck's pipelines from templates of at most two sizes, each with its own share of the batch."""
     count = int(alive.sum())
     for pipelines in range(math.ceil(count / work.stages), 0, -1):
@@ -204,7 +204,7 @@ def oobleck(work: Workload, alive: np.ndarray) -> float:
     return math.inf
 
 
-def busy(policy: str, work: Workload, alive: np.ndarray) -> np.ndarray:
+def busy(policy: str, work: SimulatedWork, alive: np.ndarray) -> np.ndarray:
     """Whose loss interrupts a step, (ranks,) bool: all but those that a policy lets idle."""
     if policy == "torchft":
         whole = _whole(alive, work.stages)
@@ -214,7 +214,7 @@ def busy(policy: str, work: Workload, alive: np.ndarray) -> np.ndarray:
     return alive
 
 
-TIMES: Mapping[str, Callable[[Workload, np.ndarray], float]] = {
+TIMES: Mapping[str, Callable[[SimulatedWork, np.ndarray], float]] = {
     "elaswave": elaswave,
     "torchft": lambda work, alive: _replicas(work, int(_whole(alive, work.stages).sum())),
     # peers of a stage share, and stages are as even as can be; under its own schedule
@@ -227,7 +227,7 @@ TIMES: Mapping[str, Callable[[Workload, np.ndarray], float]] = {
 
 @dataclass(slots=True)
 class Periods:
-    work: Workload
+    work: SimulatedWork
     _cache: dict[tuple[str, bytes], float] = field(default_factory=dict)
 
     def of(self, policy: str, alive: np.ndarray) -> float:
@@ -250,7 +250,7 @@ def _whole(alive: np.ndarray, stages: int) -> np.ndarray:
     return np.logical_and.reduce(alive[: len(alive) // stages * stages].reshape(-1, stages), axis=1)
 
 
-def _replicas(work: Workload, replicas: int) -> float:
+def _replicas(work: SimulatedWork, replicas: int) -> float:
     if not replicas:
         return math.inf
     busiest = PASSES * _slowest(work.profile.costs, work.stages) * math.ceil(work.micro_batches / replicas)
@@ -261,7 +261,7 @@ def _slowest(costs: Sequence[float], depth: int) -> float:
     return max(sum(costs[start:stop]) for start, stop in pairwise(cut(costs, [1.0] * depth)))
 
 
-def _templates(work: Workload, pipelines: Mapping[int, int]) -> float:
+def _templates(work: SimulatedWork, pipelines: Mapping[int, int]) -> float:
     """When the last pipeline ends, if each micro-batch goes to the one that would end first with it."""
     rows = [
         (PASSES * _slowest(work.profile.costs, depth), work.filling(depth, work.schedule), count)

@@ -9,10 +9,10 @@ from elaswave.base.formatting import duration, percent
 from elaswave.run.events import Phase
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
-from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.recoveries import MeasuredRecovery
 from elaswave.run.monitor.state import thin
-from elaswave.run.monitor.steps import Step
-from elaswave.run.monitor.summary import Report
+from elaswave.run.monitor.steps import CommittedStep
+from elaswave.run.monitor.summary import RunReport
 from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, RankPlan, Window
 
 MOST_BARS = 24  # recoveries drawn as bars; the slowest, when there are more
@@ -56,7 +56,7 @@ def _row(
     return join([*pieces, el("text", note, x=end + 10, y=middle + 4, class_="value")] if note else pieces)
 
 
-def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
+def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
     shown = [recovery for recovery in recoveries if recovery.mttr_s is not None]
     if len(shown) > MOST_BARS:
         shown = sorted(
@@ -85,11 +85,11 @@ def mttr_chart(recoveries: Sequence[Recovery]) -> Markup:
     return figure(height, *lines, x_labels(x, height - bottom, _time, 6), *bars)
 
 
-def _ranks(recovery: Recovery) -> str:
+def _ranks(recovery: MeasuredRecovery) -> str:
     return f"rank{'s' * (len(recovery.lost_ranks) > 1)} {', '.join(map(str, recovery.lost_ranks))}"
 
 
-def _whom(recovery: Recovery) -> str:
+def _whom(recovery: MeasuredRecovery) -> str:
     return f"{_ranks(recovery)}: {recovery.cause}"
 
 
@@ -97,7 +97,7 @@ def _time(seconds: float) -> str:
     return duration(seconds) if seconds else "0"
 
 
-def loss_chart(report: Report) -> Markup:
+def loss_chart(report: RunReport) -> Markup:
     """Loss by step, faults marked; the reference run lies under it as a broad pale line."""
     losses = _losses(report.ledger.steps)
     reference = _losses(report.reference.steps) if report.reference else []
@@ -120,7 +120,7 @@ def loss_chart(report: Report) -> Markup:
     return figure(height, markup.y_grid(x, y, lambda v: f"{v:g}"), labels, marks, *lines)
 
 
-def members_chart(report: Report) -> Markup:
+def members_chart(report: RunReport) -> Markup:
     """A lane per rank: which worker held it, from when to when, and how it ended."""
     history = report.history
     ranks = sorted({member.rank for member in history.members})
@@ -152,7 +152,7 @@ def members_chart(report: Report) -> Markup:
     return figure(height, *windows, *views, _view_labels(report, x, top), *lanes, _time_ticks(x, height - bottom))
 
 
-def throughput_chart(report: Report) -> Markup:
+def throughput_chart(report: RunReport) -> Markup:
     """Tokens per second over the same time as the members; in a short run every step keeps its rate while it lasted."""
     start = report.history.started_t
     if len(report.rates) > MOST_TREADS:
@@ -178,9 +178,9 @@ def throughput_chart(report: Report) -> Markup:
     )
 
 
-def _marks(recoveries: Sequence[Recovery], x: Axis, top: float, bottom: float) -> Markup:
+def _marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
     """Faults in a chart over steps: one mark for all of a step, named where there is room."""
-    by_step: dict[int, list[Recovery]] = {}
+    by_step: dict[int, list[MeasuredRecovery]] = {}
     for recovery in recoveries:
         by_step.setdefault(recovery.step + 1, []).append(recovery)
     marks = []
@@ -203,7 +203,7 @@ def _marks(recoveries: Sequence[Recovery], x: Axis, top: float, bottom: float) -
     return join(marks)
 
 
-def _window(x: Axis, recovery: Recovery, start_t: float, top: float, bottom: float) -> Markup:
+def _window(x: Axis, recovery: MeasuredRecovery, start_t: float, top: float, bottom: float) -> Markup:
     if recovery.fault_t is None:
         return Markup("")
     x0 = x(recovery.fault_t - start_t)
@@ -212,7 +212,7 @@ def _window(x: Axis, recovery: Recovery, start_t: float, top: float, bottom: flo
     return el("rect", title, x=x0, y=top, width=max(2.0, x1 - x0), height=bottom - top, class_="window")
 
 
-def _view_labels(report: Report, x: Axis, top: float) -> Markup:
+def _view_labels(report: RunReport, x: Axis, top: float) -> Markup:
     pieces = []
     last = -100.0
     for view in report.history.views:
@@ -224,7 +224,7 @@ def _view_labels(report: Report, x: Axis, top: float) -> Markup:
     return join(pieces)
 
 
-def _time_axis(report: Report) -> Axis:
+def _time_axis(report: RunReport) -> Axis:
     span_s = max(report.history.ended_t - report.history.started_t, 1e-3)
     return Axis(0.0, span_s, LEFT, WIDTH - RIGHT)
 
@@ -234,7 +234,7 @@ def _time_ticks(x: Axis, y: float) -> Markup:
     return x_labels(Axis(x.low / size, x.high / size, x.start, x.end), y, lambda v: f"{v:g} {unit}", 8)
 
 
-def _losses(steps: Sequence[Step]) -> list[tuple[float, float]]:
+def _losses(steps: Sequence[CommittedStep]) -> list[tuple[float, float]]:
     return [(float(step.step), step.loss) for step in steps if step.loss is not None and math.isfinite(step.loss)]
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from elaswave.config import settings_in
 from elaswave.run.monitor.history import History
-from elaswave.run.monitor.steps import Step, ledger, loss_bits
+from elaswave.run.monitor.steps import CommittedStep, ledger, loss_bits
 
 IDENTITY = ("model", "data", "training", "optimizer")  # sections that determine the bits of a run; others must not
 SELDOM = ("training.denormals", "training.device")  # only told when the bits differ, as they seldom matter
@@ -91,7 +91,7 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
     )
 
 
-def _step_differences(a: Step, b: Step) -> tuple[Difference, ...]:
+def _step_differences(a: CommittedStep, b: CommittedStep) -> tuple[Difference, ...]:
     differences = []
     if loss_bits(a.loss) != loss_bits(b.loss):
         differences.append(Difference(what="loss", a=repr(a.loss), b=repr(b.loss)))

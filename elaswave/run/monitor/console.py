@@ -21,17 +21,17 @@ from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.recovery_text import recovery_line, recovery_table
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.monitor.sinks import Speaker
-from elaswave.run.monitor.state import Line, RunState, State, Tone
+from elaswave.run.monitor.state import Line, RunState, RunStatus, Tone
 
 STYLES = {Tone.CALM: "dim", Tone.GOOD: "green", Tone.BAD: "yellow"}
 STATE_STYLES = {
-    State.STARTING: "dim",
-    State.RUNNING: "green",
-    State.WAITING: "yellow",
-    State.FINISHED: "green",
-    State.STOPPED: "cyan",
-    State.FAILED: "red",
-    State.LOST: "red",
+    RunStatus.STARTING: "dim",
+    RunStatus.RUNNING: "green",
+    RunStatus.WAITING: "yellow",
+    RunStatus.FINISHED: "green",
+    RunStatus.STOPPED: "cyan",
+    RunStatus.FAILED: "red",
+    RunStatus.LOST: "red",
 }
 INDENT = 12  # width of the time at the beginning of a line
 GAP = 2  # between two columns

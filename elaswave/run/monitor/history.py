@@ -12,14 +12,14 @@ from itertools import accumulate
 from typing import Any
 
 from elaswave.run import event_fields
-from elaswave.run.event_fields import Clock, Commit, Death, Recovered, Span, ViewChange
+from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange
 from elaswave.run.event_reading import Raw, integer, is_time, mapping, read, time_of
 from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Fault:
+class RecordedFault:
     """An injected fault; its time is shortly before it happened."""
 
     t: float
@@ -69,8 +69,8 @@ class History:
     views: tuple[ViewChange, ...] = ()
     commits: tuple[Commit, ...] = ()
     recovered: tuple[Recovered, ...] = ()
-    clocks: tuple[Clock, ...] = ()
-    faults: tuple[Fault, ...] = ()
+    clocks: tuple[ClocksApplied, ...] = ()
+    faults: tuple[RecordedFault, ...] = ()
     deaths: tuple[Death, ...] = ()
     spans: tuple[Span, ...] = ()
     notes: tuple[Note, ...] = ()
@@ -85,7 +85,7 @@ class History:
 
 def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
     """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
-    kinds = (Commit, Clock, ViewChange, Recovered, Fault, Death, Span, Note)
+    kinds = (Commit, ClocksApplied, ViewChange, Recovered, RecordedFault, Death, Span, Note)
     facts: dict[type, list[Any]] = {kind: [] for kind in kinds}
     joins_and_leaves: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
     run_event = {}
@@ -128,8 +128,8 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
         views=tuple(views),
         commits=tuple(facts[Commit]),
         recovered=tuple(facts[Recovered]),
-        clocks=tuple(facts[Clock]),
-        faults=tuple(facts[Fault]),
+        clocks=tuple(facts[ClocksApplied]),
+        faults=tuple(facts[RecordedFault]),
         deaths=tuple(facts[Death]),
         spans=tuple(sorted(facts[Span], key=lambda span: span.t0)),
         notes=tuple(facts[Note]),
@@ -212,11 +212,11 @@ def _recovered(event: Raw) -> Recovered:
     return read(Recovered, {**event, "plan": reason, "stage": None if stage is None or stage < 0 else stage})
 
 
-def _fault(event: Raw) -> Fault:
-    fault = read(event_fields.Fault, event)
+def _fault(event: Raw) -> RecordedFault:
+    fault = read(event_fields.FaultInjected, event)
     more = mapping(fault.more)
     where = fault.where or ""
-    return Fault(
+    return RecordedFault(
         t=fault.t,
         what=fault.what,
         rank=fault.target_rank,
@@ -257,7 +257,7 @@ _READERS: dict[str, Callable[[Raw], object]] = {
     Kind.STEP_COMMITTED: partial(read, Commit),
     Kind.VIEW: partial(read, ViewChange),
     Kind.RECOVERY: _recovered,
-    Kind.CLOCKS: partial(read, Clock),
+    Kind.CLOCKS: partial(read, ClocksApplied),
     Kind.FAULT: _fault,
     Kind.DEATH: partial(read, Death),
     Kind.SPAN: partial(read, Span),
@@ -274,7 +274,7 @@ def config_toml(config: Mapping[str, Any]) -> str:
     return "\n\n".join(parts) + "\n"
 
 
-def faults_toml(faults: Sequence[Fault]) -> str:
+def faults_toml(faults: Sequence[RecordedFault]) -> str:
     groups: dict[str, set[int]] = {}
     for fault in faults:
         if fault.what != "heal":

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from elaswave.run.event_reading import Raw
 from elaswave.run.events import PHASES, Kind
 from elaswave.run.monitor.history import build_history
-from elaswave.run.monitor.recoveries import Recovery, recoveries
+from elaswave.run.monitor.recoveries import MeasuredRecovery, recoveries
 from elaswave.run.monitor.state import RunState
 
 RECOVERIES_MAX = 200
@@ -26,7 +26,7 @@ _UNUSED = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOC
 class LiveRun(RunState):
     """The state of a live run, with its recoveries: each is measured once, from the newest events."""
 
-    recoveries: deque[Recovery] = field(default_factory=lambda: deque(maxlen=RECOVERIES_MAX))  # the newest
+    recoveries: deque[MeasuredRecovery] = field(default_factory=lambda: deque(maxlen=RECOVERIES_MAX))  # the newest
     mttrs_s: list[float] = field(default_factory=list)  # of all recoveries
     awaited: dict[int, set[str]] = field(default_factory=dict)  # by epoch: survivors that have not committed since
     _changes: deque[Raw] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
@@ -38,7 +38,7 @@ class LiveRun(RunState):
             self.observe(event)
             self.measure(event)
 
-    def measure(self, event: Raw) -> list[Recovery]:
+    def measure(self, event: Raw) -> list[MeasuredRecovery]:
         """The recoveries that an event completes; call it after `observe`."""
         kind = event.get("kind")
         epoch = event.get("epoch")
@@ -53,7 +53,7 @@ class LiveRun(RunState):
             self._wait_until_step = self.step + 1 + PATIENCE_STEPS
         return []
 
-    def _complete(self, worker_id: str) -> list[Recovery]:
+    def _complete(self, worker_id: str) -> list[MeasuredRecovery]:
         """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
         for awaited in self.awaited.values():
             awaited.discard(worker_id)

@@ -10,10 +10,10 @@ from elaswave.run.monitor import charts
 from elaswave.run.monitor.comparison import Verdict
 from elaswave.run.monitor.history import config_toml, faults_toml
 from elaswave.run.monitor.markup import MOST_ROWS, Markup, collapsible, document, el, legend, section, table, tile
-from elaswave.run.monitor.recoveries import Healing, Recovery
-from elaswave.run.monitor.state import State
+from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery
+from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import rate_around
-from elaswave.run.monitor.summary import Report, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text
 from elaswave.run.monitor.timeline import rank_plans, windows
 
 MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
@@ -28,7 +28,7 @@ _FAULT_SOURCE = {
 MEMBERS = {"own": "first worker of a rank", "later": "replacement", "window": "from a fault to the next committed step"}
 
 
-def page(report: Report) -> str:
+def page(report: RunReport) -> str:
     sections = [_header(report), _tiles(report), _loss(report), _members(report)]
     if report.recoveries:
         sections += [_recoveries(report), *_steps_around(report)]
@@ -42,7 +42,7 @@ def page(report: Report) -> str:
     return document(f"{report.history.name or 'run'}: ElasWave report", main)
 
 
-def _header(report: Report) -> Markup:
+def _header(report: RunReport) -> Markup:
     history = report.history
     started = datetime.fromtimestamp(history.started_t, UTC).strftime("%d %B %Y, %H:%M UTC")
     wall = duration(history.ended_t - history.started_t)
@@ -53,14 +53,14 @@ def _header(report: Report) -> Markup:
     return el("header", *pieces)
 
 
-def _headline(report: Report) -> str:
+def _headline(report: RunReport) -> str:
     if report.state.is_bad:
-        return "The run has failed." if report.state is State.FAILED else "The run was lost."
+        return "The run has failed." if report.state is RunStatus.FAILED else "The run was lost."
     if report.failures:
         return "A promise was broken."
     if report.state.goes_on:
         return "The run is in progress."
-    if report.state is State.STOPPED:
+    if report.state is RunStatus.STOPPED:
         return "Stopped as asked."
     if not report.recoveries:
         return "A quiet run."
@@ -69,7 +69,7 @@ def _headline(report: Report) -> str:
     return f"Workers died. {'The run went on.' if report.ledger.unconfirmed_samples else 'Nothing was lost.'}"
 
 
-def _lead(report: Report) -> str:
+def _lead(report: RunReport) -> str:
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
     first = f"{report.last_step:,} steps on {_workers(report)} workers. "
     if not died:
@@ -83,7 +83,7 @@ def _lead(report: Report) -> str:
     return first + middle + end
 
 
-def _tiles(report: Report) -> Markup:
+def _tiles(report: RunReport) -> Markup:
     ledger = report.ledger
     mttrs_s = report.mttrs_s
     tiles = []
@@ -116,13 +116,13 @@ def _tiles(report: Report) -> Markup:
     return el("dl", *tiles, class_="tiles")
 
 
-def _loss(report: Report) -> Markup:
+def _loss(report: RunReport) -> Markup:
     keys = {"own": "this run"} | ({} if report.reference is None else {"ref": "unharmed run"})
     note = "Mean over the whole batch of each step; dashed lines mark lost workers."
     return section("Loss", note, legend("k-", keys), charts.loss_chart(report))
 
 
-def _members(report: Report) -> Markup:
+def _members(report: RunReport) -> Markup:
     return section(
         "Members and throughput",
         "A rank is a slot; the worker is the process that holds it.",
@@ -133,7 +133,7 @@ def _members(report: Report) -> Markup:
     )
 
 
-def _recoveries(report: Report) -> Markup:
+def _recoveries(report: RunReport) -> Markup:
     note = (
         "Time from the fault to the next committed step of the slowest survivor, divided into its phases; redo is the "
         "rest of the interrupted step. Recomputed work includes the whole share of lost workers, as their progress is "
@@ -166,7 +166,7 @@ def _recoveries(report: Report) -> Markup:
     )
 
 
-def _steps_around(report: Report) -> list[Markup]:
+def _steps_around(report: RunReport) -> list[Markup]:
     """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
     pieces: list[Markup] = []
     for recovery in report.recoveries[:MOST_PICTURES]:
@@ -187,11 +187,11 @@ def _steps_around(report: Report) -> list[Markup]:
     return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
 
 
-def _again(recovery: Recovery | Healing) -> str:
+def _again(recovery: MeasuredRecovery | Healing) -> str:
     return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
 
-def _healings(report: Report) -> Markup:
+def _healings(report: RunReport) -> Markup:
     start_t = report.history.started_t
     rows = []
     for healing in report.healings[:MOST_ROWS]:
@@ -205,7 +205,7 @@ def _healings(report: Report) -> Markup:
     return section("Repaired damage", note, table(header, rows, left=(2, 5)))
 
 
-def _changes(report: Report) -> Markup:
+def _changes(report: RunReport) -> Markup:
     rows = []
     for change in report.changes[:MOST_ROWS]:
         stall = milliseconds(change.stall_s)
@@ -218,7 +218,7 @@ def _changes(report: Report) -> Markup:
     return section("Planned changes", note, table(header, rows, left=(1, 6)))
 
 
-def _evidence(report: Report) -> Markup:
+def _evidence(report: RunReport) -> Markup:
     history = report.history
     start_t = report.history.started_t
     views = [
@@ -245,7 +245,7 @@ def _evidence(report: Report) -> Markup:
     return section("Evidence", "Totals from the commits of all ranks.", *pieces)
 
 
-def _totals(report: Report) -> list[list[str]]:
+def _totals(report: RunReport) -> list[list[str]]:
     ledger = report.ledger
     comparison = report.comparison
     unit = ledger.unit.capitalize()
@@ -276,7 +276,7 @@ def _totals(report: Report) -> list[list[str]]:
     return [*rows, ["Views", f"{len(report.history.views)}"], ["Invalid events", f"{report.history.skipped}"]]
 
 
-def _table_of_workers(report: Report) -> Markup:
+def _table_of_workers(report: RunReport) -> Markup:
     shown = {
         name: column for name, column in COLUMNS.items() if any(name in figures for figures in report.figures.values())
     }
@@ -298,7 +298,7 @@ def _table_of_workers(report: Report) -> Markup:
     return collapsible("Workers", table(header, rows, left=(1, len(header) - 1)))
 
 
-def _reproduce(report: Report) -> Markup:
+def _reproduce(report: RunReport) -> Markup:
     history = report.history
     command = f"elaswave launch run.toml --workers {_workers(report)}" + " --faults faults.toml" * bool(history.faults)
     pieces = [el("pre", history.command or command)]
@@ -309,6 +309,6 @@ def _reproduce(report: Report) -> Markup:
     return section("Run it again", "The same settings and the same faults.", *pieces)
 
 
-def _workers(report: Report) -> int:
+def _workers(report: RunReport) -> int:
     views = [len(view.members) for view in report.history.views if view.members]
     return views[0] if views else len({member.rank for member in report.history.members})

@@ -10,7 +10,7 @@ from elaswave.base.topology import CUT_OFF
 from elaswave.config import Elasticity
 from elaswave.run.event_fields import Commit, Recovered, Span
 from elaswave.run.events import PHASES, Phase
-from elaswave.run.monitor.history import Fault, History, Membership
+from elaswave.run.monitor.history import History, Membership, RecordedFault
 
 HEALTHY_STEPS = 50  # number of steps before a fault whose median is the time of a healthy step
 NOTICED_LEASES = 3  # a silent node is left out within this many leases, also if it has led the job
@@ -20,7 +20,7 @@ Phases = Mapping[str, Sequence[Span]]  # by worker
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Change:
+class PlannedChange:
     """A change of membership between two steps, in which no worker was lost."""
 
     t: float
@@ -42,14 +42,14 @@ class Healing:
     step: int  # from which the job continued; older than the last committed one if no intact copy of that was left
     cause: str  # the damage, in words
     found: tuple[str, ...]  # the damaged parts, with their ranks
-    stall_s: float | None  # as in `Change`
-    recomputed: int  # this and the next one: as in `Recovery`
+    stall_s: float | None  # as in `PlannedChange`
+    recomputed: int  # this and the next one: as in `MeasuredRecovery`
     recomputed_share: float
     bytes_moved: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Recovery:
+class MeasuredRecovery:
     """One change of membership after a loss, seen from its slowest survivor."""
 
     epoch: int  # of the view that replaced the lost members
@@ -73,7 +73,7 @@ class Recovery:
     superseded_by: int | None  # epoch of a later recovery that began before this one led to a commit
 
 
-def changes(history: History) -> tuple[Change, ...]:
+def changes(history: History) -> tuple[PlannedChange, ...]:
     commits_of = _by_worker(history.commits)
     result = []
     for epoch, group in sorted(_entries_by_epoch(history.recovered).items())[1:]:
@@ -82,7 +82,7 @@ def changes(history: History) -> tuple[Change, ...]:
         members = [report for report in group if _was_member(history, report)] or group
         view = history.view_at(epoch)
         result.append(
-            Change(
+            PlannedChange(
                 t=min(report.t for report in group),
                 epoch=epoch,
                 step=max(report.step for report in members),
@@ -172,7 +172,7 @@ def _healthy_step_s(commits: Sequence[Commit], before_t: float) -> float | None:
     return median(seconds) if seconds else None
 
 
-def recoveries(history: History) -> tuple[Recovery, ...]:
+def recoveries(history: History) -> tuple[MeasuredRecovery, ...]:
     groups = {
         epoch: group
         for epoch, group in _entries_by_epoch(history.recovered).items()
@@ -190,7 +190,7 @@ def recoveries(history: History) -> tuple[Recovery, ...]:
 
 def _recovery(
     history: History, epoch: int, group: Sequence[Recovered], commits_of: Commits, phases_of: Phases
-) -> Recovery:
+) -> MeasuredRecovery:
     lost = _lost_workers(history, epoch)
     lost_ranks = tuple(sorted({rank for report in group for rank in report.lost} | {member.rank for member in lost}))
     with_losses = [report for report in group if report.lost]
@@ -215,7 +215,7 @@ def _recovery(
         for report in history.recovered
         if report.lost and report.epoch > epoch and slowest.t < report.t < end_t
     ]
-    return Recovery(
+    return MeasuredRecovery(
         epoch=epoch,
         step=min(report.step for report in survivors),
         cause=_cause(history, with_losses, lost_ranks, lost),
@@ -282,7 +282,9 @@ def _silent_since(history: History, workers: set[str]) -> float | None:
     return None
 
 
-def _faults(history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float) -> list[Fault]:
+def _faults(
+    history: History, lost_ranks: Sequence[int], lost: Sequence[Membership], until: float
+) -> list[RecordedFault]:
     """Injected faults that hit the lost workers; matched by rank alone if their pids are unknown."""
     pids = {member.pid for member in lost if member.pid is not None}
     return [

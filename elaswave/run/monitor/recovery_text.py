@@ -4,21 +4,21 @@ from collections.abc import Iterator, Sequence
 
 from elaswave.base.formatting import duration, milliseconds, percent, text_table
 from elaswave.run.events import Phase
-from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.recoveries import MeasuredRecovery
 
 WORTH_TELLING_S = 0.0005  # shorter phases are left out of the line about a recovery
 
 HEADER = ("view", "lost", "why", "step", "again", *(str(phase) for phase in Phase), "redo", "MTTR ms")
 
 
-def recovery_line(recovery: Recovery) -> str:
+def recovery_line(recovery: MeasuredRecovery) -> str:
     ranks = ", ".join(str(rank) for rank in recovery.lost_ranks)
     parts = [*recovery.phases_s.items(), ("redo", recovery.redo_s or 0.0)]
     phases = ", ".join(f"{name} {1e3 * seconds:.0f}" for name, seconds in parts if seconds >= WORTH_TELLING_S)
     return f"back in {duration(recovery.mttr_s)} after the loss of rank {ranks} ({recovery.cause}): {phases} ms"
 
 
-def recovery_table(recoveries: Sequence[Recovery], width: int | None = None) -> str:
+def recovery_table(recoveries: Sequence[MeasuredRecovery], width: int | None = None) -> str:
     """The table of all recoveries, phases in milliseconds; one wider than `width` is transposed and split."""
     if not recoveries:
         return "no worker was lost"

@@ -15,7 +15,7 @@ from elaswave.run.run_folder import read_config
 if TYPE_CHECKING:  # not every worker and command needs them
     from elaswave.run.monitor.history import History
     from elaswave.run.monitor.state import Agent, RunState
-    from elaswave.run.monitor.summary import Report
+    from elaswave.run.monitor.summary import RunReport
 
 LOOPBACK = ("127.0.0.1", "::1")
 SILENT_S = 60.0  # a run on other machines counts as ended when it has written no event for this long
@@ -51,7 +51,7 @@ def _is_running(agent: "Agent") -> bool | None:
         os.close(handle)
 
 
-def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "Report":
+def write_report(run_folder: str | Path, reference: str | Path | None = None) -> "RunReport":
     """Write report.json, report.html and trace.json; the reference is a run of the same config without faults."""
     from elaswave.run.monitor.page import page
     from elaswave.run.monitor.summary import as_json, build_report

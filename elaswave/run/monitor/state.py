@@ -26,7 +26,7 @@ SILENT_S = 5.0
 _KIND_OF_ERROR = re.compile(r"^[A-Z]\w*: ")
 
 
-class State(StrEnum):
+class RunStatus(StrEnum):
     STARTING = "starting"
     RUNNING = "running"
     WAITING = "waiting for workers"
@@ -37,11 +37,11 @@ class State(StrEnum):
 
     @property
     def goes_on(self) -> bool:
-        return self in (State.STARTING, State.RUNNING, State.WAITING)
+        return self in (RunStatus.STARTING, RunStatus.RUNNING, RunStatus.WAITING)
 
     @property
     def is_bad(self) -> bool:
-        return self in (State.FAILED, State.LOST)
+        return self in (RunStatus.FAILED, RunStatus.LOST)
 
 
 class Tone(StrEnum):
@@ -160,39 +160,39 @@ class RunState:
             self.lines.append(line)
         return line
 
-    def state(self, *, over: bool) -> State:
+    def state(self, *, over: bool) -> RunStatus:
         """State of the run; `over`: all of its processes have ended."""
         if self._status is not None:
             if self._status > STOPPED_BY_SIGNAL:
-                return State.STOPPED
-            return State.FAILED if self._status else State.FINISHED
+                return RunStatus.STOPPED
+            return RunStatus.FAILED if self._status else RunStatus.FINISHED
         if self._leave_reasons & LEFT_AT_THE_END:
-            return State.FINISHED
+            return RunStatus.FINISHED
         if self._ended:
-            return State.FAILED
+            return RunStatus.FAILED
         if self._num_members == 0 and self._leave_reasons:
-            return State.STOPPED
+            return RunStatus.STOPPED
         if over:
             if self.finished:
-                return State.FINISHED
-            return State.FAILED if self.error else State.LOST
+                return RunStatus.FINISHED
+            return RunStatus.FAILED if self.error else RunStatus.LOST
         if self._num_members is None:
-            return State.STARTING
-        return State.WAITING if self.paused else State.RUNNING
+            return RunStatus.STARTING
+        return RunStatus.WAITING if self.paused else RunStatus.RUNNING
 
-    def describe(self, state: State) -> str:
+    def describe(self, state: RunStatus) -> str:
         step = f"step {self.step}" + (f" of {self.total_steps}" if self.total_steps else "")
         after = f"after {step}" if self.step else "before its first step"
         match state:
-            case State.STARTING:
+            case RunStatus.STARTING:
                 return "starting: the workers import torch and find each other"
-            case State.RUNNING | State.WAITING:
+            case RunStatus.RUNNING | RunStatus.WAITING:
                 return (f"{state}, {step} is done" if self.step else str(state)) + self._about_servers()
-            case State.FINISHED if self.total_steps > self.step:
+            case RunStatus.FINISHED if self.total_steps > self.step:
                 return f"finished by the script {after}"
-            case State.FAILED if self.error:
+            case RunStatus.FAILED if self.error:
                 return f"failed {after}: {self.error}"
-            case State.LOST:
+            case RunStatus.LOST:
                 return f"lost {after}: its processes have ended without an error message"
             case _:
                 return f"{state} {after}"

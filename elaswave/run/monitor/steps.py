@@ -16,7 +16,7 @@ MICRO_BATCHES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Step:
+class CommittedStep:
     step: int
     t: float  # when its last rank committed, wall seconds
     epoch: int  # newest view in which a rank committed it
@@ -33,7 +33,7 @@ class Step:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ledger:
-    steps: tuple[Step, ...]
+    steps: tuple[CommittedStep, ...]
     gaps: tuple[int, ...]  # steps between the first and the last that no rank committed; the first `GAPS_MAX` of them
     num_gaps: int  # their number
     samples_per_micro_batch: int  # 1 if the config is unknown; then samples are micro-batches
@@ -82,7 +82,7 @@ def ledger(history: History) -> Ledger:
     )
 
 
-def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> Step:
+def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> CommittedStep:
     expected = next((commit.of for commit in commits if commit.of is not None), expected)
     kept = _final_attempt(commits, expected)
     counts = Counter(m for commit in kept for m in commit.micro_batches)
@@ -91,7 +91,7 @@ def _step(history: History, number: int, commits: Sequence[Commit], expected: in
     vouched = expected is not None and any(commit.counted == expected for commit in kept)
     silent = bool(absent) and not vouched and _has_silent_member(history, number, kept)
     first = min(kept, key=lambda commit: (commit.rank, commit.t))
-    return Step(
+    return CommittedStep(
         step=number,
         t=max(commit.t for commit in kept),
         epoch=max(commit.epoch for commit in kept),
@@ -158,7 +158,7 @@ class Rate:
     tokens_per_s: float
 
 
-def rates(steps: Sequence[Step]) -> tuple[Rate, ...]:
+def rates(steps: Sequence[CommittedStep]) -> tuple[Rate, ...]:
     return tuple(
         Rate(step=step.step, t=step.t, epoch=step.epoch, seconds=seconds, tokens_per_s=step.tokens / seconds)
         for before, step in pairwise(steps)

@@ -13,8 +13,8 @@ from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
 from elaswave.run.monitor.comparison import Comparison, Verdict, compare
 from elaswave.run.monitor.history import History
-from elaswave.run.monitor.recoveries import Change, Healing, Recovery, changes, healings, recoveries
-from elaswave.run.monitor.state import State
+from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery, PlannedChange, changes, healings, recoveries
+from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import Ledger, Rate, ledger, rates
 from elaswave.run.monitor.timeline import Utilization, busy_steps, rank_plans
 
@@ -128,12 +128,12 @@ def figures(history: History) -> Mapping[str, Mapping[str, float]]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Report:
+class RunReport:
     history: History
     ledger: Ledger
     rates: tuple[Rate, ...]
-    recoveries: tuple[Recovery, ...]
-    changes: tuple[Change, ...]
+    recoveries: tuple[MeasuredRecovery, ...]
+    changes: tuple[PlannedChange, ...]
     healings: tuple[Healing, ...]
     comparison: Comparison | None
     reference: Ledger | None
@@ -144,7 +144,7 @@ class Report:
     over: bool = True  # none of the run's processes is left
 
     @property
-    def state(self) -> State:
+    def state(self) -> RunStatus:
         return self.history.run.state(over=self.over)
 
     @property
@@ -185,10 +185,10 @@ class Report:
         return tuple(failures)
 
 
-def build_report(history: History, reference: History | None = None, *, over: bool = True) -> Report:
+def build_report(history: History, reference: History | None = None, *, over: bool = True) -> RunReport:
     """Compute all results of a run; `over`: none of its processes is left. The reference must be bitwise equal."""
     accounts = ledger(history)
-    return Report(
+    return RunReport(
         history=history,
         ledger=accounts,
         rates=rates(accounts.steps),
@@ -205,7 +205,7 @@ def build_report(history: History, reference: History | None = None, *, over: bo
     )
 
 
-def as_json(report: Report) -> dict[str, Any]:
+def as_json(report: RunReport) -> dict[str, Any]:
     """Content of `report.json`; numbers that JSON does not have become null."""
     history = report.history
     mttrs_s = report.mttrs_s
@@ -221,7 +221,7 @@ def as_json(report: Report) -> dict[str, Any]:
             converted[name] = value
         return converted
 
-    def recovery_fields(recovery: Recovery) -> dict[str, Any]:
+    def recovery_fields(recovery: MeasuredRecovery) -> dict[str, Any]:
         rate_before, rate_after = steps.rate_around(report.rates, recovery.epoch)
         busy_before, busy_after = report.busy.around(recovery)
         return {
@@ -272,7 +272,7 @@ def as_json(report: Report) -> dict[str, Any]:
     return for_json(values)
 
 
-def _steps(report: Report) -> dict[str, Any]:
+def _steps(report: RunReport) -> dict[str, Any]:
     accounts = report.ledger
     return {
         "number": len(accounts.steps),
@@ -293,7 +293,7 @@ def _steps(report: Report) -> dict[str, Any]:
     }
 
 
-def _digest(report: Report) -> dict[str, Any]:
+def _digest(report: RunReport) -> dict[str, Any]:
     final = report.ledger.steps[-1].digest if report.ledger.steps else None
     if (comparison := report.comparison) is None:
         return {"final": final, "reference": None, "first_mismatch_step": None}

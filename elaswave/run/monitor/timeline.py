@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import median
 
-from elaswave.run.event_fields import Clock, Recovered, Span
+from elaswave.run.event_fields import ClocksApplied, Recovered, Span
 from elaswave.run.events import PHASES, StepPart
 from elaswave.run.monitor.history import History
-from elaswave.run.monitor.recoveries import Recovery
+from elaswave.run.monitor.recoveries import MeasuredRecovery
 
 UTILISATION_STEPS = 20  # steps before and after a recovery whose utilization is compared
 FORWARD = "forward"
@@ -22,7 +22,7 @@ _SHOWN = PHASES | frozenset(map(str, StepPart))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Block:
+class TimeBlock:
     """One block of a lane; seconds from the start of its window."""
 
     kind: str  # `FORWARD`, `BACKWARD` (of inputs, or whole), `WEIGHTS`, `SHARED` or `RECOVERY`
@@ -32,12 +32,12 @@ class Block:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lane:
+class WorkerLane:
     """One worker in a window; `lost_s` is the time of its death."""
 
     rank: int
     worker_id: str
-    blocks: tuple[Block, ...]
+    blocks: tuple[TimeBlock, ...]
     lost_s: float | None
 
 
@@ -46,7 +46,7 @@ class Window:
     name: str  # `healthy`, `hit` or `after`
     step: int
     seconds: float  # from its first operation to its last commit
-    lanes: tuple[Lane, ...]
+    lanes: tuple[WorkerLane, ...]
     busy: float  # share of the time in which ranks compute, over all lanes; gaps in a lane are waiting time
 
 
@@ -61,7 +61,7 @@ class RankPlan:
     lost: bool  # its worker is dead, and the plan does not contain it
 
 
-def windows(history: History, recovery: Recovery) -> tuple[Window, ...]:
+def windows(history: History, recovery: MeasuredRecovery) -> tuple[Window, ...]:
     """The steps around a recovery that are recorded in detail, in order."""
     ends: dict[int, float] = {}
     for commit in history.commits:
@@ -74,15 +74,15 @@ def windows(history: History, recovery: Recovery) -> tuple[Window, ...]:
     return tuple(window for window in candidates if window is not None)
 
 
-def _window(history: History, recovery: Recovery, name: str, step: int, end_t: float) -> Window | None:
+def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, end_t: float) -> Window | None:
     start_t = min((s.t0 for s in history.spans if s.step == step and s.micro_batch is not None), default=None)
     if start_t is None:
         return None
-    rows: dict[tuple[int, str], list[Block]] = {}
+    rows: dict[tuple[int, str], list[TimeBlock]] = {}
     for span in history.spans:
         if span.rank is None or span.t1 <= start_t or span.t0 >= end_t or span.name not in _SHOWN:
             continue
-        block = Block(
+        block = TimeBlock(
             kind=_kind(span),
             name=span.name if span.micro_batch is None else f"{span.name} of micro-batch {span.micro_batch}",
             start_s=max(span.t0, start_t) - start_t,
@@ -92,7 +92,7 @@ def _window(history: History, recovery: Recovery, name: str, step: int, end_t: f
     hit = recovery.lost_workers if name == "hit" and recovery.fault_t is not None else ()
     lost_s = max(0.0, (recovery.fault_t or 0.0) - start_t)
     lanes = tuple(
-        Lane(rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in hit else None)
+        WorkerLane(rank=rank, worker_id=worker_id, blocks=tuple(blocks), lost_s=lost_s if worker_id in hit else None)
         for (rank, worker_id), blocks in sorted(rows.items())
     )
     seconds = max(end_t - start_t, 1e-9)
@@ -114,7 +114,7 @@ class Utilization:
     # in order: the share of time in which workers computed, and the only view, or else None
     steps: tuple[tuple[int, float, int | None], ...]
 
-    def around(self, recovery: Recovery) -> tuple[float | None, float | None]:
+    def around(self, recovery: MeasuredRecovery) -> tuple[float | None, float | None]:
         numbers = [step for step, *_ in self.steps]
         first = bisect_right(numbers, recovery.step)
         second = bisect_right(numbers, recovery.step + 1)
@@ -147,13 +147,15 @@ def busy_steps(history: History) -> Utilization:
     )
 
 
-def rank_plans(history: History, recovery: Recovery) -> tuple[RankPlan, ...]:
+def rank_plans(history: History, recovery: MeasuredRecovery) -> tuple[RankPlan, ...]:
     """The plan of a recovery by rank, from the events of its members; () if they lack it."""
     reports = _newest_by_worker(report for report in history.recovered if report.epoch == recovery.epoch)
     if not any(report.micro_batches is not None for report in reports.values()):
         return ()
     before = _newest_by_worker(report for report in history.recovered if report.epoch < recovery.epoch)
-    clocks: dict[str, Clock] = {clock.worker_id: clock for clock in history.clocks if clock.epoch == recovery.epoch}
+    clocks: dict[str, ClocksApplied] = {
+        clock.worker_id: clock for clock in history.clocks if clock.epoch == recovery.epoch
+    }
     members = [
         RankPlan(
             rank=report.rank,

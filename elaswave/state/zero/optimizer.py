@@ -14,7 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, Scalars, Slot, Wait, allocate, pinned, touch
+from elaswave.base.device import CPU, Scalars, ShardSlot, Wait, allocate, pinned, touch
 from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.errors import ConfigError
@@ -73,14 +73,14 @@ class ShardedOptimizer:
         self,
         rule: UpdateRule,
         ranges: Sequence[Range],
-        slots: Sequence[Slot] = (),
+        slots: Sequence[ShardSlot] = (),
         *,
         allocate: Callable[..., torch.Tensor] = allocate,
     ) -> None:
         self.rule = rule
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
-        self._slots = list(slots) or [Slot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
+        self._slots = list(slots) or [ShardSlot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
         self._working_slots = self._make_working_slots()
         self._current = 0
         runs_by_group = [runs(self.ranges, spans) for spans in rule.groups.spans]
@@ -101,10 +101,10 @@ class ShardedOptimizer:
         self._views = [self._views_of(slot) for slot in self._working_slots]
         self._optimizer: torch.optim.Optimizer | None = None
 
-    def _make_working_slots(self) -> list[Slot]:
+    def _make_working_slots(self) -> list[ShardSlot]:
         return self._slots
 
-    def _views_of(self, slot: Slot) -> Views:
+    def _views_of(self, slot: ShardSlot) -> Views:
         return [
             (parameter, {kind: tensor[first:last] for kind, tensor in slot.tensors.items()})
             for parameter, first, last in chain(*self._parameters)
@@ -120,7 +120,7 @@ class ShardedOptimizer:
         both = (self._slots[self._current].version, self._slots[1 - self._current].version)
         return tuple(version for version in both if version is not None)
 
-    def state(self, version: int | None = None) -> Slot:
+    def state(self, version: int | None = None) -> ShardSlot:
         """Tensors and scalars of a version, by default the committed one; raises KeyError if it is not here."""
         version = self.committed if version is None else version
         for slot in self._slots:
@@ -134,7 +134,7 @@ class ShardedOptimizer:
         slot.tensors[MASTER].copy_(master)
         self.adopt(0, {FRESH: True})
 
-    def staging(self) -> Slot:
+    def staging(self) -> ShardSlot:
         """The committed slot, invalidated so that it can be filled; nothing is committed until `adopt`."""
         for slot in self._slots:
             slot.version = None
@@ -146,11 +146,11 @@ class ShardedOptimizer:
         slot.scalars = dict(match_scalars(scalars, self.rule.groups))
         slot.version = version
 
-    def on_device(self, version: int) -> Slot:
+    def on_device(self, version: int) -> ShardSlot:
         """A version where it is stepped."""
         return self.state(version)
 
-    def committed_slot(self) -> tuple[Slot, torch.Event | None]:
+    def committed_slot(self) -> tuple[ShardSlot, torch.Event | None]:
         """The committed version on the host, and the event of its arrival; None if it has arrived."""
         return self.state(), None
 
@@ -162,7 +162,7 @@ class ShardedOptimizer:
         touch(self._slots[1 - self._current].raw)
 
     @torch.no_grad()
-    def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> Slot:
+    def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
         """Compute the next version in the other slot, and return it; the committed version is unchanged.
 
         Args:
@@ -306,13 +306,13 @@ class DeviceOptimizer(ShardedOptimizer):
         self._arrivals: dict[int, Arrivals] = {}  # by slot
         super().__init__(rule, ranges, allocate=partial(pinned, device=device))
 
-    def _make_working_slots(self) -> list[Slot]:
+    def _make_working_slots(self) -> list[ShardSlot]:
         def allocate_on_device(size: int, dtype: torch.dtype) -> torch.Tensor:
             return torch.zeros(size, dtype=dtype, device=self.device)
 
-        return [Slot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
+        return [ShardSlot(self.rule.schema.kinds, self.num_elements, allocate_on_device) for _ in range(2)]
 
-    def on_device(self, version: int) -> Slot:
+    def on_device(self, version: int) -> ShardSlot:
         index = self._slots.index(super().state(version))
         on_device = self._working_slots[index]
         on_host = self._slots[index]
@@ -321,19 +321,19 @@ class DeviceOptimizer(ShardedOptimizer):
             on_device.version = version
         return on_device
 
-    def state(self, version: int | None = None) -> Slot:
+    def state(self, version: int | None = None) -> ShardSlot:
         slot = super().state(version)
         self._await_slot(self._slots.index(slot))
         return slot
 
-    def committed_slot(self) -> tuple[Slot, torch.Event | None]:
+    def committed_slot(self) -> tuple[ShardSlot, torch.Event | None]:
         arrivals = self._arrivals.get(self._current)
         return self._slots[self._current], arrivals[-1][1] if arrivals else None
 
-    def device_slot(self, slot: Slot) -> Slot:
+    def device_slot(self, slot: ShardSlot) -> ShardSlot:
         return self._working_slots[self._slots.index(slot)]
 
-    def arrival(self, slot: Slot, num_weights: int | None = None) -> torch.Event | None:
+    def arrival(self, slot: ShardSlot, num_weights: int | None = None) -> torch.Event | None:
         """Event after which a slot of the host has this many weights, by default all; None if it has them."""
         arrivals = self._arrivals.get(self._slots.index(slot), [])
         wanted = self.num_elements if num_weights is None else num_weights
@@ -352,7 +352,7 @@ class DeviceOptimizer(ShardedOptimizer):
         """Doesn't wait for the host's copy."""
         self._current = self._slots.index(super().state(version))
 
-    def staging(self) -> Slot:
+    def staging(self) -> ShardSlot:
         for index, on_device in enumerate(self._working_slots):
             self._await_slot(index)
             on_device.version = None
@@ -384,7 +384,7 @@ class DeviceOptimizer(ShardedOptimizer):
         super()._step_in_place(optimizer, gradient.to(self.device, non_blocking=True), scale, start)
         self._copy_to_host(index)
 
-    def _begin(self) -> tuple[int, Slot]:
+    def _begin(self) -> tuple[int, ShardSlot]:
         """Make sure that the device has the committed version; returns the index and memory of the next one."""
         committed = self.committed
         index = 1 - self._current

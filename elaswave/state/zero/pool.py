@@ -16,7 +16,7 @@ from typing import Protocol
 
 import torch
 
-from elaswave.base.device import CPU, Scalars, Slot, allocate, touch
+from elaswave.base.device import CPU, Scalars, ShardSlot, allocate, touch
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.inbox import Handle
@@ -44,8 +44,8 @@ class Copy:
     ) -> None:
         self.ranges = tuple(ranges)
         self.num_elements = count(ranges)
-        self._complete = Slot(kinds, self.num_elements)
-        self.building = Slot(kinds, self.num_elements)
+        self._complete = ShardSlot(kinds, self.num_elements)
+        self.building = ShardSlot(kinds, self.num_elements)
         self._rule = rule
         self._optimizer: ShardedOptimizer | None = None
         self._update_rows = torch.empty(0, 0)
@@ -56,7 +56,7 @@ class Copy:
         both = (self._complete.version, self.building.version)
         return tuple(version for version in both if version is not None)
 
-    def state(self, version: int) -> Slot:
+    def state(self, version: int) -> ShardSlot:
         for slot in (self._complete, self.building):
             if slot.version == version:
                 return slot
@@ -196,7 +196,7 @@ class Pool:
     def rooms(self) -> list[Callable[[], object]]:
         return [room for copy in self.copies.values() for room in copy.rooms()]
 
-    def start(self, shard: Slot, arrived: torch.Event | None = None) -> None:
+    def start(self, shard: ShardSlot, arrived: torch.Event | None = None) -> None:
         """Start to send a complete version, which must not change until `finish`; every member sends the same one.
 
         The data is on the host after the event `arrived`, or already.

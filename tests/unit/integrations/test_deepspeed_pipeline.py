@@ -8,7 +8,7 @@ from torch.nn.functional import cross_entropy
 from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.integrations.deepspeed.pipeline import Pipeline
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 
 pipe, pytestmark = Lazy("deepspeed.pipe"), needs("deepspeed", "deepspeed")
 
@@ -36,7 +36,7 @@ def test_a_pipeline_module_runs_unchanged():
     names = [parameter.name for parameter in layers.table.parameters]
     assert sorted(names) == ["1.bias", "1.weight", "tied_modules.embedding.weight"]
     assert isinstance(layers.build(2), KeyedDropout)
-    whole = Whole(layers)
+    whole = WholeModel(layers)
     tokens, labels = torch.randint(0, 11, (2, 3, 5))
     embedding, linear = whole.stack[0].weight, whole.stack[1]
     expected = torch.tanh(linear(embedding[tokens])) @ embedding.t()

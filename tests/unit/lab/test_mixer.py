@@ -6,7 +6,7 @@ import torch
 from elaswave.config import Model
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 from elaswave.lab.images import Mixer, Patches
 
 SHAPE = Model(name="mixer", layers=2, width=16, sequence_length=64, patch=2, classes=10, dropout=0.1)
@@ -22,7 +22,7 @@ def test_a_patch_is_a_square_of_the_image():
 
 
 def test_it_learns_which_half_of_an_image_is_bright():
-    model = Whole(Layers(Mixer(SHAPE), seed=1))
+    model = WholeModel(Layers(Mixer(SHAPE), seed=1))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     targets = torch.arange(16)[:, None] % 2
     images = torch.randint(0, 40, (16, 64), generator=torch.Generator().manual_seed(0))
@@ -50,6 +50,6 @@ def test_images_that_cannot_be_cut_are_refused(values, key):
 
 
 def test_it_computes_in_bfloat16_as_told():
-    model = Whole(Layers(Mixer(SHAPE), seed=1)).to(torch.bfloat16)
+    model = WholeModel(Layers(Mixer(SHAPE), seed=1)).to(torch.bfloat16)
     images = torch.randint(0, 256, (2, 64), generator=torch.Generator().manual_seed(0))
     assert model(images).dtype == torch.bfloat16

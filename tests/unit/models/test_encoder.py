@@ -6,14 +6,14 @@ import torch
 from elaswave.config import Model
 from elaswave.engines.layers.models.transformer import MASK, Encoder
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 
 SHAPE = Model(name="encoder", layers=2, width=32, heads=4, sequence_length=8, dropout=0.1)
 TOKENS = torch.tensor([[3, MASK, 5, 6, 7, 8, MASK, 9], [MASK, 4, 5, 6, MASK, 8, 9, 10]])
 
 
 def whole():
-    return Whole(Layers(Encoder(SHAPE), seed=1)).eval()
+    return WholeModel(Layers(Encoder(SHAPE), seed=1)).eval()
 
 
 def test_one_answer_per_mask_in_order_of_place():

@@ -6,13 +6,13 @@ import torch
 from elaswave.config import Model
 from elaswave.engines.layers.models.transformer import GPT
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 
 SHAPE = Model(layers=2, width=32, heads=4, sequence_length=16, dropout=0.1)
 
 
 def whole(shape=SHAPE, seed=1):
-    return Whole(Layers(GPT(shape), seed=seed))
+    return WholeModel(Layers(GPT(shape), seed=seed))
 
 
 @pytest.mark.parametrize("tied", [False, True])

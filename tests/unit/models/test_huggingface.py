@@ -11,7 +11,7 @@ from elaswave.engines.layers.models.based import build_model
 from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 from elaswave.state.checkpoint.export import export
 from elaswave.state.checkpoint.folders import resolve
 from elaswave.train import train
@@ -40,7 +40,7 @@ def model_config(folder) -> Model:
 def test_loss_and_gradients_are_those_of_the_unmodified_model(kind, tmp_path):
     config = save_config(tmp_path, kind, **KINDS[kind])
     layers = Layers(build_model(model_config(tmp_path), 1), seed=3)
-    cut = Whole(layers)
+    cut = WholeModel(layers)
     uncut = transformers.AutoModelForCausalLM.from_config(config).train()
     own = dict(uncut.named_parameters())
     ours = {one.name: cut.stack[one.uses[0][0]].get_parameter(one.uses[0][1]) for one in layers.table.parameters}
@@ -73,7 +73,7 @@ def test_weights_go_to_transformers_and_back(tmp_path, monkeypatch):
     export(resolve(str(tmp_path)), tmp_path / "model.safetensors")
     there = transformers.AutoModelForCausalLM.from_pretrained(tmp_path)
     there.save_pretrained(tmp_path / "again")
-    back = Whole(Layers(build_model(model_config(tmp_path / "again"), 1), seed=99))
+    back = WholeModel(Layers(build_model(model_config(tmp_path / "again"), 1), seed=99))
     with torch.no_grad():
         torch.testing.assert_close(back(ROWS), there(ROWS).logits, rtol=1e-5, atol=1e-6)
 
@@ -106,7 +106,7 @@ def test_stored_weights_are_loaded_whatever_their_names(kind, rest, change, tmp_
     layers = Layers(build_model(model_config(tmp_path), 1), seed=99)
     for _ in range(2):  # a layer may be built again
         with torch.no_grad():
-            torch.testing.assert_close(Whole(layers).eval()(ROWS), stored(ROWS).logits, rtol=1e-5, atol=1e-6)
+            torch.testing.assert_close(WholeModel(layers).eval()(ROWS), stored(ROWS).logits, rtol=1e-5, atol=1e-6)
 
 
 def test_weights_that_do_not_suit_the_model_are_refused_by_name(tmp_path):

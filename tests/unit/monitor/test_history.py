@@ -9,7 +9,7 @@ from support.events import CONFIG, Kill, MadeUpRun, worker_id
 from elaswave.run.events import Kind
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.state import RunState, State
+from elaswave.run.monitor.state import RunState, RunStatus
 from elaswave.run.monitor.summary import as_json, build_report
 from elaswave.run.monitor.trace import trace
 
@@ -120,7 +120,7 @@ def test_what_all_workers_report_of_a_generation_server_is_shown_once():
             fields = {"rank": rank, "step": 3, "what": what, "url": url, "message": f"{url} {what}"}
             events.append({"t": 1.0 + len(events), "kind": Kind.SERVER, **fields})
             run.observe(events[-1])
-        headlines.append(run.describe(State.RUNNING))
+        headlines.append(run.describe(RunStatus.RUNNING))
     lines = ["a lost", "b lost", " awaited", "a back", "b back", "a lost"]
     assert [line.text for line in run.lines] == lines
     assert [note.text for note in build_history(events).notes] == [f"step 3: {line}" for line in lines]

@@ -10,7 +10,7 @@ from support.pages import texts_of
 
 from elaswave.config import from_mapping
 from elaswave.faults.scenario import Scenario
-from elaswave.run.monitor.history import Fault, build_history, config_toml, faults_toml
+from elaswave.run.monitor.history import RecordedFault, build_history, config_toml, faults_toml
 from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.state import thin
@@ -120,10 +120,10 @@ def test_the_settings_shown_can_be_run_again():
 
 
 def test_the_faults_shown_are_a_scenario():
-    faults = [Fault(t=1.0, what="kill", rank=r, pid=1, step=8, phase=None) for r in (2, 1)]
-    faults.append(Fault(t=2.0, what="stop", rank=0, pid=1, step=9, phase="backward"))
+    faults = [RecordedFault(t=1.0, what="kill", rank=r, pid=1, step=8, phase=None) for r in (2, 1)]
+    faults.append(RecordedFault(t=2.0, what="stop", rank=0, pid=1, step=9, phase="backward"))
     more = {"factor": 2.5, "until": 40}
-    faults.append(Fault(t=3.0, what="slow", rank=3, pid=1, step=20, phase=None, more=more))
+    faults.append(RecordedFault(t=3.0, what="slow", rank=3, pid=1, step=20, phase=None, more=more))
     scenario = Scenario.model_validate(tomllib.loads(faults_toml(faults)))
     assert (scenario.fault[-1].factor, scenario.fault[-1].until) == (2.5, 40)
     assert [(f.ranks, f.step, f.phase) for f in scenario.fault] == [

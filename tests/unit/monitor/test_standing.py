@@ -13,7 +13,7 @@ from elaswave.cli.main import main
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import is_over
-from elaswave.run.monitor.state import RunState, State
+from elaswave.run.monitor.state import RunState, RunStatus
 from elaswave.run.monitor.summary import build_report
 
 MEMBERS = [[0, "a", 1]]
@@ -36,19 +36,19 @@ EMPTY = {"kind": "view", "epoch": 2, "members": [], "paused": True}
 @pytest.mark.parametrize(
     ("events", "alive", "gone"),
     [
-        ((NODE,), State.STARTING, State.LOST),
-        ((NODE, VIEW, STEP), State.RUNNING, State.LOST),
-        ((NODE, VIEW, STEP, {**EMPTY, "members": MEMBERS}), State.WAITING, State.LOST),
-        ((NODE, VIEW, STEP, ASKED), State.RUNNING, State.LOST),  # others may go on
-        ((NODE, VIEW, STEP, ASKED, EMPTY), State.STOPPED, State.STOPPED),
-        ((NODE, VIEW, STEP, {**ASKED, "reason": "finished"}), State.FINISHED, State.FINISHED),
-        ((NODE, VIEW, STEP, {**ASKED, "reason": "ended by the script"}), State.FINISHED, State.FINISHED),
-        ((NODE, VIEW, {"kind": "error", "message": "no"}), State.RUNNING, State.FAILED),
-        ((NODE, VIEW, {"kind": "error", "message": "no", "ended": True}), State.FAILED, State.FAILED),
-        ((NODE, VIEW, {"kind": "error", "message": "no", "ended": True}, STEP), State.RUNNING, State.LOST),
-        ((NODE, {"kind": "ended", "status": 130}), State.STOPPED, State.STOPPED),
-        ((NODE, {"kind": "ended", "status": 1}), State.FAILED, State.FAILED),
-        ((NODE, VIEW, STEP, {"kind": "ended", "status": 0}), State.FINISHED, State.FINISHED),
+        ((NODE,), RunStatus.STARTING, RunStatus.LOST),
+        ((NODE, VIEW, STEP), RunStatus.RUNNING, RunStatus.LOST),
+        ((NODE, VIEW, STEP, {**EMPTY, "members": MEMBERS}), RunStatus.WAITING, RunStatus.LOST),
+        ((NODE, VIEW, STEP, ASKED), RunStatus.RUNNING, RunStatus.LOST),  # others may go on
+        ((NODE, VIEW, STEP, ASKED, EMPTY), RunStatus.STOPPED, RunStatus.STOPPED),
+        ((NODE, VIEW, STEP, {**ASKED, "reason": "finished"}), RunStatus.FINISHED, RunStatus.FINISHED),
+        ((NODE, VIEW, STEP, {**ASKED, "reason": "ended by the script"}), RunStatus.FINISHED, RunStatus.FINISHED),
+        ((NODE, VIEW, {"kind": "error", "message": "no"}), RunStatus.RUNNING, RunStatus.FAILED),
+        ((NODE, VIEW, {"kind": "error", "message": "no", "ended": True}), RunStatus.FAILED, RunStatus.FAILED),
+        ((NODE, VIEW, {"kind": "error", "message": "no", "ended": True}, STEP), RunStatus.RUNNING, RunStatus.LOST),
+        ((NODE, {"kind": "ended", "status": 130}), RunStatus.STOPPED, RunStatus.STOPPED),
+        ((NODE, {"kind": "ended", "status": 1}), RunStatus.FAILED, RunStatus.FAILED),
+        ((NODE, VIEW, STEP, {"kind": "ended", "status": 0}), RunStatus.FINISHED, RunStatus.FINISHED),
     ],
 )
 def test_states(events, alive, gone):
@@ -58,7 +58,7 @@ def test_states(events, alive, gone):
 
 def test_nonsense_is_passed_over():
     found = standing({"kind": "view"}, {"kind": "node", "node_id": 3}, {"kind": "ended", "status": "x"}, {"t": "x"})
-    assert found.state(over=False) is State.STARTING
+    assert found.state(over=False) is RunStatus.STARTING
 
 
 def told_by(pid: int, ticks: int, **more: object) -> RunState:

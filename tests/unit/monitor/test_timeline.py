@@ -9,7 +9,7 @@ from support.events import CONFIG, Kill, MadeUpRun, worker_id
 from elaswave.run.monitor.charts import MOST_LANES
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.summary import Report, as_json, build_report
+from elaswave.run.monitor.summary import RunReport, as_json, build_report
 
 LOST, STEP = 2, 8
 
@@ -41,12 +41,12 @@ def with_parts(events: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @pytest.fixture
-def report() -> Report:
+def report() -> RunReport:
     run = MadeUpRun(kills=[Kill(rank=LOST, step=STEP)])
     return build_report(build_history(with_parts(with_operations(run)), CONFIG))
 
 
-def pictures(report: Report) -> list[str]:
+def pictures(report: RunReport) -> list[str]:
     return re.findall("<svg.*?</svg>", page(report).partition("Steps around a recovery")[2], re.DOTALL)
 
 
@@ -56,7 +56,7 @@ def drawn(picture: str) -> dict[str, int]:
     return {name: found.count(name) for name in found}
 
 
-def test_three_steps_and_the_plan_are_drawn(report: Report) -> None:
+def test_three_steps_and_the_plan_are_drawn(report: RunReport) -> None:
     healthy, hit, after, plan = pictures(report)
     assert "step 7, the last healthy step: 103 ms, busy 49 %" in healthy
     assert drawn(healthy) == {"t-bubble": 4, "t-forward": 4, "t-backward": 3, "t-weights": 1, "t-shared": 12}
@@ -77,13 +77,13 @@ def test_a_run_without_operations_has_no_timeline() -> None:
     assert "Steps around a recovery" not in page(report)
 
 
-def test_utilisation_is_of_steps_in_one_view(report: Report) -> None:
+def test_utilisation_is_of_steps_in_one_view(report: RunReport) -> None:
     told = as_json(report)["recoveries"][0]
     assert (told["busy_before"], told["busy_after"]) == pytest.approx((0.5, 0.5), rel=1e-4)
     assert "workers computed 50 % of the time before, 50 % after" in page(report)
 
 
-def test_the_plan_is_told_rank_by_rank(report: Report) -> None:
+def test_the_plan_is_told_rank_by_rank(report: RunReport) -> None:
     found = {part["rank"]: part for part in as_json(report)["recoveries"][0]["parts"]}
     assert [found[rank]["lost"] for rank in range(4)] == [False, False, True, False]
     assert (found[1]["stage"], found[1]["layers"], found[1]["before"]) == (1, [[1, 4]], [[2, 4]])

@@ -14,7 +14,7 @@ from torch.nn import functional
 from elaswave import LayerSpec
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 from elaswave.state.max_norm import NormLimit
 
 
@@ -127,7 +127,7 @@ def batch():
 
 def test_gradients_of_the_uses_of_a_weight_add_up_to_the_whole():
     layers, (inputs, targets) = Layers(Tied(), seed=3), batch()
-    modules, whole = chain(layers), Whole(layers)
+    modules, whole = chain(layers), WholeModel(layers)
     x = inputs
     for module in modules:
         x = module(x)
@@ -167,7 +167,7 @@ def test_a_module_or_parameter_listed_twice_is_one_weight_with_two_uses():
     built = [parameter for module in chain(layers) for parameter in module.parameters()]
     assert len({id(parameter) for parameter in built}) == len(built) == 5
     assert len({parameter.data_ptr() for parameter in built}) == 5
-    assert len(list(Whole(layers).parameters())) == 2
+    assert len(list(WholeModel(layers).parameters())) == 2
 
 
 def test_a_weight_with_two_names_in_one_layer_is_one_parameter_of_it():
@@ -182,7 +182,7 @@ def test_a_weight_with_two_names_in_one_layer_is_one_parameter_of_it():
     tied = Layers(
         [LayerSpec(make, ties={"b.weight": "w"}), LayerSpec(make, ties={"a.weight": "w"})], seed=1, loss=loss_sum
     )
-    whole = Whole(tied)
+    whole = WholeModel(tied)
     assert whole.stack[1]["b"].weight is whole.stack[1]["a"].weight is whole.stack[0]["a"].weight
 
 

@@ -10,7 +10,7 @@ from elaswave.engines.layers.models.based import build_model
 from elaswave.engines.layers.models.transformer import KeyedDropout, connect
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 from elaswave.state.rng import Streams
 
 SAMPLES = (3, 11, 8)
@@ -60,7 +60,7 @@ def built(layers):
 
 def test_layers_apart_compute_what_the_whole_does(config):
     layers, (inputs, targets) = layers_of(config), batch(config)
-    modules, whole = built(layers), Whole(layers)
+    modules, whole = built(layers), WholeModel(layers)
     apart, together = (loss_of(layers, part, inputs, targets) for part in (modules, [whole]))
     assert torch.equal(apart, together)
     apart.backward()
@@ -123,5 +123,5 @@ def test_every_layer_is_refused_nowhere_and_built_equally(config):
 
 
 def test_every_dropout_has_a_place_of_its_own(config):
-    places = [(m.layer, m.site) for m in Whole(layers_of(config)).modules() if isinstance(m, KeyedDropout)]
+    places = [(m.layer, m.site) for m in WholeModel(layers_of(config)).modules() if isinstance(m, KeyedDropout)]
     assert len(set(places)) == len(places) == 1 + 2 * config.model.layers

@@ -30,7 +30,7 @@ from torch.nn import functional
 from elaswave.engines.layers.models.transformer import LayerSpec
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError, NumericsError
-from elaswave.lab.bench.workload import Whole
+from elaswave.lab.bench.workload import WholeModel
 
 ALL = ((0, LAYERS),)
 DTYPES = [torch.float32, torch.bfloat16]
@@ -157,7 +157,7 @@ def test_what_a_step_leaves_under_way_is_forgotten():
 
 def test_the_gradient_is_that_of_the_mean_loss_of_the_whole_batch():
     losses, sums = alone(dropout=False)
-    model, source = Whole(layers_of()), Rows()
+    model, source = WholeModel(layers_of()), Rows()
     ids = [i for micro_batch in range(MICRO_BATCHES) for i in source.ids(1, micro_batch)]
     inputs, targets = source.batch(ids)
     loss = model.loss_sum(model(inputs), targets) / targets.numel()

@@ -9,7 +9,7 @@ import torch
 from support.rules import decaying
 from torch import nn
 
-from elaswave.base.device import Slot
+from elaswave.base.device import ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut
@@ -194,7 +194,7 @@ def test_two_given_slots_are_stepped_from_the_selected_version(name: str):
     own = sharded(name, ((10, 20),))
     own.step(torch.ones(10))
     own.commit()
-    slots = [Slot(own.rule.schema.kinds, 10) for _ in range(2)]
+    slots = [ShardSlot(own.rule.schema.kinds, 10) for _ in range(2)]
     slots[1].raw.copy_(own.state().raw)
     slots[1].version, slots[1].scalars = 1, own.state().scalars
     other = ShardedOptimizer(rule(name), ((10, 20),), slots=slots)

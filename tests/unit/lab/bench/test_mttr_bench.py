@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from elaswave.errors import BenchError
-from elaswave.lab.bench.jobs import Outcome, Processes
+from elaswave.lab.bench.jobs import Processes, RecoveryCost
 from elaswave.lab.cli.bench import run
 from elaswave.run.event_files import JsonlSink
 
@@ -25,7 +25,7 @@ def once(job, workers, blow, repetition, raw):
     if raw.name not in FOUND:
         raise BenchError("recovery: torchrun ended\nmore <than> that")
     struck_t, mttr_s = FOUND[raw.name]
-    return Outcome(
+    return RecoveryCost(
         struck_t=struck_t,
         slot=2,
         recovered_t=struck_t + mttr_s,

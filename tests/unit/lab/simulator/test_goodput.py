@@ -8,15 +8,24 @@ import pytest
 from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.errors import ConfigError
-from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind, World, detected_s, failures, moments
-from elaswave.lab.simulator.goodput import Job, live
+from elaswave.lab.simulator.cluster import (
+    HOUR_S,
+    Cluster,
+    ControlPlane,
+    Failure,
+    FailureKind,
+    detected_s,
+    failures,
+    moments,
+)
+from elaswave.lab.simulator.goodput import SimulatedJob, live
 from elaswave.lab.simulator.pipeline import Grid
-from elaswave.lab.simulator.workload import Workload
+from elaswave.lab.simulator.workload import SimulatedWork
 
 GRID = Grid(replicas=8, stages=4, layers=16, micro_batches=256)
 CLUSTER = Cluster(ranks=32, per_node=4, nodes_per_rack=2, mtbf_h=100.0, rack_mtbf_h=500.0, slow_mtbf_h=200.0)
-WORK = Workload(profile=GRID.profile(), stages=4, micro_batches=256, schedule=Schedule.SPLIT)
-JOB = Job(work=WORK, step_s=10.0)
+WORK = SimulatedWork(profile=GRID.profile(), stages=4, micro_batches=256, schedule=Schedule.SPLIT)
+JOB = SimulatedJob(work=WORK, step_s=10.0)
 DAY_S = 24 * HOUR_S
 
 
@@ -101,7 +110,7 @@ def test_a_worker_that_comes_back_takes_its_rank_again() -> None:
 
 
 def test_views_are_those_of_the_membership() -> None:
-    world = World(CLUSTER, 1)
+    world = ControlPlane(CLUSTER, 1)
     assert world.view.ranks() == tuple(range(32))
     assert world.lose([3, 17], FailureKind.DOWN, 1.0).reason == "lost rank 3; lost rank 17"
     assert world.join([17], 2.0).reason == "joined rank 17"

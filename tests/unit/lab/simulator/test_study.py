@@ -8,19 +8,19 @@ from elaswave.config import Schedule
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.planner.frequency import ClockProfile
 from elaswave.lab.simulator.cluster import HOUR_S, Cluster, Failure, FailureKind
-from elaswave.lab.simulator.goodput import COSTS, Account, Job, Study, live, report_of, summary
+from elaswave.lab.simulator.goodput import COSTS, Account, SimulatedJob, Study, live, report_of, summary
 from elaswave.lab.simulator.pipeline import Grid
-from elaswave.lab.simulator.workload import Workload
+from elaswave.lab.simulator.workload import SimulatedWork
 
 GRID = Grid(replicas=8, stages=4, layers=16, micro_batches=256)
 CLUSTER = Cluster(ranks=32, per_node=4, nodes_per_rack=2, mtbf_h=100.0, rack_mtbf_h=500.0, slow_mtbf_h=200.0)
 CLOCKS = ClockProfile(nominal_mhz=1000, static_w=100.0, dynamic_w=300.0)
 
 
-def job(cluster: Cluster) -> Job:
+def job(cluster: Cluster) -> SimulatedJob:
     micro_batches = cluster.ranks // 4 * 32
-    work = Workload(profile=GRID.profile(), stages=4, micro_batches=micro_batches, schedule=Schedule.SPLIT)
-    return Job(work=work, step_s=10.0)
+    work = SimulatedWork(profile=GRID.profile(), stages=4, micro_batches=micro_batches, schedule=Schedule.SPLIT)
+    return SimulatedJob(work=work, step_s=10.0)
 
 
 def study(**changes: object) -> Study:

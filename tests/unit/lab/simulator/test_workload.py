@@ -8,7 +8,7 @@ import pytest
 
 from elaswave.config import Schedule
 from elaswave.lab.simulator.pipeline import PAPER, Grid, compare
-from elaswave.lab.simulator.workload import TIMES, Periods, Workload, busy
+from elaswave.lab.simulator.workload import TIMES, Periods, SimulatedWork, busy
 
 SPLIT = Schedule.SPLIT
 TOLERANCES = {"elaswave": 0.03, "torchft": 0.01, "restart": 0.01, "recycle": 0.06, "oobleck": 0.15}
@@ -24,10 +24,10 @@ CASES = [
 """Grids, and who is lost there."""
 
 
-def job(grid: Grid, lost: Iterable[int] = ()) -> tuple[Workload, np.ndarray]:
+def job(grid: Grid, lost: Iterable[int] = ()) -> tuple[SimulatedWork, np.ndarray]:
     alive = np.ones(grid.ranks, bool)
     alive[list(lost)] = False
-    work = Workload(
+    work = SimulatedWork(
         profile=grid.profile(), stages=grid.stages, micro_batches=grid.micro_batches, schedule=Schedule.SPLIT
     )
     return work, alive
