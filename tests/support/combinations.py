@@ -1,6 +1,6 @@
 """Combinations of settings for tests that start a whole job for each."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import product
 from typing import Any
 
@@ -10,6 +10,15 @@ import pytest
 def only(*usual: Any, of: Iterable[Any]) -> list[Any]:
     """All values of one factor; all but the usual ones are run on purpose only, with `-m slow`."""
     return [pytest.param(value, marks=[] if value in usual else [pytest.mark.slow]) for value in of]
+
+
+def in_turns(first: Iterable[Any], second: Sequence[Any]) -> list[Any]:
+    """All pairs. Each value of the first factor is always run with one of the second, which take turns."""
+    return [
+        pytest.param(value, other, marks=[] if number % len(second) == turn else [pytest.mark.slow])
+        for number, value in enumerate(first)
+        for turn, other in enumerate(second)
+    ]
 
 
 def every_second(*factors: Iterable[Any], start: int = 0) -> list[Any]:

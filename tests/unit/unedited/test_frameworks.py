@@ -66,7 +66,7 @@ def test_a_framework_is_replaced_when_it_is_imported(text: str):
     subprocess.run([sys.executable, "-c", f"from elaswave.launch.unedited import frameworks; {text}"], check=True)
 
 
-@pytest.mark.parametrize("name", ["accelerate", "transformers"])
+@pytest.mark.parametrize("name", ["accelerate", pytest.param("transformers", marks=pytest.mark.slow)])
 def test_a_script_may_import_an_elastic_class_itself_after_all(name: str):
     kind = {"accelerate": "Accelerator", "transformers": "Trainer"}[name]
     text = f"import elaswave.auto, elaswave.integrations.{name} as ours, {name}; assert {name}.{kind} is ours.{kind}"
