@@ -68,6 +68,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
         per_node=per_node,
         copies=config.snapshot.copies,
         is_exact=config.training.numerics is Numerics.EXACT,
+        is_compact=config.training.numerics is Numerics.COMPACT,
         **assumed,
     )
     ways = {
@@ -93,7 +94,7 @@ def _cells(job: Job, cost: Cost, plain: Cost) -> tuple[str, ...]:
         "yes" if fits(job, cost) else "no",
         *(_gb(size) if size else "-" for size in (cost.device_bytes, cost.host_bytes, cost.received_bytes)),
         duration(cost.step_s),
-        "" if cost is plain else f"{cost.step_s / plain.step_s:.1f} x",
+        "" if cost is plain else f"{cost.step_s / plain.step_s:.2f} x",
         "restart" if cost.loss_s is None else f"+ {duration(cost.loss_s)}",
     )
 

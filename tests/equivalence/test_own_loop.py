@@ -92,17 +92,19 @@ def test_workers_are_killed_while_a_newcomer_is_given_the_state(job: TrainJob, t
     assert violations(check(job.run_folder)) == []
 
 
-def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(job: TrainJob, tmp_path: Path):
-    """Two workers share a GPU at first; the second one is replaced by one that has its own.
+@pytest.mark.parametrize("gpus", ["apart", pytest.param("shared", marks=pytest.mark.slow)])
+def test_sums_and_weights_travel_by_nccl_where_each_worker_has_a_gpu(gpus: str, job: TrainJob, tmp_path: Path):
+    """If two workers share a GPU at first, the second one is replaced by one that has its own.
 
-    The next loss leaves the others in an operation that never ends, where they hear of no view.
+    A loss leaves the others in an operation that never ends, where they hear of no view.
     """
     order = tmp_path / "die"
-    environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": "1", "DIES_IN_NCCL": str(order)}
+    environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": gpus, "DIES_IN_NCCL": str(order)}
     agent = job.torchrun(3, command=[SCRIPT, "distill", "--training.device=pretend"], environment=environment)
-    job.wait("step_committed", step=5)
-    kill_one(job)
-    assert not [event for event in job.events if "collectives" in event or event["kind"] == "error"]
+    if gpus == "shared":
+        job.wait("step_committed", step=5)
+        kill_one(job)
+        assert not [event for event in job.events if "collectives" in event or event["kind"] == "error"]
     job.wait("step_committed", collectives="nccl")
     since = job.poll()
     order.touch()

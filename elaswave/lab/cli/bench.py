@@ -26,6 +26,7 @@ BENCHES = {
     "growth": "time and memory with ten times the parameters, micro-batches, steps, losses and data",
     "migration": "cost of moving a layer to another stage: blocking or not, contiguous or interleaved ZeRO",
     "mttr": "time from a SIGKILL to the survivors' next step, compared with torchft and a torchrun restart",
+    "native": "a healthy step on GPUs beside plain FSDP2 and DDP, recorded and played back without a GPU",
     "overhead": "a healthy step, compared with DDP, ZeRO optimizers and a 1F1B pipeline without fault tolerance",
     "planner": "planning time and load balance for up to a million workers",
     "published": "published results of other systems, compared with the simulator's, and why they differ",

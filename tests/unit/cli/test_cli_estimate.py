@@ -20,8 +20,8 @@ def shown(capsys: pytest.CaptureFixture[str], words: str) -> str:
         ("--model-parameters 7B", "It fits if you shard it by fully_shard: whole, it takes 175 of 141 GB"),
         ("--model-parameters 6b", "shard it by fully_shard, or use --training.numerics=fast:"),
         ("--training.numerics fast --model-parameters 6b", "It fits: the whole model takes 123 of 141 GB"),
-        ("--model-parameters 30B", "It doesn't fit, even sharded. Use --snapshot.copies=1: after a loss,"),
-        ("--model-parameters 70B", "It doesn't fit, even sharded. Use at least 24 workers: after a loss,"),
+        ("--model-parameters 19B", "It doesn't fit, even sharded. Use --snapshot.copies=1: after a loss,"),
+        ("--model-parameters 70B", "It doesn't fit, even sharded. Use at least 40 workers: after a loss,"),
         ("--model-parameters 1T --device-memory 1G", "Use devices with more memory: after a loss,"),
     ],
 )
@@ -31,7 +31,7 @@ def test_whether_it_fits_and_what_helps(capsys: pytest.CaptureFixture[str], word
 
 def test_costs_and_assumptions(capsys: pytest.CaptureFixture[str]):
     out = shown(capsys, "--model-parameters 1e9 --network 12.5G")
-    assert "whole ElasWave yes 25.0 - 10.5 276 ms 1.1 x + 61.4 ms" in out
+    assert "whole ElasWave yes 25.0 - 10.5 276 ms 1.05 x + 61.4 ms" in out
     assert "These are estimates" in out
     assert "--flops 400T" in out
     assert "--network 12.5G" in out

@@ -17,7 +17,6 @@ from elaswave.engines.layers.planner.estimate import (
 )
 
 SMALL = Job(model_parameters=1e9)
-FAST_HOST = {"host_reads": 25e9, "pcie": 1e30, "copies": 1}
 
 
 def test_a_step_of_1b_parameters_on_8_devices():
@@ -39,15 +38,22 @@ def test_memory_of_a_whole_model():
 @pytest.mark.parametrize(("size", "workers", "rows"), [(8e9, 8, 12e9), (8e9, 64, 1.5e9), (70e9, 64, 13.125e9)])
 def test_copies_of_a_sharded_state(size: float, workers: int, rows: float):
     """`rows` is a worker's part of the state, 12 bytes for each parameter."""
-    one = Job(model_parameters=size, workers=workers, **FAST_HOST)
-    found, more = sharded(one, nccl=True), sharded(replace(one, copies=2), nccl=True)
-    assert found.host_bytes == 4 * rows
+    job = Job(model_parameters=size, workers=workers, copies=1)
+    fewer = sharded(job, nccl=True)
+    more = sharded(replace(job, copies=2), nccl=True)
+    assert fewer.host_bytes == 4 * rows
     assert more.host_bytes == 6 * rows
-    assert more.received_bytes - found.received_bytes == pytest.approx(rows)
-    assert more.step_s - found.step_s == pytest.approx(rows / 25e9)
-    assert found.loss_s == pytest.approx(
-        found.step_s + 1.5 * rows / 25e9
-    )  # half of the rows move, then there are new copies
+    assert more.device_bytes - fewer.device_bytes == pytest.approx(rows)
+    assert more.received_bytes - fewer.received_bytes == pytest.approx(rows / 3), "only the gradient travels"
+    assert fewer.loss_s == pytest.approx(fewer.step_s + 1.5 * rows / job.host_reads)  # half move, then a new copy
+
+
+def test_a_sharded_step_takes_little_longer_than_fsdp2_while_it_hides_the_copy_to_the_host():
+    job = Job(model_parameters=7e9)
+    kinds = [job, replace(job, is_exact=False, is_compact=True), replace(job, is_exact=False)]
+    ratios = [sharded(kind, nccl=True).step_s / fsdp(job).step_s for kind in kinds]
+    assert ratios == pytest.approx([1.09, 1.055, 1.033], abs=0.01)
+    assert sharded(replace(job, tokens=1024, batches=1), nccl=True).step_s > 3 * 12 * 7e9 / 8 / job.pcie
 
 
 def test_traffic_of_a_sharded_batch():
@@ -62,7 +68,7 @@ def test_enough_workers_are_enough_after_a_loss():
     job = Job(model_parameters=70e9)
     assert not fits(job, sharded(job, nccl=False))
     wanted = workers_needed(job)
-    assert wanted == 24
+    assert wanted == 40
     left = after_loss(replace(job, workers=wanted))
     assert fits(left, sharded(left, nccl=False))
     assert workers_needed(replace(job, device_memory=1e9)) is None

@@ -8,11 +8,14 @@ from dataclasses import dataclass, field, replace
 from math import ceil
 from typing import Any
 
-LINKS_BLOCK, LINKS_BLOCK_MAX = 1 << 18, 1 << 22  # elements in one exchange over links: of each worker, of all together
+LINKS_BLOCK = 1 << 18  # elements of each worker in one exchange over links
+LINKS_BLOCK_MAX = 1 << 22  # of all together
 NCCL_BLOCK = 1 << 21  # of each worker, in one operation of NCCL
-LINKS_BLOCK_S, NCCL_BLOCK_S = 5.2e-4, 4.5e-5  # what each of these takes besides its bytes
+LINKS_BLOCK_S = 5.2e-4  # what such an exchange takes besides its bytes
+NCCL_BLOCK_S = 4.5e-5
 AGREEMENT_S = 7.5e-4  # a round of messages between all workers
-STEP_S = 7 * AGREEMENT_S + 5e-3  # votes on a step, and the launches of its digests
+SHARDED_VOTES_S = 4 * AGREEMENT_S + 5e-3  # on a step, with the launches that follow each wait for the device
+CONTENTION = 0.08  # share by which kernels are slower beside an exchange
 VOTE_S = 3 * AGREEMENT_S  # on a step of a whole model; the device works during the other rounds
 TAIL_S = 1e-3  # the last part of a reduction, behind the backward pass
 
@@ -25,8 +28,8 @@ def _assumed(value: float, about: str) -> Any:
 class Job:
     """A model, its workers with a device each, and what is assumed of them.
 
-    `copies` and `is_exact` are the settings `snapshot.copies` and `training.numerics`; `compact` costs a whole
-    model as much as `fast`.
+    `copies` is the setting `snapshot.copies`; `is_exact` and `is_compact` tell `training.numerics`. `compact` costs a
+    whole model as much as `fast`.
     """
 
     model_parameters: float
@@ -34,6 +37,7 @@ class Job:
     per_node: int = 8
     copies: int = 2
     is_exact: bool = True
+    is_compact: bool = False
     tokens: float = _assumed(16_384, "tokens that a worker computes in a step")
     batches: float = _assumed(4, "batches in which it computes them")
     flops: float = _assumed(400e12, "operations per second that the model reaches on a device")
@@ -71,21 +75,22 @@ class Cost:
 
 
 def ddp(job: Job) -> Cost:
-    carry_s = _received(job, 8) / _between_devices(job)
-    step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _left_s(job, carry_s)
+    exchange_s = _received(job, 8) / _between_devices(job)
+    step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
     return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
 
 
 def whole(job: Job, *, nccl: bool) -> Cost:
     """A loop whose model every worker has: sums of gradients are reduced behind the last batch, and means gathered."""
-    width, added = (8, 20) if job.is_exact else (4, 12)
+    width = 8 if job.is_exact else 4
+    added = 4 + 2 * width  # a gradient is read, and its sum read and written
     scan_s = _scan_s(job, added * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
-    carry_s = _carry_s(job, width, nccl, sums=True) + _carry_s(job, 4, nccl)
+    exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
     again = ceil(job.batches / (job.workers - 1)) / job.batches if job.workers > 1 else None
     return Cost(
         device_bytes=(16 + width + width / job.workers) * job.model_parameters,
         received_bytes=_received(job, width + 4),
-        step_s=_compute_s(job) + scan_s + (_left_s(job, carry_s) if nccl else carry_s) + VOTE_S,
+        step_s=_compute_s(job) + scan_s + (_unhidden_s(job, exchange_s) if nccl else exchange_s) + VOTE_S,
         loss_s=None if again is None else again * _compute_s(job),
     )
 
@@ -93,33 +98,51 @@ def whole(job: Job, *, nccl: bool) -> Cost:
 def fsdp(job: Job) -> Cost:
     """FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch."""
     received = job.batches * _received(job, 8)
-    own = job.model_parameters / job.workers
     return Cost(
-        device_bytes=16 * own + 10 * job.model_parameters / job.layers,
+        device_bytes=16 * job.model_parameters / job.workers + 10 * job.model_parameters / job.layers,
         received_bytes=received,
         step_s=max(_compute_s(job), received / _between_devices(job)) + _scan_s(job, 28) / job.workers,
     )
 
 
 def sharded(job: Job, *, nccl: bool) -> Cost:
-    """The same under ElasWave: nothing overlaps, and a step ends when the copies of its state are complete."""
-    width, added = (8, 52) if job.is_exact else (4, 28)
-    own = job.model_parameters / job.workers
+    """The same under ElasWave: neighbours get each worker's gradient, and step copies of its rows on their devices."""
+    width = 8 if job.is_exact else 4
+    local_parameters = job.model_parameters / job.workers
     copies = min(job.copies, job.workers - 1)
-    rows = 12 * own
+    rows = 12 * local_parameters
     reads = _through_hosts(job)
-    batch_s = 2 * _carry_s(job, 2, nccl) + _carry_s(job, width, nccl, sums=True) + _scan_s(job, added)
-    if nccl and job.workers > 1:
-        batch_s += 3 * job.layers * 2 * AGREEMENT_S  # before and after each operation
-    copy_s = rows / job.pcie + copies * rows / reads
-    step_s = _compute_s(job) + job.batches * batch_s + _scan_s(job, 28 + 4) / job.workers + copy_s + STEP_S
+    batches_s = _sharded_batches_s(job, width, nccl)
+    to_neighbours = 4 * copies * local_parameters
+    # bytes for each parameter: the gradient is packed; AdamW and digests for all rows; the own rows are packed
+    scan_s = _scan_s(job, 8 + (28 + 12) * (1 + copies) + 24) / job.workers
+    update_s = to_neighbours / (_to_neighbours(job, copies) if nccl else reads) + scan_s + SHARDED_VOTES_S
+    step_s = max(batches_s, (1 + copies) * rows / job.pcie) + update_s  # the copy to the host is behind the batches
     return Cost(
-        device_bytes=(16 + width) * own + (10 + width) * job.model_parameters / job.layers,
-        host_bytes=2 * (1 + copies) * rows,  # the new copies arrive beside those of the step before
-        received_bytes=job.batches * _received(job, width + 4) + copies * rows,
+        device_bytes=(16 + width) * local_parameters
+        + (1 + copies) * rows
+        + (8 + width) * job.model_parameters / job.layers,
+        host_bytes=2 * (1 + copies) * rows,  # in a recovery, the new rows arrive beside the old ones
+        received_bytes=job.batches * _received(job, width + 4) + to_neighbours,
         step_s=step_s,
-        loss_s=step_s + rows / 2 / reads + copy_s if copies else None,  # half of all rows change their owner
+        loss_s=step_s + (0.5 + copies) * rows / reads if copies else None,  # half of all rows change their owner
     )
+
+
+def _sharded_batches_s(job: Job, width: int, nccl: bool) -> float:
+    """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
+    rounded = width if job.is_exact or job.is_compact else 0
+    compute_s = _compute_s(job) + _scan_s(job, rounded * job.batches + 3 * rounded * (job.batches - 1) / job.workers)
+    if not nccl:  # the host waits for each exchange
+        return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
+    rate = _between_devices(job)
+    beyond_fsdp_s = job.batches * _received(job, width - 4) / rate
+    return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, width + 4) / rate)
+
+
+def _to_neighbours(job: Job, copies: int) -> float:
+    """Bytes per second of all copies together; one of them is on another host, if there is any."""
+    return job.nvlink if job.workers <= job.per_node else min(job.nvlink, job.network * max(1, copies))
 
 
 def fits(job: Job, cost: Cost) -> bool:
@@ -143,9 +166,9 @@ def _compute_s(job: Job) -> float:
     return 6 * job.model_parameters * job.tokens / job.flops
 
 
-def _left_s(job: Job, carry_s: float) -> float:
+def _unhidden_s(job: Job, exchange_s: float) -> float:
     """What isn't hidden of an exchange behind the last backward pass, which is two thirds of a batch."""
-    return max(TAIL_S, carry_s - _compute_s(job) / job.batches * 2 / 3)
+    return max(TAIL_S, exchange_s - _compute_s(job) / job.batches * 2 / 3)
 
 
 def _scan_s(job: Job, width: float) -> float:
@@ -166,7 +189,7 @@ def _through_hosts(job: Job) -> float:
     return job.host_reads if job.workers <= job.per_node else min(job.host_reads, job.network)
 
 
-def _carry_s(job: Job, width: float, nccl: bool, *, sums: bool = False) -> float:
+def _exchange_s(job: Job, width: float, nccl: bool, *, sums: bool = False) -> float:
     """Time to gather, or to sum and scatter, so many bytes for each parameter."""
     size = width * job.model_parameters
     if job.workers == 1:

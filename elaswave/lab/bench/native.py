@@ -1,0 +1,180 @@
+"""What a healthy step would cost on GPUs beside plain FSDP2 or DDP: the real code is recorded, and played back."""
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, fields, replace
+from typing import Any
+
+from elaswave.cli.estimate import amount
+from elaswave.config import Numerics
+from elaswave.errors import BenchError, ConfigError
+from elaswave.lab.bench.result import PROGRESS, Result, at_most, spread, summary
+from elaswave.lab.playback.player import Played
+from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Speeds
+
+RECORDER = "elaswave.lab.playback.recording"
+TIMEOUT_S = 3600.0  # of all recordings of one setup
+PROCESSES_MAX = 4
+NAMED_MAX = 4  # operations that a note names
+GOALS = {Numerics.EXACT: 1.10, Numerics.FAST: 1.03}  # beside FSDP2
+STANDARD = (
+    Setup(model="7B", workers=8, batches=4, batch_size=1, sequence_length=4096, recompute=Recompute.NONE),
+    Setup(model="8B", workers=64),
+    Setup(model="70B", workers=256, recompute=Recompute.FULL),
+    Setup(
+        model="1B", workers=8, batches=4, batch_size=1, sequence_length=4096, recompute=Recompute.NONE, is_sharded=False
+    ),
+)
+H100 = Speeds(product_flops=520e12, attention_flops=380e12, device_speed=2.1e12)  # with 2.4 TB/s and 500 W
+A100 = Speeds(product_flops=250e12, attention_flops=190e12, device_speed=1.7e12, nvlink=240e9, network=22e9, pcie=22e9)
+PUBLISHED = {
+    "8B on 8 H100": (Setup(model="8B", workers=8), H100, 5762),
+    "8B on 64 A100": (Setup(model="8B", workers=64, batch_size=1), A100, 2973),
+}
+"""Tokens per second and GPU of plain FSDP2, from docs/performance.md of https://github.com/pytorch/torchtitan."""
+METHOD = (
+    "Nothing has run on a GPU. Recorded, on tensors without memory: torch's FSDP2, AdamW and clipping, and all of "
+    "ElasWave from `job.steps` down to its calls of NCCL, as the first worker runs them.",
+    "Modelled: the time of each kernel, copy and collective, from its bytes and arithmetic; each kernel of Triton as "
+    "one pass over its tensors; DDP's reducer; the other workers, which answer at once what the first one says.",
+    "Don't trust it for differences below 2 %; where Python is slower than the device, as its time is left out; for "
+    "how much exchanges slow kernels down; for stragglers and busy networks; for memory; or for recoveries.",
+)
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    default = Setup(model="", workers=8)
+    parser.add_argument("--model", choices=SHAPES, help="a Llama of this size (default: four usual jobs)")
+    for name, about in (
+        ("workers", "each with a GPU"),
+        ("per_node", "workers of a host"),
+        ("batches", "of each worker in a step"),
+        ("batch_size", "sequences in a batch"),
+        ("sequence_length", "tokens of a sequence"),
+        ("copies", "snapshot.copies"),
+    ):
+        value = getattr(default, name)
+        parser.add_argument(_option(name), type=int, default=value, metavar="N", help=f"{about} (default {value})")
+    about = "what backward computes again (default selective)"
+    parser.add_argument("--recompute", type=Recompute, choices=Recompute, default=default.recompute, help=about)
+    parser.add_argument("--whole", action="store_true", help="every worker has the whole model, as with DDP")
+    about = "some of: exact, compact, fast (all)"
+    parser.add_argument("--numerics", nargs="+", type=Numerics, default=[*Numerics], metavar="KIND", help=about)
+    about = "record every layer; by default two smaller models are recorded, and extrapolated"
+    parser.add_argument("--all-layers", action="store_true", help=about)
+    about = "play plain FSDP2 beside figures that torchtitan has published, instead"
+    parser.add_argument("--published", action="store_true", help=about)
+    for speed in fields(Speeds):
+        about = f"assumed: {speed.metadata['about']} (default {speed.default:g})".replace("%", "%%")
+        parser.add_argument(_option(speed.name), type=_speed, default=speed.default, metavar="X", help=about)
+
+
+def _option(name: str) -> str:
+    return f"--{name.replace('_', '-')}"
+
+
+def _speed(word: str) -> float:
+    """As `amount`, and also a small number such as 5e-6."""
+    try:
+        value = float(word)
+    except ValueError:
+        return amount(word)
+    return value if 0 < value < 1 else amount(word)
+
+
+def run(arguments: argparse.Namespace) -> Result:
+    speeds = Speeds(**{speed.name: getattr(arguments, speed.name) for speed in fields(Speeds)})
+    setups = [_setup_of(arguments)] if arguments.model else [replace(job, copies=arguments.copies) for job in STANDARD]
+    result = Result(bench="native", config={"speeds": asdict(speeds), "setups": [*map(asdict, setups)]}, compact=True)
+    PROGRESS.so_far = lambda: result
+    if arguments.published:
+        _compare_with_published(result, all_layers=arguments.all_layers)
+        return result
+    for setup in setups:
+        PROGRESS.tell(f"recording {_title(setup)}")
+        played = record(setup, speeds, [PLAIN, *arguments.numerics], all_layers=arguments.all_layers)
+        _add(result, setup, played)
+    assumed = " ".join(f"{_option(name)} {value:g}" for name, value in asdict(speeds).items())
+    result.notes += [*METHOD, f"Assumed: {assumed}"]
+    return result
+
+
+def _setup_of(arguments: argparse.Namespace) -> Setup:
+    counts = {name: getattr(arguments, name) for name in ("per_node", "batches", "batch_size", "sequence_length")}
+    for name, value in counts.items():
+        if value < 1:
+            raise ConfigError(_option(name), value, "give at least 1")
+    if arguments.workers < 2:
+        raise ConfigError("--workers", arguments.workers, "give at least 2, as one worker exchanges nothing")
+    return Setup(
+        model=arguments.model,
+        workers=arguments.workers,
+        recompute=arguments.recompute,
+        is_sharded=not arguments.whole,
+        copies=arguments.copies,
+        **counts,
+    )
+
+
+def record(setup: Setup, speeds: Speeds, contenders: Sequence[str], *, all_layers: bool = False) -> dict[str, Played]:
+    """A step of each contender; in another process, as recording changes torch."""
+    processes = min(PROCESSES_MAX, len(os.sched_getaffinity(0)))
+    order = {"setup": asdict(setup), "speeds": asdict(speeds), "contenders": contenders}
+    command = [sys.executable, "-m", RECORDER, json.dumps(order | {"all_layers": all_layers, "processes": processes})]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    except subprocess.TimeoutExpired as late:
+        raise BenchError(f"{_title(setup)}: not recorded within {TIMEOUT_S:.0f} s") from late
+    if done.returncode:
+        raise BenchError(f"{_title(setup)}: the recording ended with {done.returncode}:\n{done.stderr[-4000:]}")
+    printed: Mapping[str, Any] = json.loads(done.stdout.splitlines()[-1])
+    return {contender: Played(**figures) for contender, figures in printed.items()}
+
+
+def _title(setup: Setup) -> str:
+    return f"{setup.model} on {setup.workers}"
+
+
+def _add(result: Result, setup: Setup, played: Mapping[str, Played]) -> None:
+    title = _title(setup)
+    baseline = "FSDP2" if setup.is_sharded else "DDP"
+    plain = played[PLAIN]
+    for contender, step in played.items():
+        figures = {
+            "step_ms": 1e3 * step.step_s,
+            "kernels_ms": 1e3 * step.kernels_s,
+            "launches": step.launches,
+            "host_waits": step.host_waits,
+            "agreements": step.agreements,
+            "exchanged_gb": step.exchanged_bytes / 1e9,
+        }
+        result.contenders |= summary({f"{title}: {baseline if contender == PLAIN else contender}": figures})
+        if contender == PLAIN:
+            continue
+        name = f"{title}: {contender} / {baseline}"
+        result.ratios[name] = spread(step.step_s / plain.step_s)
+        if setup.is_sharded and (goal := GOALS.get(Numerics(contender))):
+            result.targets.append(at_most(name, result.ratios[name], goal))
+        result.notes.append(
+            f"{title}, {contender}, beyond {baseline}, hidden or not: {_largest_additions(step, plain)}"
+        )
+
+
+def _largest_additions(step: Played, plain: Played) -> str:
+    added_s = {name: took_s - plain.seconds_by_name.get(name, 0.0) for name, took_s in step.seconds_by_name.items()}
+    largest = sorted(added_s, key=added_s.__getitem__, reverse=True)[:NAMED_MAX]
+    return ", ".join(f"{name} {1e3 * added_s[name]:.0f} ms" for name in largest)
+
+
+def _compare_with_published(result: Result, *, all_layers: bool) -> None:
+    result.config = {name: [asdict(setup), asdict(speeds)] for name, (setup, speeds, _) in PUBLISHED.items()}
+    for name, (setup, speeds, published) in PUBLISHED.items():
+        PROGRESS.tell(f"recording {name}")
+        played = setup.tokens / record(setup, speeds, [PLAIN], all_layers=all_layers)[PLAIN].step_s
+        result.contenders |= summary({name: {"played_tokens_per_s": played, "published_tokens_per_s": published}})
+        result.ratios[f"{name}: played / published"] = spread(played / published)
+    result.notes += METHOD

@@ -1,0 +1,239 @@
+"""Writes each operation of torch to a trace, with the bytes that it moves and the arithmetic that it does.
+
+Tensors of the device are on torch's "meta" device, which has shapes but no memory. Those of the host are real, unless
+they are large. What is read from the device is made up.
+"""
+
+import math
+import mmap
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+from weakref import WeakSet
+
+import torch
+from torch.distributed.tensor import DTensor
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_map_only
+
+from elaswave.lab.playback.trace import Kind, Trace
+
+DEVICE = torch.device("meta")
+LARGE_BYTES = 1 << 22  # operations on larger tensors of the host are only recorded
+MAP_NORESERVE = 0x4000
+MADE_UP = 2.0**-10  # every float that is read from the device; integers are 0
+ALLOCATIONS = {"empty", "empty_like", "new_empty", "empty_strided", "new_empty_strided"}
+WITHOUT_KERNEL = {"_unsafe_view", "set_", "resize_", "record_stream", "wait_tensor", "_wrap_tensor_autograd"}
+WRITE_ONLY = {"zero_", "fill_", "zeros_like", "ones_like", "full_like", "new_zeros", "new_ones", "new_full"}
+COPIES = {"copy_", "_foreach_copy_"}
+
+
+def tensors_in(value: Any) -> list[torch.Tensor]:
+    if isinstance(value, torch.Tensor):
+        return [value]
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in tensors_in(item)]
+    return []
+
+
+def bytes_of(value: Any) -> int:
+    """Of all tensors in a value; what a tensor repeats by a stride of 0 is read once."""
+    return sum(
+        tensor.itemsize * math.prod(size for size, stride in zip(tensor.shape, tensor.stride(), strict=True) if stride)
+        for tensor in tensors_in(value)
+    )
+
+
+def _moved_bytes(name: str, arguments: Sequence[Any], result: Any) -> int:
+    """What a kernel reads and writes; `arguments` has those given by keyword, too."""
+    if name in WRITE_ONLY:
+        return bytes_of(result)
+    if name in COPIES:
+        return bytes_of(arguments[:2])
+    if name in ("all_gather_copy_in", "split_with_sizes_copy"):
+        return 2 * bytes_of(arguments[0])
+    if name == "embedding":
+        return 2 * bytes_of(result)
+    if name == "nll_loss_forward":  # reads one value of each row
+        return 2 * bytes_of(arguments[1])
+    if name.startswith("_fused_adam"):  # writes all that it reads, but the gradients
+        return 2 * bytes_of(arguments[:5]) - bytes_of(arguments[1])
+    return bytes_of(arguments) + bytes_of(arguments[0] if name.endswith("_") else result)
+
+
+def _arithmetic(name: str, arguments: Sequence[Any]) -> tuple[Kind, float]:
+    if name in ("mm", "bmm"):
+        return Kind.PRODUCT, 2.0 * arguments[0].numel() * arguments[1].shape[-1]
+    if "flash_attention" in name:  # causal, so of half of all pairs; backward has five products, forward two
+        is_backward = name.endswith("backward")
+        query, key = arguments[1:3] if is_backward else arguments[:2]
+        return Kind.ATTENTION, (5.0 if is_backward else 2.0) * query.numel() * key.shape[2]
+    return Kind.KERNEL, 0.0
+
+
+def _signature(value: Any) -> Hashable:
+    if isinstance(value, torch.Tensor):
+        return value.shape, value.stride(), value.dtype
+    return tuple(map(_signature, value)) if isinstance(value, list | tuple) else (type(value), value)
+
+
+def _empty_like(tensor: torch.Tensor) -> torch.Tensor:
+    return torch.empty_strided(tensor.shape, tensor.stride(), dtype=tensor.dtype, device=DEVICE)
+
+
+def _on_host(like: torch.Tensor) -> torch.Tensor:
+    """Zeros, whose memory exists only as far as it is used."""
+    if like.nbytes <= LARGE_BYTES:
+        return torch.zeros(like.shape, dtype=like.dtype)
+    memory = mmap.mmap(-1, like.nbytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | MAP_NORESERVE)
+    return torch.frombuffer(memory, dtype=like.dtype).view(like.shape)
+
+
+def _made_up(tensor: torch.Tensor) -> float:
+    return MADE_UP if tensor.is_floating_point() else 0
+
+
+class KernelRecorder(TorchDispatchMode):
+    def __init__(self, trace: Trace) -> None:
+        super().__init__()
+        self._trace = trace
+        self._is_muted = False
+        self._pinned = WeakSet[torch.UntypedStorage]()
+        self._results = dict[Hashable, Any]()  # torch takes long to compute shapes
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # nothing is compiled, and torch's guard against that would double the time
+
+    @contextmanager
+    def muted(self) -> Iterator[None]:
+        was_muted = self._is_muted
+        self._is_muted = True
+        try:
+            yield
+        finally:
+            self._is_muted = was_muted
+
+    def __torch_dispatch__(
+        self, func: Any, types: Sequence[type], args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if DTensor in types:
+            return NotImplemented  # it comes back with the local tensors
+        options = dict(kwargs or {})
+        if types or torch._guards.active_fake_mode() is not None:  # DTensor is working out shapes
+            return func(*args, **options)
+        name = func.overloadpacket.__name__
+        if func.is_view or name in WITHOUT_KERNEL or func.namespace in ("prim", "profiler"):
+            self._trace.host_calls += not self._is_muted
+            return func(*args, **options)
+        tensors = tensors_in([*args, *options.values()])
+        source = tensors[0].device if tensors else torch.device("cpu")
+        target = options.get("device") or source
+        if name in COPIES and len({tensor.is_meta for tensor in tensors}) == 2:
+            return self._copy_across(args[0], args[1], *args[2:], **options)
+        if name == "_to_copy" and (target.type == DEVICE.type) != (source == DEVICE):
+            return self._move(args[0], target, options)
+        if source == DEVICE and target.type != DEVICE.type:  # such as `empty_like(x, device="cpu")`
+            is_pinned = bool(options.pop("pin_memory", False))
+            return self._allocate(func(*args, **options | {"device": DEVICE}), is_pinned=is_pinned)
+        if target.type == DEVICE.type or any(tensor.is_meta for tensor in tensors):
+            return self._on_device(func, name, args, options)
+        return self._on_host(func, name, args, options)
+
+    # -- the device ----------------------------------------------------------------------------------------------
+
+    def _on_device(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        if name in ("_local_scalar_dense", "equal"):
+            self._trace.wait(name)
+            return name == "equal" or _made_up(args[0])
+        if "c10d" in func.namespace:
+            size = max(map(bytes_of, tensors_in(args)), default=0)
+            self._trace.launch(Kind.COLLECTIVE, name.strip("_"), 2 * size if "allreduce" in name else size)
+            return func(*args, **options)
+        result = self._result_of(func, name, args, options)
+        if self._is_muted:
+            return result
+        arguments = [*args, *options.values()]
+        num_bytes = 0 if name in ALLOCATIONS else _moved_bytes(name, arguments, None if "out" in options else result)
+        if num_bytes:
+            kind, flops = _arithmetic(name, arguments)
+            self._trace.launch(kind, name, num_bytes, flops)
+        else:
+            self._trace.host_calls += 1
+        return result
+
+    def _result_of(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        schema = func._schema
+        if name.endswith("_") and torch.Tag.inplace_view not in func.tags:
+            return args[0] if schema.returns else None
+        if schema.is_mutable or name in ALLOCATIONS:
+            return func(*args, **options) if schema.returns else None
+        key = func, _signature(args), _signature([*options.items()])
+        if key not in self._results:
+            self._results[key] = func(*args, **options)
+        result = self._results[key]
+        return (
+            _empty_like(result)
+            if isinstance(result, torch.Tensor)
+            else tree_map_only(torch.Tensor, _empty_like, result)
+        )
+
+    # -- between device and host ---------------------------------------------------------------------------------
+
+    def _move(self, tensor: torch.Tensor, target: torch.device, options: Mapping[str, Any]) -> torch.Tensor:
+        is_asynchronous = options.get("non_blocking", False)
+        moved = torch.empty(tensor.shape, dtype=options.get("dtype") or tensor.dtype, device=DEVICE)
+        if target.type != DEVICE.type:
+            moved = self._allocate(moved, is_pinned=is_asynchronous)  # torch pins it then
+        return self._copy_across(moved, tensor, is_asynchronous)
+
+    def _copy_across(self, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
+        trace = self._trace
+        for target, source in zip(tensors_in(targets), tensors_in(sources), strict=True):
+            on_host = source if target.is_meta else target
+            kind = Kind.TO_DEVICE if target.is_meta else Kind.TO_HOST
+            if not target.is_meta and target.nbytes <= LARGE_BYTES:
+                target.fill_(_made_up(target))
+            is_pinned = on_host.untyped_storage() in self._pinned
+            is_staged = not is_pinned and (kind is Kind.TO_HOST or on_host.nbytes > LARGE_BYTES)
+            trace.launch(kind, kind, 0 if is_staged else on_host.nbytes)
+            if is_staged or not non_blocking:
+                trace.wait("blocking copy")
+            if is_staged:
+                trace.block_host(Kind.HOST_COPY, "copy to or from pageable memory", on_host.nbytes)
+        return targets if isinstance(targets, torch.Tensor) else None
+
+    # -- the host ------------------------------------------------------------------------------------------------
+
+    def _allocate(self, like: torch.Tensor, *, is_pinned: bool) -> torch.Tensor:
+        tensor = _on_host(like)
+        if is_pinned:
+            self._pinned.add(tensor.untyped_storage())
+        return tensor
+
+    def _on_host(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
+        self._trace.host_calls += not self._is_muted
+        if name == "is_pinned":
+            return args[0].untyped_storage() in self._pinned
+        is_pinned = bool(options.pop("pin_memory", False)) or name == "_pin_memory"
+        run: Callable[..., Any] = (lambda tensor, *_: tensor.clone()) if name == "_pin_memory" else func
+        if name in ("empty", "zeros"):
+            return self._allocate(func(*args, **options | {"device": DEVICE}), is_pinned=is_pinned)
+        num_bytes = max(map(bytes_of, tensors_in(args)), default=0)
+        if num_bytes > LARGE_BYTES:
+            return self._skip_on_host(func, name, args, options, num_bytes)
+        result = run(*args, **options)
+        if is_pinned:
+            self._pinned.add(result.untyped_storage())
+        return result
+
+    def _skip_on_host(self, func: Any, name: str, args: Sequence[Any], options: dict[str, Any], num_bytes: int) -> Any:
+        if name not in ALLOCATIONS:
+            self._trace.block_host(Kind.HOST_COPY, f"{name} on the host", num_bytes)
+        if name == "equal":
+            return True
+        if func._schema.is_mutable:
+            return options.get("out", args[0]) if func._schema.returns else None
+        on_device = options | ({"device": DEVICE} if "device" in options else {})
+        shapes = func(*tree_map_only(torch.Tensor, _empty_like, args), **on_device)
+        return tree_map_only(torch.Tensor, _on_host, shapes)

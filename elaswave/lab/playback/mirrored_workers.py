@@ -1,0 +1,181 @@
+"""Lets this process be the first of any number of workers: all others answer what it says itself.
+
+The product's member, engines, carrier and process groups run as they are. Replaced are the node, the sockets, and the
+kernels of Triton.
+"""
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace as changed
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+
+from elaswave.base import device, topology
+from elaswave.base.kernels import in_torch
+from elaswave.base.topology import View
+from elaswave.core import joining
+from elaswave.engines.sharded import neighbours
+from elaswave.engines.sharded.shards import Transfer
+from elaswave.errors import BenchError
+from elaswave.lab.playback.kernels import DEVICE, LARGE_BYTES, KernelRecorder, bytes_of
+from elaswave.lab.playback.recorded_device import TRACE, polling, replace
+from elaswave.lab.playback.setup import Setup
+from elaswave.lab.playback.trace import Kind
+from elaswave.links import guard, mesh, torch_group
+from elaswave.links.group import Group
+from elaswave.links.inbox import Handle
+from elaswave.links.spans import Spans, equal_spans
+from elaswave.script.loop import step
+from elaswave.script.loop.engine import LoopEngine
+from elaswave.state.zero import ring
+
+AGREEMENTS_MAX = 200  # in a row
+
+
+class MirroredGroup(Group):
+    def _exchange(self, name: str, tensor: torch.Tensor | None = None) -> bool:
+        """Record a round of messages; returns whether the tensor is small enough to have contents."""
+        TRACE.block_host(Kind.AGREEMENT, "agreement")
+        kinds = [operation.kind for operation in TRACE.operations[-AGREEMENTS_MAX:]]
+        if kinds.count(Kind.AGREEMENT) == AGREEMENTS_MAX:
+            raise BenchError("the job waits for an answer that mirrored workers don't give")
+        if is_large := bytes_of(tensor) > LARGE_BYTES:
+            TRACE.block_host(Kind.HOST_COPY, f"{name} over the links", bytes_of(tensor))
+        return not is_large
+
+    def barrier(self) -> None:
+        self._exchange("barrier")
+
+    def broadcast(self, x: torch.Tensor, src: int = 0) -> None:
+        self._exchange("broadcast", x)
+
+    def all_reduce(self, x: torch.Tensor, out: torch.Tensor | None = None) -> None:
+        if self._exchange("all_reduce", x):
+            torch.mul(x, self.size, out=x if out is None else out)
+
+    def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
+        if self._exchange("all_gather", out):
+            for (start, stop), *_ in filter(None, spans or equal_spans(out.numel(), self.size)):
+                size = min(stop - start, x.numel())
+                out.view(-1).numpy()[start : start + size] = x.view(-1).numpy()[:size]
+
+    @contextmanager
+    def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
+        self._exchange("reduce_scatter", x)
+        yield lambda out: None
+
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> Handle:
+        handle = Handle(self.members[dst])
+        handle.done = True
+        return handle
+
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> Handle:
+        TRACE.block_host(Kind.HOST_COPY, "message over the links", tensor.nbytes)
+        return self.isend(tensor, src)
+
+    def _all_can_read(self) -> bool:
+        return False
+
+
+class MirroredMesh(mesh.Mesh):
+    def _linked(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
+        return True
+
+    def await_device(self, event: torch.Event) -> None:
+        event.synchronize()
+
+    def wait(self, done: Callable[[], bool], *arguments: Any, **options: Any) -> None:
+        with polling():
+            super().wait(done, *arguments, **options)
+
+
+def _client_of(setup: Setup) -> type[joining.SoloClient]:
+    class FirstOfMany(joining.SoloClient):
+        def join(self, *, address: Mapping[str, object], **_: object) -> View:
+            first = topology.Member(rank=0, worker_id=self.worker_id, node_id="0", host_id="0", pid=0, address=address)
+            members = [first]
+            for rank in range(1, setup.workers):
+                host = str(rank // setup.per_node)
+                members.append(changed(first, rank=rank, worker_id=f"{rank:012x}", node_id=host, host_id=host))
+            self.node_id = first.node_id
+            self._view = View(epoch=1, members=tuple(members), reason="recorded")
+            if self.on_view is not None:
+                self.on_view(self._view)
+            return self._view
+
+    return FirstOfMany
+
+
+def _as_one_kernel(recorder: KernelRecorder, name: str, in_operations: Callable[..., Any]) -> Callable[..., Any]:
+    """A kernel of Triton passes once over all its tensors, whose addresses go to the device first."""
+
+    def launch(*arguments: Any) -> Any:
+        with recorder.muted():
+            result = in_operations(*arguments)
+        TRACE.host_calls += len(arguments[0])
+        TRACE.launch(Kind.TO_DEVICE, Kind.TO_DEVICE)
+        TRACE.launch(Kind.KERNEL, f"{name} in Triton", bytes_of(arguments))
+        return result
+
+    return launch
+
+
+def install(setup: Setup, recorder: KernelRecorder) -> None:
+    os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE=str(setup.workers))
+    replace(device, "choose", lambda *_: DEVICE)
+    replace(mesh, "Group", MirroredGroup)
+    replace(joining, "Mesh", MirroredMesh)
+    replace(joining, "SoloClient", _client_of(setup))
+    kernels = {name: _as_one_kernel(recorder, name, kernel) for name, kernel in vars(in_torch.PLAIN).items()}
+    replace(in_torch, "_kernels", lambda _: SimpleNamespace(**kernels))
+    _form_process_groups_at_once()
+    _let_each_begin_with_its_state()
+    _let_each_report_its_batches()
+    _let_copies_have_their_owners_digests()
+
+
+def _form_process_groups_at_once() -> None:
+    start_forming = torch_group.TorchGroup.__init__
+
+    def form(process_group: torch_group.TorchGroup, *arguments: Any) -> None:
+        start_forming(process_group, *arguments)
+        process_group.thread.join()
+
+    replace(torch_group, "_problem", lambda *_: "")
+    replace(torch_group.TorchGroup, "__init__", form)
+    replace(torch_group.TorchGroup, "_connect", lambda process_group: [process_group.size] * process_group.size)
+    replace(guard.Guard, "start", lambda _: None)
+
+
+def _let_each_begin_with_its_state() -> None:
+    """Mirrored workers can't join later, and at the start each would offer the shard of the first one."""
+    choose = ring.choose
+
+    def choose_with_all(offers: Mapping[str, Sequence[ring.ShardOffer]]) -> Any:
+        by_rank = enumerate(offers.items())
+        return choose({worker: [changed(offer, shard=rank) for offer in held] for rank, (worker, held) in by_rank})
+
+    replace(ring, "choose", choose_with_all)
+    replace(LoopEngine, "founders", lambda _, worker_ids: worker_ids)
+
+
+def _let_each_report_its_batches() -> None:
+    """Otherwise those of the first one would be all, and gradients that were divided by more be reduced again."""
+
+    def merge(reports: Sequence[Mapping[str, Any]]) -> dict[int, Any]:
+        return dict(enumerate(batch for report in reports for batch in report["done"].values()))
+
+    replace(step, "merge_results", merge)
+
+
+def _let_copies_have_their_owners_digests() -> None:
+    """All copies are sent until the first worker has its own; from then on they are equal, as in a healthy job."""
+
+    def stale_ranges(reports: Sequence[Any], transfers: Sequence[Transfer], sizes: Sequence[int]) -> Any:
+        has_copies = len(reports[0]["digests"]) > 1
+        return {} if has_copies else {transfer: ((0, sizes[transfer.owner]),) for transfer in transfers}
+
+    replace(neighbours, "stale_ranges", stale_ranges)

@@ -1,0 +1,159 @@
+"""Plays a trace back at given speeds (pure).
+
+The host issues operations in order, and runs ahead of the device until it waits. Each operation starts when it has been
+issued, its stream and its events have come to it, and its part of the device is free: streams take turns on the
+processors, on the links, and on each direction of the bus.
+"""
+
+from collections import Counter, defaultdict, deque
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+
+from elaswave.lab.playback.setup import Setup, Speeds
+from elaswave.lab.playback.trace import ON_HOST, Kind, Operation
+
+PROCESSORS = "processors"
+LINKS = "links"
+RESOURCES = {
+    Kind.KERNEL: PROCESSORS,
+    Kind.PRODUCT: PROCESSORS,
+    Kind.ATTENTION: PROCESSORS,
+    Kind.COLLECTIVE: LINKS,
+    Kind.SHIFT: LINKS,
+    Kind.TO_HOST: "bus to the host",
+    Kind.TO_DEVICE: "bus to the device",
+    Kind.STEP: "nothing",
+}
+WAKE_S = 2e-5  # until a host that has waited goes on
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Played:
+    """The last complete step of a trace.
+
+    Attributes:
+        kernels_s: for how much of it the processors are busy; for the rest they wait for exchanges or for the host.
+        seconds_by_name: what the operations of each name take, whether or not something hides them.
+    """
+
+    step_s: float
+    kernels_s: float
+    launches: float
+    host_waits: float
+    agreements: float
+    exchanged_bytes: float
+    seconds_by_name: dict[str, float]
+
+
+def extrapolate(smaller: Played, larger: Played, times: float) -> Played:
+    """The step of a model that is larger than the first by so many `times` the difference between the two."""
+
+    def along(first: float, second: float) -> float:
+        return first + times * (second - first)
+
+    names = [figure.name for figure in fields(Played) if figure.name != "seconds_by_name"]
+    figures = {name: along(getattr(smaller, name), getattr(larger, name)) for name in names}
+    seconds_by_name = {
+        name: along(smaller.seconds_by_name.get(name, 0.0), took_s) for name, took_s in larger.seconds_by_name.items()
+    }
+    return Played(**figures, seconds_by_name=seconds_by_name)
+
+
+def duration_s(operation: Operation, setup: Setup, speeds: Speeds) -> float:
+    """What an operation takes when nothing runs beside it."""
+    num_bytes = operation.num_bytes
+    match operation.kind:
+        case Kind.KERNEL | Kind.PRODUCT | Kind.ATTENTION:
+            rate = speeds.attention_flops if operation.kind is Kind.ATTENTION else speeds.product_flops
+            return max(speeds.kernel_s, operation.flops / rate, num_bytes / speeds.device_speed)
+        case Kind.COLLECTIVE:  # in rings, which enter each host by all of its network cards
+            is_one_host = setup.workers <= setup.per_node
+            rate = speeds.nvlink if is_one_host else min(speeds.nvlink, speeds.network * setup.per_node)
+            return setup.workers * speeds.hop_s + num_bytes * (1 - 1 / setup.workers) / rate
+        case Kind.SHIFT:
+            return speeds.hop_s + max(num_bytes / speeds.nvlink, operation.far_bytes / speeds.network)
+        case Kind.TO_HOST | Kind.TO_DEVICE:
+            return speeds.kernel_s + num_bytes / speeds.pcie
+        case Kind.HOST_COPY:
+            return num_bytes / speeds.host_reads
+        case Kind.AGREEMENT:
+            return speeds.agreement_s
+        case Kind.WAIT:
+            return WAKE_S
+        case Kind.STEP:
+            return 0.0
+
+
+class _Device:
+    """Executes what the host has issued; `ends` and `durations` are in seconds, by index of the operation."""
+
+    def __init__(self, operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> None:
+        self._operations = operations
+        self._contention = speeds.contention
+        self._queues = defaultdict[int, deque[tuple[int, float]]](deque)  # by stream: index, and when it was issued
+        self._stream_free_s = defaultdict[int, float](float)
+        self._resource_free_s = defaultdict[str, float](float)
+        self.durations = [duration_s(operation, setup, speeds) for operation in operations]
+        self.ends = dict[int, float]()
+
+    def issue(self, index: int, now_s: float) -> None:
+        self._queues[self._operations[index].stream].append((index, now_s))
+
+    def run_until_done(self, indices: Sequence[int]) -> float:
+        """Returns when the last of these operations ends. Others may be left, as earlier ones may yet be issued."""
+        while any(index not in self.ends for index in indices):
+            starts = [(self._start_s(stream), -stream) for stream, queue in self._queues.items() if queue]
+            start_s, negated_stream = min(starts)  # of equals the newer stream, as FSDP2's have priority
+            self._execute(-negated_stream, start_s)
+        return max((self.ends[index] for index in indices), default=0.0)
+
+    def _start_s(self, stream: int) -> float:
+        index, issued_s = self._queues[stream][0]
+        operation = self._operations[index]
+        events_s = [self.ends.get(earlier, float("inf")) for earlier in operation.after]
+        return max(issued_s, self._stream_free_s[stream], self._resource_free_s[RESOURCES[operation.kind]], *events_s)
+
+    def _execute(self, stream: int, start_s: float) -> None:
+        index, _ = self._queues[stream].popleft()
+        resource = RESOURCES[self._operations[index].kind]
+        if resource == PROCESSORS:
+            slowed = 1 + self._contention
+            beside_s = min(slowed * self.durations[index], max(0.0, self._resource_free_s[LINKS] - start_s))
+            self.durations[index] += beside_s * self._contention / slowed
+        end_s = start_s + self.durations[index]
+        self.ends[index] = end_s
+        self._stream_free_s[stream] = end_s
+        self._resource_free_s[resource] = end_s
+
+
+def play(operations: Sequence[Operation], setup: Setup, speeds: Speeds) -> Played:
+    """Time the step between the last two marks; the steps before leave their copies and exchanges under way."""
+    device = _Device(operations, setup, speeds)
+    host_s = 0.0
+    for index, operation in enumerate(operations):
+        host_s += operation.host_calls * speeds.call_s
+        if operation.kind in ON_HOST:
+            host_s = max(host_s, device.run_until_done(operation.after)) + device.durations[index]
+        else:
+            host_s += speeds.launch_s
+            device.issue(index, host_s)
+    *_, first, last = (index for index, operation in enumerate(operations) if operation.kind is Kind.STEP)
+    device.run_until_done([index for index in range(last + 1) if operations[index].kind not in ON_HOST])
+    step = [(operations[index], device.durations[index]) for index in range(first + 1, last)]
+    return _summary(step, device.ends[last] - device.ends[first])
+
+
+def _summary(step: Sequence[tuple[Operation, float]], step_s: float) -> Played:
+    counts = Counter(operation.kind for operation, _ in step)
+    seconds_by_name = defaultdict[str, float](float)
+    for operation, took_s in step:
+        seconds_by_name[operation.name] += took_s
+    return Played(
+        step_s=step_s,
+        kernels_s=sum(took_s for operation, took_s in step if RESOURCES.get(operation.kind) == PROCESSORS),
+        launches=sum(count for kind, count in counts.items() if kind not in ON_HOST),
+        host_waits=counts[Kind.WAIT],
+        agreements=counts[Kind.AGREEMENT],
+        exchanged_bytes=sum(operation.num_bytes for operation, _ in step if RESOURCES.get(operation.kind) == LINKS),
+        seconds_by_name=dict(seconds_by_name),
+    )

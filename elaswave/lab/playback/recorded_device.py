@@ -1,0 +1,201 @@
+"""Makes torch's "meta" device this process's accelerator, whose streams, events and NCCL write to a trace.
+
+`install` changes torch for good, and must come before the product is imported.
+"""
+
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from importlib import import_module
+from types import ModuleType, SimpleNamespace
+from typing import Any, Self
+
+import torch
+import torch.distributed as dist
+
+from elaswave.lab.playback.kernels import DEVICE
+from elaswave.lab.playback.trace import COMPUTE, Frontier, Kind, Trace
+
+TRACE = Trace()
+MEMORY_BYTES = 141 * 10**9
+
+
+class Stream:
+    device = DEVICE
+
+    def __init__(self, *_: object, number: int | None = None, **__: object) -> None:
+        self.number = TRACE.new_stream() if number is None else number
+        self._outer = list[int]()
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Stream) and other.number == self.number
+
+    def __hash__(self) -> int:
+        return self.number
+
+    def __enter__(self) -> Self:
+        self._outer.append(TRACE.stream)
+        TRACE.stream = self.number
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        TRACE.stream = self._outer.pop()
+
+    def wait_stream(self, other: "Stream") -> None:
+        TRACE.order_after(self.number, TRACE.frontier(other.number))
+
+    def wait_event(self, event: "Event") -> None:
+        TRACE.order_after(self.number, event.frontier)
+
+    def record_event(self, event: "Event | None" = None) -> "Event":
+        event = event or Event()
+        event.record(self)
+        return event
+
+    def synchronize(self) -> None:
+        TRACE.wait("stream", TRACE.frontier(self.number))
+
+
+def current_stream(*_: object) -> Stream:
+    return Stream(number=TRACE.stream)
+
+
+class Event:
+    """Is complete for whoever asks. Within `polling`, the host asks until it is, and so waits."""
+
+    device = DEVICE
+    is_polled = False
+
+    def __init__(self, *_: object, **__: object) -> None:
+        self.frontier: Frontier = {}
+
+    def record(self, stream: Stream | None = None) -> None:
+        TRACE.host_calls += 1
+        self.frontier = TRACE.frontier((stream or current_stream()).number)
+
+    def wait(self, stream: Stream | None = None) -> None:
+        (stream or current_stream()).wait_event(self)
+
+    def synchronize(self) -> None:
+        TRACE.wait("event", self.frontier)
+
+    def query(self) -> bool:
+        if Event.is_polled:
+            self.synchronize()
+        return True
+
+
+@contextmanager
+def polling() -> Iterator[None]:
+    Event.is_polled = True
+    try:
+        yield
+    finally:
+        Event.is_polled = False
+
+
+class Nccl:
+    """In place of `ProcessGroupNCCL`: an operation runs in a stream of its own, behind the present one."""
+
+    per_node = 8
+
+    class Options:
+        def __init__(self) -> None:
+            self.config = SimpleNamespace()
+
+    def __init__(self, *_: object) -> None:
+        self._stream = Stream()
+        self._sends = list[tuple[int, int]]()  # rank and bytes
+
+    def launch(self, kind: Kind, name: str, num_bytes: int, far_bytes: int = 0) -> Event:
+        """Returns the work, whose `wait` orders the present stream behind it."""
+        self._stream.wait_stream(current_stream())
+        with self._stream:
+            TRACE.launch(kind, name, num_bytes, far_bytes=far_bytes)
+        return self._stream.record_event()
+
+    def _allgather_base(self, whole: torch.Tensor, part: torch.Tensor) -> Event:
+        return self.launch(Kind.COLLECTIVE, "allgather_base", whole.nbytes)
+
+    def _reduce_scatter_base(self, part: torch.Tensor, whole: torch.Tensor) -> Event:
+        return self.launch(Kind.COLLECTIVE, "reduce_scatter_base", whole.nbytes)
+
+    def _start_coalescing(self) -> None:
+        self._sends.clear()
+
+    def send(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
+        self._sends.append((rank, tensors[0].nbytes))
+
+    def recv(self, tensors: Sequence[torch.Tensor], rank: int, tag: int) -> None:
+        """As much arrives as leaves, at the same time."""
+
+    def _end_coalescing(self) -> Event:
+        far_bytes = sum(num_bytes for rank, num_bytes in self._sends if rank >= self.per_node)
+        return self.launch(Kind.SHIFT, "shift", sum(num_bytes for _, num_bytes in self._sends), far_bytes)
+
+    def abort(self) -> None:
+        """Nothing is running."""
+
+
+def _returning(value: Any) -> Callable[..., Any]:
+    return lambda *_, **__: value
+
+
+def _synchronize(*_: object) -> None:
+    TRACE.wait_for_all("device")
+
+
+def install(per_node: int) -> None:
+    common = {
+        "is_available": _returning(True),
+        "device_count": _returning(per_node),
+        "current_stream": current_stream,
+        "synchronize": _synchronize,
+    }
+    module = ModuleType("torch.meta")
+    vars(module).update(
+        common,
+        is_initialized=_returning(True),
+        current_device=_returning(0),
+        set_device=_returning(None),
+        device=_returning(nullcontext()),
+        default_stream=_returning(Stream(number=COMPUTE)),
+        stream=lambda stream: stream,
+        Stream=Stream,
+        Event=Event,
+    )
+    sys.modules[module.__name__] = module
+    vars(torch).update(meta=module, Stream=Stream, Event=Event)
+    vars(torch.accelerator).update(
+        common,
+        current_accelerator=_returning(DEVICE),
+        current_device_index=_returning(0),
+        set_device_index=_returning(None),
+        get_memory_info=_returning((MEMORY_BYTES, MEMORY_BYTES)),
+        max_memory_allocated=_returning(0),
+        memory_reserved=_returning(0),
+    )
+    Nccl.per_node = per_node
+    vars(dist).update(ProcessGroupNCCL=Nccl)  # torch for CPUs has none
+    replace(torch.cuda, "set_device", _returning(None))
+    replace(torch.Tensor, "record_stream", _returning(None))
+    _take_for_a_gpu()
+
+
+def replace(owner: object, name: str, value: object) -> None:
+    """Raises AttributeError if there is nothing to replace, as when it has been renamed."""
+    getattr(owner, name)
+    setattr(owner, name, value)
+
+
+def _take_for_a_gpu() -> None:
+    """Let torch choose the kernels of a GPU for the device, and train on it."""
+    for module in ("torch.utils._foreach_utils", "torch.optim.optimizer"):
+        for name in ("_get_foreach_kernels_supported_devices", "_get_fused_kernels_supported_devices"):
+            replace(import_module(module), name, _returning([DEVICE.type]))
+    units = import_module("torch.distributed.fsdp._fully_shard._fsdp_param_group")
+    replace(units.FSDPParamGroup, "_validate_no_meta_params", _returning(None))
+    replace(
+        import_module("torch.distributed.fsdp._fully_shard._fully_shard"), "_get_device_from_mesh", _returning(DEVICE)
+    )
+    torch.autograd.set_multithreading_enabled(False)

@@ -1,0 +1,151 @@
+"""Trains contenders for a few steps on the recorded device, and prints how their traces play, as JSON.
+
+python -m elaswave.lab.playback.recording ORDER, which is JSON; see `bench.native.record`
+"""
+
+import json
+import multiprocessing
+import sys
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict
+from functools import partial
+from importlib import import_module
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+from torch.utils.data import DataLoader, TensorDataset
+
+import elaswave
+from elaswave.lab.playback import recorded_device
+from elaswave.lab.playback.kernels import DEVICE, KernelRecorder
+from elaswave.lab.playback.llama import COMPUTED_IN, Llama
+from elaswave.lab.playback.player import Played, extrapolate, play
+from elaswave.lab.playback.recorded_device import TRACE
+from elaswave.lab.playback.setup import PLAIN, SHAPES, Recompute, Setup, Shape, Speeds
+from elaswave.lab.playback.trace import Kind
+
+STEPS = 3  # the last one is played: in those that are a power of two, a job computes a batch twice
+FEW_LAYERS = 2, 4  # of the models from which the whole one is extrapolated
+MIRROR = "elaswave.lab.playback.mirrored_workers"  # imports the product, which must find the recorded device
+DDP_BUCKET_BYTES = 25 << 20
+
+
+def _model_and_optimizer(setup: Setup, shape: Shape) -> tuple[Llama, torch.optim.Optimizer]:
+    model = Llama(shape, setup.recompute)
+    if setup.is_sharded:
+        policy = fsdp.MixedPrecisionPolicy(param_dtype=COMPUTED_IN, reduce_dtype=torch.float32)
+        mesh = dist.init_device_mesh(DEVICE.type, (setup.workers,))
+        for module in (*model.blocks, model):
+            fsdp.fully_shard(module, mesh=mesh, mp_policy=policy)
+    return model, torch.optim.AdamW(model.parameters(), fused=True)
+
+
+def _train_step(model: Llama, optimizer: torch.optim.Optimizer, batches: Iterable[torch.Tensor]) -> None:
+    for ids in batches:
+        model(ids.to(DEVICE, non_blocking=True)).backward()
+    nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+    optimizer.step()
+    optimizer.zero_grad()
+
+
+def _batch(setup: Setup) -> torch.Tensor:
+    return torch.zeros(setup.batch_size, setup.sequence_length, dtype=torch.int64)
+
+
+class ModelledDdp:
+    """What DDP does in the last batch of a step: its reducer is C++ that can't run without memory.
+
+    Gradients lie in their buckets, as with `gradient_as_bucket_view`. A full bucket is summed behind the backward pass.
+    """
+
+    def __init__(self, model: nn.Module, batches: int) -> None:
+        self._nccl = recorded_device.Nccl()
+        parameters = [*model.parameters()]
+        self._before_last_batch = (batches - 1) * len(parameters)
+        self._in_step = batches * len(parameters)
+        self._accumulated = 0
+        self._bucket_bytes = 0
+        for parameter in parameters:
+            parameter.register_post_accumulate_grad_hook(self._note_gradient)
+
+    def _note_gradient(self, parameter: torch.Tensor) -> None:
+        self._accumulated = (self._accumulated + 1) % self._in_step
+        is_last = self._accumulated == 0
+        if not is_last and self._accumulated <= self._before_last_batch:
+            return
+        TRACE.launch(Kind.KERNEL, "division into a bucket", 2 * parameter.nbytes)
+        self._bucket_bytes += parameter.nbytes
+        if is_last or self._bucket_bytes >= DDP_BUCKET_BYTES:
+            work = self._nccl.launch(Kind.COLLECTIVE, "allreduce", 2 * self._bucket_bytes)
+            self._bucket_bytes = 0
+            if is_last:
+                work.wait()
+
+
+def _record_plain(setup: Setup, shape: Shape) -> None:
+    store = import_module("torch.testing._internal.distributed.fake_pg").FakeStore()
+    dist.init_process_group("fake", store=store, rank=0, world_size=setup.workers)
+    model, optimizer = _model_and_optimizer(setup, shape)
+    if not setup.is_sharded:
+        ModelledDdp(model, setup.batches)
+    for _ in range(STEPS - 1):
+        TRACE.launch(Kind.STEP, Kind.STEP)
+        _train_step(model, optimizer, [_batch(setup)] * setup.batches)
+    TRACE.launch(Kind.STEP, Kind.STEP)
+
+
+def _record_job(setup: Setup, shape: Shape, numerics: str, recorder: KernelRecorder) -> None:
+    import_module(MIRROR).install(setup, recorder)
+    settings = [f"--training.numerics={numerics}", f"--snapshot.copies={setup.copies}", "--run.progress=false"]
+    job = elaswave.join(elaswave.load_config(None, [*settings, "--elasticity.collectives=nccl"])).__enter__()
+    model, optimizer = _model_and_optimizer(setup, shape)
+    job.keep(model, optimizer)
+    batches_per_step = setup.workers * setup.batches
+    loader = DataLoader(TensorDataset(torch.arange((STEPS + 2) * batches_per_step)), collate_fn=lambda _: _batch(setup))
+    steps = job.steps(loader, batches_per_step=batches_per_step)
+    for _ in range(STEPS):
+        step = next(steps)
+        TRACE.launch(Kind.STEP, Kind.STEP)
+        _train_step(model, optimizer, step)
+    next(steps)
+    TRACE.launch(Kind.STEP, Kind.STEP)
+
+
+def _record_and_play(setup: Setup, speeds: Speeds, contender: str, layers: int) -> Played:
+    """In a process that does nothing else: its job never ends, as it has no others to end with."""
+    shape = SHAPES[setup.model].scaled(layers)
+    with KernelRecorder(TRACE) as recorder:
+        if contender == PLAIN:
+            _record_plain(setup, shape)
+        else:
+            _record_job(setup, shape, contender, recorder)
+    return play(TRACE.operations, setup, speeds)
+
+
+def main() -> None:
+    order = json.loads(sys.argv[1])
+    setup = Setup(**order["setup"] | {"recompute": Recompute(order["setup"]["recompute"])})
+    recorded_device.install(setup.per_node)
+    for module in ("torch._dynamo", MIRROR):  # once for all forks
+        import_module(module)
+    layers = SHAPES[setup.model].layers
+    recorded_layers = (layers,) if order["all_layers"] else FEW_LAYERS
+    runs = [(contender, count) for contender in order["contenders"] for count in recorded_layers]
+    record = partial(_record_and_play, setup, Speeds(**order["speeds"]))
+    with multiprocessing.get_context("fork").Pool(order["processes"], maxtasksperchild=1) as pool:
+        played = dict(zip(runs, pool.starmap(record, runs, chunksize=1), strict=True))
+    steps = {contender: asdict(_whole_step(played, contender, layers)) for contender in order["contenders"]}
+    sys.stdout.write(json.dumps(steps) + "\n")
+
+
+def _whole_step(played: Mapping[tuple[str, int], Played], contender: str, layers: int) -> Played:
+    if (contender, layers) in played:
+        return played[contender, layers]
+    fewer, more = FEW_LAYERS
+    return extrapolate(played[contender, fewer], played[contender, more], (layers - fewer) / (more - fewer))
+
+
+if __name__ == "__main__":
+    main()

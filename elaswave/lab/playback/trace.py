@@ -1,0 +1,90 @@
+"""All that a host asks of its device and of other hosts, in order: sizes, streams and dependencies, but no times."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+Frontier = dict[int, int]
+"""What something comes after: by stream, the index of the newest operation."""
+COMPUTE = 0  # the stream in which the script computes
+
+
+class Kind(StrEnum):
+    KERNEL = "kernel"  # limited by the speed of the device's memory
+    PRODUCT = "matrix product"
+    ATTENTION = "attention"
+    COLLECTIVE = "collective"  # gathers or reduces `num_bytes`, of which each worker has a part
+    SHIFT = "shift"  # sends to single workers
+    TO_HOST = "copy to the host"
+    TO_DEVICE = "copy to the device"
+    STEP = "step"  # marks the beginning of one
+    WAIT = "host wait"  # for the device
+    AGREEMENT = "agreement"  # a round of messages between all hosts
+    HOST_COPY = "copy between hosts"  # or within one, or from a device to memory that isn't pinned
+
+
+ON_HOST = (Kind.WAIT, Kind.AGREEMENT, Kind.HOST_COPY)
+
+
+@dataclass(frozen=True, slots=True)
+class Operation:
+    """One entry of a trace.
+
+    Attributes:
+        after: indices of the operations in other streams that it waits for.
+        host_calls: calls of torch since the last entry that launch nothing, such as views.
+        num_bytes: read and written, copied, or exchanged.
+        far_bytes: of a shift, what goes to other hosts.
+    """
+
+    kind: Kind
+    name: str
+    stream: int
+    after: tuple[int, ...]
+    host_calls: int
+    num_bytes: float = 0.0
+    flops: float = 0.0
+    far_bytes: float = 0.0
+
+
+@dataclass(slots=True)
+class Trace:
+    """The operations so far; `stream` is the present one."""
+
+    operations: list[Operation] = field(default_factory=list)
+    stream: int = COMPUTE
+    host_calls: int = 0
+    _frontiers: list[Frontier] = field(default_factory=lambda: [{}])
+
+    def new_stream(self) -> int:
+        self._frontiers.append({})
+        return len(self._frontiers) - 1
+
+    def frontier(self, stream: int) -> Frontier:
+        """What an event waits for that is recorded in a stream now."""
+        return dict(self._frontiers[stream])
+
+    def order_after(self, stream: int, frontier: Frontier) -> None:
+        known = self._frontiers[stream]
+        for other, index in frontier.items():
+            known[other] = max(index, known.get(other, index))
+
+    def launch(self, kind: Kind, name: str, num_bytes: float = 0.0, flops: float = 0.0, far_bytes: float = 0.0) -> None:
+        """Queue an operation in the present stream."""
+        after = [index for stream, index in self._frontiers[self.stream].items() if stream != self.stream]
+        self._frontiers[self.stream] = {self.stream: len(self.operations)}
+        self._append(Operation(kind, name, self.stream, tuple(after), self.host_calls, num_bytes, flops, far_bytes))
+
+    def wait(self, name: str, *frontiers: Frontier) -> None:
+        """The host waits for some events; by default, for the present stream."""
+        after = [index for frontier in frontiers or [self._frontiers[self.stream]] for index in frontier.values()]
+        self._append(Operation(Kind.WAIT, name, self.stream, tuple(after), self.host_calls))
+
+    def wait_for_all(self, name: str) -> None:
+        self.wait(name, *self._frontiers)
+
+    def block_host(self, kind: Kind, name: str, num_bytes: float = 0.0) -> None:
+        self._append(Operation(kind, name, self.stream, (), self.host_calls, num_bytes))
+
+    def _append(self, operation: Operation) -> None:
+        self.operations.append(operation)
+        self.host_calls = 0

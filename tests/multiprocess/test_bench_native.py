@@ -1,0 +1,42 @@
+"""`elaswave bench native` records the real engines, and so must follow whatever changes in them."""
+
+import json
+
+import pytest
+
+from elaswave.cli.main import main
+
+
+def bench(capsys: pytest.CaptureFixture[str], words: str) -> dict:
+    assert main(["bench", "native", "--json", *words.split()]) == 0
+    return json.loads(capsys.readouterr().out.splitlines()[-1])
+
+
+def figures(result: dict, contender: str) -> dict[str, float]:
+    return {name: values["median"] for name, values in result["contenders"][contender].items()}
+
+
+def test_a_sharded_model_is_recorded_down_to_its_exchanges(capsys: pytest.CaptureFixture[str]):
+    result = bench(capsys, "--model tiny --workers 4 --recompute none --numerics exact --all-layers")
+    plain, exact = (figures(result, f"tiny on 4: {name}") for name in ("FSDP2", "exact"))
+    blocks = 6 * (3 * 256 * 256 + 3 * 256 * 512 + 2 * 256)
+    parameters = blocks + 2 * 768 * 256 + 256
+    gathered = 2 * parameters + 2 * blocks  # the root stays gathered for backward
+    assert plain["exchanged_gb"] * 1e9 == pytest.approx(gathered + 4 * parameters, rel=1e-3)
+    to_neighbours = 2 * 4 * parameters / 4
+    assert exact["exchanged_gb"] * 1e9 == pytest.approx(gathered + 8 * parameters + to_neighbours, rel=1e-3)
+    assert plain["agreements"] == 0 < exact["agreements"] < 8
+    assert result["ratios"]["tiny on 4: exact / FSDP2"] > 1
+    assert any("Modelled" in note for note in result["notes"])
+
+
+@pytest.mark.slow
+def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(capsys: pytest.CaptureFixture[str]):
+    result = bench(capsys, "--model 1B --whole --batches 2")
+    ddp, exact, fast = (figures(result, f"1B on 8: {name}")["exchanged_gb"] for name in ("DDP", "exact", "fast"))
+    assert (exact, fast) == pytest.approx((1.5 * ddp, ddp), rel=0.01)
+
+
+@pytest.mark.slow
+def test_plain_fsdp2_plays_about_as_fast_as_it_is_published(capsys: pytest.CaptureFixture[str]):
+    assert [*bench(capsys, "--published")["ratios"].values()] == pytest.approx([1, 1], abs=0.15)
