@@ -12,7 +12,7 @@ from elaswave.cli.arguments import WIDTH, Parser
 from elaswave.config import Config, Numerics
 from elaswave.engines.layers.planner.estimate import (
     Cost,
-    Job,
+    JobSize,
     after_loss,
     ddp,
     fits,
@@ -23,7 +23,7 @@ from elaswave.engines.layers.planner.estimate import (
 )
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
-ASSUMED = {f"--{field.name.replace('_', '-')}": field for field in fields(Job) if field.metadata}
+ASSUMED = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
 HEAD = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "lost worker")
 NAMES = {"links": "by links", "nccl": "ElasWave"}
 ABOVE = "For each worker: GB in memory of device and host, and GB received in a step."
@@ -62,7 +62,7 @@ def add_options(parser: Parser) -> None:
 
 def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
     assumed = {field.name: getattr(arguments, field.name) for field in ASSUMED.values()}
-    job = Job(
+    job = JobSize(
         model_parameters=arguments.model_parameters,
         workers=workers,
         per_node=per_node,
@@ -89,7 +89,7 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     return 0
 
 
-def _cells(job: Job, cost: Cost, plain: Cost) -> tuple[str, ...]:
+def _cells(job: JobSize, cost: Cost, plain: Cost) -> tuple[str, ...]:
     return (
         "yes" if fits(job, cost) else "no",
         *(_gb(size) if size else "-" for size in (cost.device_bytes, cost.host_bytes, cost.received_bytes)),
@@ -103,7 +103,7 @@ def _gb(size: float) -> str:
     return f"{size / 1e9:,.0f}" if size >= 99.95e9 else f"{size / 1e9:.1f}"
 
 
-def advice(job: Job) -> str:
+def advice(job: JobSize) -> str:
     unsharded = whole(job, nccl=False)
     shard = sharded(after_loss(job), nccl=False)
     fast = replace(job, is_exact=False)

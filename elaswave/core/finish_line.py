@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 import torch
 
 from elaswave.errors import LaunchError
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
@@ -23,7 +23,7 @@ class FinishLine:
         self._member = member
         self.attempted_step = 0
         self._epoch = -1
-        self._last_steps: dict[int, tuple[torch.Tensor, Handle]] = {}  # by peer: the number, and its receipt
+        self._last_steps: dict[int, tuple[torch.Tensor, PendingMessage]] = {}  # by peer: the number, and its receipt
 
     def wait_for_all(self) -> None:
         """Tell the others that this member has finished its steps, and wait until all have."""
@@ -50,7 +50,7 @@ class FinishLine:
                     "goes on: decide whether to stop by a value that is the same on every worker, such as attempt.loss"
                 )
 
-    def _listen_to(self, peer: int) -> tuple[torch.Tensor, Handle]:
+    def _listen_to(self, peer: int) -> tuple[torch.Tensor, PendingMessage]:
         world = self._member.world()
         if world.epoch != self._epoch:
             self._epoch = world.epoch

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 
 from elaswave.errors import ProtocolError
-from elaswave.links.inbox import Handle, Payload
-from elaswave.links.link import Kind, address_of, pack
+from elaswave.links.inbox import Payload, PendingMessage
+from elaswave.links.link import FrameKind, address_of, pack
 from elaswave.links.spans import add, byte_spans, equal_spans, gather, pieces, scatter, size_of
 
 if TYPE_CHECKING:
@@ -23,7 +23,7 @@ ADDRESS_BYTES = 8
 
 def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -> None:
     """Send a payload of at most `INLINE_BYTES_MAX` bytes to `peers`."""
-    header = pack(Kind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(payload))
+    header = pack(FrameKind.NOTE, group=group.id, epoch=group.epoch, tag=tag, size=len(payload))
     links = group.mesh.links
     for peer in peers:
         if (link := links.get(peer)) is not None:
@@ -65,7 +65,7 @@ def _key(group: "Group", rank: int, tag: int) -> tuple[str, int, int, int]:
     return (group.members[rank], group.id, group.epoch, tag)
 
 
-def wait(group: "Group", handles: Iterable[Handle]) -> None:
+def wait(group: "Group", handles: Iterable[PendingMessage]) -> None:
     pending = list(handles)
 
     def done() -> bool:
@@ -191,7 +191,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
         for run in runs[rank]
         for start, stop in run.tolist()
     ]
-    sending: deque[Handle] = deque()
+    sending: deque[PendingMessage] = deque()
     exchange = Exchange(group, source, runs, out)
     for number, run in enumerate(runs[group.rank]):
         start, stop = run.tolist()[0]
@@ -226,8 +226,8 @@ class Exchange:
         self._local_runs = runs[group.rank]
         self._is_overwritten = group.rank > 0 and np.may_share_memory(source, out)  # a sum may replace its first part
         self._buffer_bytes = max((size_of(run) for run in self._local_runs), default=0)
-        self._posted: deque[tuple[list[Handle], list[np.ndarray]]] = deque()
-        self._sending: deque[Handle] = deque()
+        self._posted: deque[tuple[list[PendingMessage], list[np.ndarray]]] = deque()
+        self._sending: deque[PendingMessage] = deque()
         self._scratch = group.mesh.scratch(self._buffer_bytes * len(self._other_ranks) * DEPTH)
         for number in range(min(DEPTH, len(self._local_runs))):
             self._post(number)
@@ -258,7 +258,9 @@ class Exchange:
         first = number % DEPTH * len(self._other_ranks) * self._buffer_bytes
         parts = [self._scratch[first + at * self._buffer_bytes :][:size] for at in range(len(self._other_ranks))]
         ranks = zip(group.peer_ranks, parts, strict=True)
-        handles: list[Handle] = [group.mesh.inbox.post(_key(group, rank, self._tag), part) for rank, part in ranks]
+        handles: list[PendingMessage] = [
+            group.mesh.inbox.post(_key(group, rank, self._tag), part) for rank, part in ranks
+        ]
         self._posted.append((handles, parts))
 
     def _send(self, number: int) -> None:

@@ -15,7 +15,7 @@ import torch
 
 from elaswave.base.device import CPU
 from elaswave.links import collectives
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Messages, Spans, byte_spans, equal_spans, flat, gather, scatter, size_of
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ class Group:
         self._sequence = (self._sequence + 1) & TAG_MAX
         return COLLECTIVE | self._sequence
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> Handle:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
         """Begin to send to a member; the tensor must not change until the handle is done.
 
         Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
@@ -81,15 +81,15 @@ class Group:
         key = (self.members[dst], self.id, self.epoch, self._user(tag))
         return self.mesh.outbox.start(key, flat(tensor), patient=patient)
 
-    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> Handle:
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
         return self.mesh.inbox.post((self.members[src], self.id, self.epoch, self._user(tag)), flat(tensor))
 
     def poll(self) -> None:
         self.mesh.poll()
 
-    def wait(self, handles: Handle | Sequence[Handle]) -> None:
-        collectives.wait(self, [handles] if isinstance(handles, Handle) else handles)
+    def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
+        collectives.wait(self, [handles] if isinstance(handles, PendingMessage) else handles)
 
     def send(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> None:
         self.wait(self.isend(tensor, dst, tag))

@@ -35,7 +35,7 @@ class Guarded(Protocol):
 
 
 @dataclass(slots=True)
-class Exchange:
+class WatchedOperation:
     """An operation in a stream, between two events; `finished` is None while the host is still launching it."""
 
     number: int
@@ -59,7 +59,7 @@ class Guard:
         self._mesh = mesh
         self._predecessor = predecessor
         self._links = [*mesh.links.values()]  # also to members of other groups, as ours may wait for them
-        self._pending = deque[Exchange]()
+        self._pending = deque[WatchedOperation]()
         self._launched = 0
         self.last_finished: torch.Event | None = None
 
@@ -70,7 +70,7 @@ class Guard:
     def launching(self) -> Iterator[None]:
         """Around the launch of an operation, and the `wait()` that orders the present stream behind it."""
         self._launched += 1
-        exchange = Exchange(self._launched, record_event(self._group.device))
+        exchange = WatchedOperation(self._launched, record_event(self._group.device))
         self._pending.append(exchange)
         try:
             yield
@@ -114,7 +114,7 @@ class Guard:
         elif (watcher := self._mesh.watcher) is not None:
             watcher.stalls(self._predecessor, what, stalled_s)
 
-    def _running_exchange(self) -> Exchange | None:
+    def _running_exchange(self) -> WatchedOperation | None:
         """The oldest operation that hasn't finished; None also if the device still computes what comes before it."""
         if self._pending:
             torch.accelerator.set_device_index(self._group.device.index)  # a new thread would begin to use device 0

@@ -8,7 +8,7 @@ from typing import TypeVar
 import numpy as np
 
 from elaswave.errors import ProtocolError
-from elaswave.links.link import FRAME_BYTES_MAX, Frame, Kind, Link, address_of, pack
+from elaswave.links.link import FRAME_BYTES_MAX, Frame, FrameKind, Link, address_of, pack
 
 Key = tuple[str, int, int, int]
 """Peer, group, epoch, tag: messages with the same key arrive in the order in which they were sent."""
@@ -18,7 +18,7 @@ OFFERS = 4  # limit of offered pieces that a peer has not read yet, so that it c
 LOAN_BYTES_MIN = 128 << 10  # the kernel takes smaller messages at once, also where it limits the buffers of sockets
 
 
-class Handle:
+class PendingMessage:
     __slots__ = ("done", "peer")
 
     def __init__(self, peer: str) -> None:
@@ -26,7 +26,7 @@ class Handle:
         self.done = False
 
 
-class Receive(Handle):
+class Receive(PendingMessage):
     __slots__ = ("buffer", "got", "view")
 
     def __init__(self, peer: str, buffer: np.ndarray) -> None:
@@ -36,7 +36,7 @@ class Receive(Handle):
         self.got = 0
 
 
-class Send(Handle):
+class Send(PendingMessage):
     __slots__ = ("buffer", "key", "patient", "sent")
 
     def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
@@ -63,11 +63,11 @@ class Send(Handle):
         address = address_of(self.buffer)
         while self.sent < total and link.offers < OFFERS:
             size = min(OFFER_BYTES, total - self.sent)
-            link.send(pack(Kind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent))
+            link.send(pack(FrameKind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent))
             self.sent = self.sent + size
             link.offers = link.offers + 1
         if self.sent == total and not link.offers and not link.dead:
-            link.send(pack(Kind.DATA, last=True, group=group, epoch=epoch, tag=tag))
+            link.send(pack(FrameKind.DATA, last=True, group=group, epoch=epoch, tag=tag))
             self.done = True
 
     def _push_loans(self, link: Link) -> None:
@@ -80,7 +80,7 @@ class Send(Handle):
             place = address_of(piece)
             link.loans[place] = piece
             last = self.sent == total
-            link.send(pack(Kind.LOAN, last=last, group=group, epoch=epoch, tag=tag, size=len(piece), place=place))
+            link.send(pack(FrameKind.LOAN, last=last, group=group, epoch=epoch, tag=tag, size=len(piece), place=place))
         self.done = self.sent == total
 
     def _push_inline(self, link: Link) -> None:
@@ -92,7 +92,7 @@ class Send(Handle):
                 return
             size = min(FRAME_BYTES_MAX, total - start)
             last = start + size == total
-            header = pack(Kind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size)
+            header = pack(FrameKind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size)
             link.send(header, view[start : start + size])
             self.sent = start + max(size, 1)
         self.done = link.idle
@@ -187,7 +187,7 @@ class Inbox:
         return receive
 
     def payload_target(self, link: Link, frame: Frame) -> memoryview:
-        if frame.kind == Kind.DATA and frame.epoch >= self.epoch:
+        if frame.kind == FrameKind.DATA and frame.epoch >= self.epoch:
             receive = self._expected((link.peer, frame.group, frame.epoch, frame.tag))
             if receive is not None and len(receive.view) - receive.got >= frame.size:
                 return receive.view[receive.got : receive.got + frame.size]
@@ -196,24 +196,24 @@ class Inbox:
     def arrived(self, link: Link, frame: Frame, payload: Payload | None) -> None:
         kind = frame.kind
         epoch = frame.epoch
-        if kind == Kind.READER:
+        if kind == FrameKind.READER:
             link.read = link.near  # a worker on another host can't read this memory
             return
-        if kind == Kind.EPOCH and frame.place:
+        if kind == FrameKind.EPOCH and frame.place:
             self._asked[link.peer] = link
         if epoch < self.epoch:
-            if kind == Kind.EPOCH and self._asked.pop(link.peer, None):
+            if kind == FrameKind.EPOCH and self._asked.pop(link.peer, None):
                 self._tell_epoch(link)
             return
-        if kind == Kind.TAKEN:
+        if kind == FrameKind.TAKEN:
             _release_offer(link, frame.place)
             return
         if epoch > self.epoch and epoch > self.ahead and link.peer in self.members:
             self.ahead = epoch
-        if kind == Kind.EPOCH:
+        if kind == FrameKind.EPOCH:
             return
         key = (link.peer, frame.group, epoch, frame.tag)
-        if kind == Kind.NOTE:
+        if kind == FrameKind.NOTE:
             if len(self.notes) >= NOTES_MAX:
                 raise ProtocolError(f"more than {NOTES_MAX} notes have arrived for which nothing waits")
             self.notes[key] = payload or b""
@@ -224,14 +224,14 @@ class Inbox:
 
     def _tell_epoch(self, link: Link) -> None:
         """Tell a worker that waits for this one in an older epoch that it waits in vain."""
-        link.send(pack(Kind.EPOCH, epoch=self.epoch))
+        link.send(pack(FrameKind.EPOCH, epoch=self.epoch))
 
     def _deliver(self, link: Link, frame: Frame, payload: Payload | None, key: Key, receive: Receive) -> None:
         start = receive.got
         stop = receive.got + frame.size
         if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
             raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
-        if frame.kind in (Kind.OFFER, Kind.LOAN):
+        if frame.kind in (FrameKind.OFFER, FrameKind.LOAN):
             if not _read_offer(link, frame, receive.buffer[start:stop]):
                 return  # the peer has ended or is about to: the offered data is lost
         elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
@@ -242,11 +242,11 @@ class Inbox:
             _pop(self._posted, key)
 
     def _stash(self, link: Link, frame: Frame, payload: Payload | None, key: Key) -> None:
-        if frame.kind == Kind.LOAN:  # a peer that has too many loans could not send what this worker waits for
+        if frame.kind == FrameKind.LOAN:  # a peer that has too many loans could not send what this worker waits for
             copy = np.empty(frame.size, np.uint8)
             if not _read_offer(link, frame, copy):
                 return
-            frame = frame._replace(kind=Kind.DATA)
+            frame = frame._replace(kind=FrameKind.DATA)
             payload = copy.data
         self._early_bytes += frame.size
         if self._early_bytes > STASH_BYTES_MAX:
@@ -273,7 +273,7 @@ def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
     """Read what a peer has offered, and confirm it; false when that can't be read any more."""
     if not link.fetch(frame.place, out):
         return False
-    link.send(pack(Kind.TAKEN, epoch=frame.epoch, place=frame.place))
+    link.send(pack(FrameKind.TAKEN, epoch=frame.epoch, place=frame.place))
     return True
 
 

@@ -89,7 +89,7 @@ HELLO_BYTES = HEADER_BYTES + ID_BYTES + PROBE_BYTES
 LAST = 1
 
 
-class Kind:
+class FrameKind:
     """The kinds of frames; each comment gives the meaning of `size`; `place`. No enum, as its members are slow."""
 
     HELLO = 1  # size of the worker id and the read probe that follow; 0
@@ -102,8 +102,8 @@ class Kind:
     EPOCH = 8  # 0; 1: the sender waits for the receiver, and asks for its epoch if that is newer; 0: the answer
 
 
-KINDS = frozenset(range(Kind.HELLO, Kind.EPOCH + 1))
-WITH_PAYLOAD = frozenset((Kind.DATA, Kind.NOTE))  # frames that are followed by a payload
+KINDS = frozenset(range(FrameKind.HELLO, FrameKind.EPOCH + 1))
+WITH_PAYLOAD = frozenset((FrameKind.DATA, FrameKind.NOTE))  # frames that are followed by a payload
 
 
 class Frame(NamedTuple):
@@ -127,9 +127,9 @@ def parse(buffer: bytes, offset: int) -> Frame:
     kind, flags, _, group, epoch, tag, size, place = HEADER.unpack_from(buffer, offset)
     if kind not in KINDS:
         raise ProtocolError(f"unknown frame kind {kind}")
-    if kind in WITH_PAYLOAD and size > (bound := FRAME_BYTES_MAX if kind == Kind.DATA else INLINE_BYTES_MAX):
+    if kind in WITH_PAYLOAD and size > (bound := FRAME_BYTES_MAX if kind == FrameKind.DATA else INLINE_BYTES_MAX):
         raise ProtocolError(f"the peer sent a frame of {size} bytes; the limit is {bound}")
-    if kind in (Kind.OFFER, Kind.LOAN) and size > FRAME_BYTES_MAX:
+    if kind in (FrameKind.OFFER, FrameKind.LOAN) and size > FRAME_BYTES_MAX:
         raise ProtocolError(f"the peer sent an offer of {size} bytes; the limit is {FRAME_BYTES_MAX}")
     return Frame(kind, bool(flags & LAST), group, epoch, tag, size, place)
 
@@ -216,7 +216,7 @@ class Link:
         """From now on read the peer's memory in place, if that is permitted, and notify the peer."""
         self.memory = attach(self.sock, self._probe) if self.near else None
         if self.memory is not None:
-            self.send(pack(Kind.READER))
+            self.send(pack(FrameKind.READER))
 
     def fetch(self, address: int, out: np.ndarray) -> bool:
         """Fill `out` from the peer's memory; false when that can't be read any more."""
@@ -373,7 +373,7 @@ class Link:
             if answer is not None:
                 self._introduce_with(answer)
             if self._shake.done:
-                self._introduce_with(pack(Kind.HELLO, size=len(self._hello)) + self._hello)
+                self._introduce_with(pack(FrameKind.HELLO, size=len(self._hello)) + self._hello)
             return True
         data = self.sock.recv(HELLO_BYTES - len(self._buffer))
         if not data:
@@ -386,7 +386,7 @@ class Link:
     def _accept_hello(self, data: bytes) -> None:
         frame = parse(data, 0)
         self._buffer = b""
-        if frame.kind != Kind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:
+        if frame.kind != FrameKind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:
             raise ProtocolError("the peer's first frame is not a hello")
         self.peer = data[HEADER_BYTES:-PROBE_BYTES].decode("ascii", "replace")
         self._probe = data[-PROBE_BYTES:]

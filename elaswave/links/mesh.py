@@ -22,7 +22,7 @@ from elaswave.control.protocol.handshake import Handshake
 from elaswave.errors import DeadlineExceeded, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.inbox import LEFT_BEHIND_S, EpochWatch, Inbox, Outbox
-from elaswave.links.link import PROBE_BYTES, Kind, Link, ReadProbe, pack
+from elaswave.links.link import PROBE_BYTES, FrameKind, Link, ReadProbe, pack
 from elaswave.links.listeners import Listeners
 
 NO_GROUP = 0  # in place of the id of a group
@@ -149,7 +149,7 @@ class Mesh:
     def send_note(self, peer: str, tag: int, payload: bytes) -> None:
         """Send a few bytes outside of all groups; they replace the note of this tag that the peer has from here."""
         if (link := self.links.get(peer)) is not None:
-            link.send(pack(Kind.NOTE, group=NO_GROUP, epoch=self.epoch, tag=tag, size=len(payload)) + payload)
+            link.send(pack(FrameKind.NOTE, group=NO_GROUP, epoch=self.epoch, tag=tag, size=len(payload)) + payload)
 
     def notes_with(self, tag: int) -> dict[str, bytes]:
         """The newest note of this tag and epoch, by sender."""
@@ -286,7 +286,7 @@ class Mesh:
         for peer in peers:
             if (link := self.links.get(peer)) is not None and link not in asked:
                 asked.add(link)
-                link.send(pack(Kind.EPOCH, epoch=self.epoch, place=1))
+                link.send(pack(FrameKind.EPOCH, epoch=self.epoch, place=1))
 
     def _progress(self, timeout_s: float) -> None:
         for fd, mask in self._epoll.poll(timeout_s):

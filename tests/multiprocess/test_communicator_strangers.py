@@ -12,7 +12,7 @@ from support.ranks import SECRET, Rank, Ranks, start, worker_id
 from elaswave.control.protocol.handshake import HELLO_BYTES, MAGIC, TAG_BYTES, Handshake
 from elaswave.links import link as link_module
 from elaswave.links import listeners
-from elaswave.links.link import HEADER_BYTES, Kind, pack
+from elaswave.links.link import HEADER_BYTES, FrameKind, pack
 
 MEMBERS = 2
 STRANGERS_MAX = 6
@@ -117,13 +117,13 @@ def another_secret(sock: socket.socket) -> None:
     sock.sendall(shake.hello())
     answer = shake.receive(read(sock, HELLO_BYTES))
     assert answer is not None
-    sock.sendall(answer + pack(Kind.HELLO, size=12, place=0) + b"0" * 12)
+    sock.sendall(answer + pack(FrameKind.HELLO, size=12, place=0) + b"0" * 12)
 
 
 def its_own_proof(sock: socket.socket) -> None:
     """Send the member's own proof back to it."""
     sock.sendall(MAGIC + bytes(16))
-    sock.sendall(read(sock, HELLO_BYTES + TAG_BYTES)[HELLO_BYTES:] + pack(Kind.READER, size=0, place=0))
+    sock.sendall(read(sock, HELLO_BYTES + TAG_BYTES)[HELLO_BYTES:] + pack(FrameKind.READER, size=0, place=0))
 
 
 def another_purpose(sock: socket.socket) -> None:
@@ -177,7 +177,7 @@ def test_a_member_that_knows_the_secret_but_sends_nonsense_is_hung_up_on() -> No
         answer = shake.receive(read(sock, HELLO_BYTES))
         assert answer is not None
         size = link_module.HELLO_BYTES - HEADER_BYTES
-        sock.sendall(answer + pack(Kind.DATA, size=size, place=0) + b"0" * size)
+        sock.sendall(answer + pack(FrameKind.DATA, size=size, place=0) + b"0" * size)
         assert len(read(sock, 4096)) <= TAG_BYTES + link_module.HELLO_BYTES
         ranks.view([0])
         assert ranks.result(0) is True

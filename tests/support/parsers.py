@@ -28,7 +28,7 @@ from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolErr
 from elaswave.faults import checker, scenario
 from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
 from elaswave.links.inbox import Inbox
-from elaswave.links.link import Kind, Link, pack
+from elaswave.links.link import FrameKind, Link, pack
 from elaswave.run.monitor.live_server import RunPages
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.runs import read_history
@@ -256,9 +256,9 @@ _MESSAGES = tuple(map(wire.pack, MESSAGES))
 _GREETING = Handshake(SECRET, initiator=True, context=b"node").hello()
 _FRAMES = b"".join(
     (
-        pack(Kind.DATA, last=True, group=7, epoch=5, tag=3, size=64, place=0) + bytes(64),
-        pack(Kind.NOTE, group=7, epoch=6, tag=4, size=3, place=0) + b"abc",
-        pack(Kind.OFFER, epoch=5, size=8, place=0),
+        pack(FrameKind.DATA, last=True, group=7, epoch=5, tag=3, size=64, place=0) + bytes(64),
+        pack(FrameKind.NOTE, group=7, epoch=6, tag=4, size=3, place=0) + b"abc",
+        pack(FrameKind.OFFER, epoch=5, size=8, place=0),
     )
 )
 _MANIFEST = folders.Manifest(

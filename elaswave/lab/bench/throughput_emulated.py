@@ -28,7 +28,7 @@ from elaswave.lab.bench.paced import Blocks, Vectors
 from elaswave.lab.bench.repair import world
 from elaswave.lab.simulator.pipeline import Grid, Overheads, step_time
 from elaswave.links.group import Group
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import StepPart
 
 WIDTH = 16
@@ -187,17 +187,17 @@ class TimedGroup:
         self._group.wait(handles)
         return max([value, *room.flatten().tolist()])
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> Handle:
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0) -> PendingMessage:
         stamp = torch.tensor([self.clock()], dtype=torch.float64).view(torch.uint8)
         return self._group.isend(torch.cat([tensor.reshape(-1).view(torch.uint8), stamp]), dst, tag)
 
-    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> Handle:
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         room = torch.empty(tensor.nbytes + STAMP_BYTES, dtype=torch.uint8)
         return _Stamped(tensor, room, self._group.irecv(room, src, tag))
 
-    def wait(self, handles: Handle | Sequence[Handle]) -> None:
+    def wait(self, handles: PendingMessage | Sequence[PendingMessage]) -> None:
         """As `Group.wait`; a message that was received moves the time."""
-        for handle in [handles] if isinstance(handles, Handle) else handles:
+        for handle in [handles] if isinstance(handles, PendingMessage) else handles:
             if isinstance(handle, _Stamped):
                 self._group.wait(handle.inner)
                 sent = handle.room[-STAMP_BYTES:].clone().view(torch.float64).item()
@@ -207,12 +207,12 @@ class TimedGroup:
                 self._group.wait(handle)
 
 
-class _Stamped(Handle):
+class _Stamped(PendingMessage):
     """A message that is to be received; taken for done, so that nothing is moved into the time of waiting for it."""
 
     __slots__ = ("inner", "room", "tensor")
 
-    def __init__(self, tensor: torch.Tensor, room: torch.Tensor, inner: Handle) -> None:
+    def __init__(self, tensor: torch.Tensor, room: torch.Tensor, inner: PendingMessage) -> None:
         super().__init__(inner.peer)
         self.tensor = tensor
         self.room = room

@@ -26,7 +26,7 @@ from elaswave.lab.playback.setup import Setup
 from elaswave.lab.playback.trace import Kind
 from elaswave.links import guard, mesh, torch_group
 from elaswave.links.group import Group
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Spans, equal_spans
 from elaswave.script.loop import step
 from elaswave.script.loop.engine import LoopEngine
@@ -67,12 +67,12 @@ class MirroredGroup(Group):
         self._exchange("reduce_scatter", x)
         yield lambda out: None
 
-    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> Handle:
-        handle = Handle(self.members[dst])
+    def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
+        handle = PendingMessage(self.members[dst])
         handle.done = True
         return handle
 
-    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> Handle:
+    def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         TRACE.block_host(Kind.HOST_COPY, "message over the links", tensor.nbytes)
         return self.isend(tensor, src)
 

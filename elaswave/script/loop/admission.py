@@ -14,7 +14,7 @@ from elaswave.core.carrier import gather_json
 from elaswave.core.denormals import choose_denormals
 from elaswave.core.recovery import report_recovery
 from elaswave.errors import DeadlineExceeded, Differs, PeerLost
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import Phase
 from elaswave.script.loop.workers import DIFFERS, NOTHING_MOVED
 from elaswave.script.replay import journal
@@ -44,12 +44,12 @@ class Admission:
     ready_signals: by worker id, the receipt of a new member's message that it has lived through all it knows.
     """
 
-    def __init__(self, loop: "Loop", ready_signals: dict[str, Handle]) -> None:
+    def __init__(self, loop: "Loop", ready_signals: dict[str, PendingMessage]) -> None:
         self._loop = loop
         self._member = loop.member
         self._workers = loop.workers
         self.ready_signals = ready_signals
-        self._sends: list[Handle] = []  # kept until they are complete
+        self._sends: list[PendingMessage] = []  # kept until they are complete
         self._patience_s = PATIENCE_S
         self._expects_signals = False  # new members have just come, or have just got the lines that they lacked
         self._member_ids = frozenset[str]()  # of the last view

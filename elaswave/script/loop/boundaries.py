@@ -11,7 +11,7 @@ from elaswave.core.joining import Stay, begin_stay, take_rank
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.node_client import NodeClient
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import state
 from elaswave.script.loop.workers import Standing
 from elaswave.script.replay.replay import Replay
@@ -31,7 +31,7 @@ class Lasting:
     replay: Replay
     changes: Changes
     standing: Standing
-    ready_signals: dict[str, Handle]
+    ready_signals: dict[str, PendingMessage]
 
 
 class Boundaries:

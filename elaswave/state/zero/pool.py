@@ -19,7 +19,7 @@ import torch
 from elaswave.base.device import CPU, Scalars, ShardSlot, allocate, touch
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.links.spans import Messages, blocks
 from elaswave.state.zero.optimizer import DeviceOptimizer, ShardedOptimizer
 from elaswave.state.zero.ring import ShardOffer
@@ -159,8 +159,8 @@ class Transfer:
     version: int
     scalars: Scalars
     scale: float | None = None
-    sends: list[Handle] = field(default_factory=list)
-    receives: dict[int, Handle | None] = field(default_factory=dict)
+    sends: list[PendingMessage] = field(default_factory=list)
+    receives: dict[int, PendingMessage | None] = field(default_factory=dict)
     payload: torch.Tensor | None = None
     arrived: torch.Event | None = None
     exchange: DeviceExchange | None = None
@@ -215,7 +215,7 @@ class Pool:
         """As `start_update`, in the present stream; the update stays on the holders' devices."""
         transfer = Transfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
         self._begin(transfer, update.nbytes)
-        transfer.receives = {shard: Handle(self._group.members[shard]) for shard in self.copies}
+        transfer.receives = {shard: PendingMessage(self._group.members[shard]) for shard in self.copies}
         sends = [(member, update) for member in self.holders[self._index]]
         receives = [(shard, copy.update_target(len(update), update.device)) for shard, copy in self.copies.items()]
         exchange.shift(sends, receives)

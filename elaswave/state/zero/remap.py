@@ -17,7 +17,7 @@ import torch
 
 from elaswave.base.ranges import Range, count
 from elaswave.links.group import Group
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.state.zero.layout import Transfer
 
 TAG = 0x5A01
@@ -93,7 +93,7 @@ class Remap:
         self._kinds = dict(sorted(dtypes.items()))
         self._element_bytes = sum(dtype.itemsize for dtype in self._kinds.values())
         self._packed: list[tuple[int, torch.Tensor]] = []
-        self._sends: list[Handle] = []
+        self._sends: list[PendingMessage] = []
         self._receives: list[_Receive] = []
         self.bytes_sent = 0
         self.bytes_kept = 0
@@ -227,7 +227,7 @@ class Remap:
 class _Receive:
     """A posted receive of `message`; `transfers` are ranges to copy from there, none if it is received in place."""
 
-    handle: Handle
+    handle: PendingMessage
     kind: str
     message: torch.Tensor
     transfers: Sequence[Transfer]

@@ -5,12 +5,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.errors import ProtocolError
-from elaswave.links.link import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, INLINE_BYTES_MAX, KINDS, Kind, pack, parse
+from elaswave.links.link import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, INLINE_BYTES_MAX, KINDS, FrameKind, pack, parse
 
 U32, U64 = st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1)
 
 
-BOUNDS = [(Kind.DATA, FRAME_BYTES_MAX), (Kind.NOTE, INLINE_BYTES_MAX), (Kind.OFFER, FRAME_BYTES_MAX)]
+BOUNDS = [(FrameKind.DATA, FRAME_BYTES_MAX), (FrameKind.NOTE, INLINE_BYTES_MAX), (FrameKind.OFFER, FRAME_BYTES_MAX)]
 
 
 def header(kind: int, size: int = 0, place: int = 0, flags: int = 0) -> bytes:
@@ -20,9 +20,9 @@ def header(kind: int, size: int = 0, place: int = 0, flags: int = 0) -> bytes:
 @settings(deadline=None, max_examples=100)
 @given(st.booleans(), U32, U32, U32, st.integers(0, FRAME_BYTES_MAX), U64, st.integers(0, 40))
 def test_packed_is_parsed(last: bool, group: int, epoch: int, tag: int, size: int, place: int, offset: int) -> None:
-    packed = pack(Kind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size, place=place)
+    packed = pack(FrameKind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size, place=place)
     assert len(packed) == HEADER_BYTES
-    assert parse(bytes(offset) + packed, offset) == (Kind.DATA, last, group, epoch, tag, size, place)
+    assert parse(bytes(offset) + packed, offset) == (FrameKind.DATA, last, group, epoch, tag, size, place)
 
 
 @pytest.mark.parametrize("kind", [0, max(KINDS) + 1, 255])
@@ -47,5 +47,5 @@ def test_any_bytes_are_refused_or_stay_within_bounds(data: bytes) -> None:
     except ProtocolError:
         return
     assert frame.kind in KINDS
-    if frame.kind in (Kind.DATA, Kind.OFFER):
+    if frame.kind in (FrameKind.DATA, FrameKind.OFFER):
         assert frame.size <= FRAME_BYTES_MAX

@@ -9,7 +9,7 @@ import pytest
 
 from elaswave.base.clock import Deadline
 from elaswave.control.protocol.handshake import Handshake
-from elaswave.links.link import FRAME_BYTES_MAX, HEADER, Frame, Kind, Link, ReadProbe, pack
+from elaswave.links.link import FRAME_BYTES_MAX, HEADER, Frame, FrameKind, Link, ReadProbe, pack
 
 SECRET = b"s" * 32
 WAIT_S = 20.0
@@ -80,7 +80,7 @@ def pair() -> Iterator[Pair]:
 
 
 def data(epoch: int, payload: bytes) -> tuple[bytes, memoryview]:
-    return pack(Kind.DATA, last=True, epoch=epoch, size=len(payload), place=0), memoryview(payload)
+    return pack(FrameKind.DATA, last=True, epoch=epoch, size=len(payload), place=0), memoryview(payload)
 
 
 def test_links_introduce_themselves(pair: Pair) -> None:
@@ -95,10 +95,10 @@ def test_frames_arrive_whole_and_in_order(pair: Pair, size: int) -> None:
     sent = [np.random.default_rng(i).bytes(size) for i in range(3)]
     for payload in sent:
         pair.links[0].send(*data(1, payload))
-        pair.links[0].send(pack(Kind.READER, size=0, place=7))
+        pair.links[0].send(pack(FrameKind.READER, size=0, place=7))
     frames = pair.owners[1].frames
     pair.until(lambda: len(frames) == 6)
-    assert [payload for frame, payload in frames if frame.kind == Kind.DATA] == sent
+    assert [payload for frame, payload in frames if frame.kind == FrameKind.DATA] == sent
 
 
 def test_a_half_sent_frame_is_finished_and_unsent_ones_are_dropped(pair: Pair) -> None:

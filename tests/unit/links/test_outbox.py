@@ -3,7 +3,7 @@
 import numpy as np
 
 from elaswave.links.inbox import OFFER_BYTES, OFFERS, Outbox, Send
-from elaswave.links.link import FRAME_BYTES_MAX, Frame, Kind, parse
+from elaswave.links.link import FRAME_BYTES_MAX, Frame, FrameKind, parse
 
 PEER = "b" * 12
 STATE, ACTIVATION = 1, 2
@@ -59,9 +59,9 @@ def test_state_is_whole_for_a_peer_that_reads_it_here_once_the_sender_says_so():
         wire.offers -= 1
         outbox.push()
     *offers, end = wire.frames
-    assert {(frame.kind, frame.last, frame.size) for frame in offers} == {(Kind.OFFER, False, OFFER_BYTES)}
+    assert {(frame.kind, frame.last, frame.size) for frame in offers} == {(FrameKind.OFFER, False, OFFER_BYTES)}
     assert [frame.place - offers[0].place for frame in offers] == [i * OFFER_BYTES for i in range(pieces)]
-    assert (end.kind, end.last, end.size) == (Kind.DATA, True, 0)
+    assert (end.kind, end.last, end.size) == (FrameKind.DATA, True, 0)
     assert state.done
     assert not outbox
 

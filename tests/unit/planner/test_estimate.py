@@ -6,7 +6,7 @@ import pytest
 
 from elaswave.engines.layers.planner.estimate import (
     Cost,
-    Job,
+    JobSize,
     after_loss,
     ddp,
     fits,
@@ -16,7 +16,7 @@ from elaswave.engines.layers.planner.estimate import (
     workers_needed,
 )
 
-SMALL = Job(model_parameters=1e9)
+SMALL = JobSize(model_parameters=1e9)
 
 
 def test_a_step_of_1b_parameters_on_8_devices():
@@ -38,7 +38,7 @@ def test_memory_of_a_whole_model():
 @pytest.mark.parametrize(("size", "workers", "rows"), [(8e9, 8, 12e9), (8e9, 64, 1.5e9), (70e9, 64, 13.125e9)])
 def test_copies_of_a_sharded_state(size: float, workers: int, rows: float):
     """`rows` is a worker's part of the state, 12 bytes for each parameter."""
-    job = Job(model_parameters=size, workers=workers, copies=1)
+    job = JobSize(model_parameters=size, workers=workers, copies=1)
     fewer = sharded(job, nccl=True)
     more = sharded(replace(job, copies=2), nccl=True)
     assert fewer.host_bytes == 4 * rows
@@ -49,7 +49,7 @@ def test_copies_of_a_sharded_state(size: float, workers: int, rows: float):
 
 
 def test_a_sharded_step_takes_little_longer_than_fsdp2_while_it_hides_the_copy_to_the_host():
-    job = Job(model_parameters=7e9)
+    job = JobSize(model_parameters=7e9)
     kinds = [job, replace(job, is_exact=False, is_compact=True), replace(job, is_exact=False)]
     ratios = [sharded(kind, nccl=True).step_s / fsdp(job).step_s for kind in kinds]
     assert ratios == pytest.approx([1.09, 1.055, 1.033], abs=0.01)
@@ -58,14 +58,14 @@ def test_a_sharded_step_takes_little_longer_than_fsdp2_while_it_hides_the_copy_t
 
 def test_traffic_of_a_sharded_batch():
     """8B parameters on hosts with 8 network cards: 8 GB through each with FSDP2, and 12 GB with exact sums."""
-    job = Job(model_parameters=8e9, workers=64, batches=1, copies=0)
+    job = JobSize(model_parameters=8e9, workers=64, batches=1, copies=0)
     assert fsdp(job).received_bytes / 8 == pytest.approx(8e9, rel=0.02)
     assert sharded(job, nccl=True).received_bytes / 8 == pytest.approx(12e9, rel=0.02)
     assert sharded(replace(job, is_exact=False), nccl=True).received_bytes == fsdp(job).received_bytes
 
 
 def test_enough_workers_are_enough_after_a_loss():
-    job = Job(model_parameters=70e9)
+    job = JobSize(model_parameters=70e9)
     assert not fits(job, sharded(job, nccl=False))
     wanted = workers_needed(job)
     assert wanted == 40

@@ -19,7 +19,7 @@ from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS
 from elaswave.engines.layers.planner.timetable import Op, OpKind
 from elaswave.errors import ConfigError, NumericsError, PeerLost, ProtocolError
 from elaswave.links.group import Group
-from elaswave.links.inbox import Handle
+from elaswave.links.inbox import PendingMessage
 from elaswave.run.events import StepPart
 
 TAG_BASE = 1 << 20
@@ -213,7 +213,7 @@ class Executor:
         self._spent = Passes() if spent is None else spent
         self._is_interrupted = False
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
-        self._sends: list[Handle] = []
+        self._sends: list[PendingMessage] = []
         self._sent: dict[LegKey, Shapes] = {}
         self._losses: dict[int, tuple[float | torch.Tensor, Count]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
@@ -391,7 +391,7 @@ class Executor:
     def _send(self, tensor: torch.Tensor, peer: int, tag: int) -> None:
         self._sends.append(self._group.isend(tensor, peer, tag))
 
-    def _wait(self, handle: Handle) -> bool:
+    def _wait(self, handle: PendingMessage) -> bool:
         """Wait for a message, computing postponed work in its order; returns whether the worker was idle by then."""
         self._poll()
         idle = not (handle.done or self._postponed)

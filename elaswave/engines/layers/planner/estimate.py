@@ -25,7 +25,7 @@ def _assumed(value: float, about: str) -> Any:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Job:
+class JobSize:
     """A model, its workers with a device each, and what is assumed of them.
 
     `copies` is the setting `snapshot.copies`; `is_exact` and `is_compact` tell `training.numerics`. `compact` costs a
@@ -74,13 +74,13 @@ class Cost:
     loss_s: float | None = None
 
 
-def ddp(job: Job) -> Cost:
+def ddp(job: JobSize) -> Cost:
     exchange_s = _received(job, 8) / _between_devices(job)
     step_s = _compute_s(job) + _scan_s(job, 12 * (job.batches - 1) + 28) + _unhidden_s(job, exchange_s)
     return Cost(device_bytes=20 * job.model_parameters, received_bytes=_received(job, 8), step_s=step_s)
 
 
-def whole(job: Job, *, nccl: bool) -> Cost:
+def whole(job: JobSize, *, nccl: bool) -> Cost:
     """A loop whose model every worker has: sums of gradients are reduced behind the last batch, and means gathered."""
     width = 8 if job.is_exact else 4
     added = 4 + 2 * width  # a gradient is read, and its sum read and written
@@ -95,7 +95,7 @@ def whole(job: Job, *, nccl: bool) -> Cost:
     )
 
 
-def fsdp(job: Job) -> Cost:
+def fsdp(job: JobSize) -> Cost:
     """FSDP2 communicates while it computes: two gathers in bfloat16 and a reduction in float32 for each batch."""
     received = job.batches * _received(job, 8)
     return Cost(
@@ -105,7 +105,7 @@ def fsdp(job: Job) -> Cost:
     )
 
 
-def sharded(job: Job, *, nccl: bool) -> Cost:
+def sharded(job: JobSize, *, nccl: bool) -> Cost:
     """The same under ElasWave: neighbours get each worker's gradient, and step copies of its rows on their devices."""
     width = 8 if job.is_exact else 4
     local_parameters = job.model_parameters / job.workers
@@ -129,7 +129,7 @@ def sharded(job: Job, *, nccl: bool) -> Cost:
     )
 
 
-def _sharded_batches_s(job: Job, width: int, nccl: bool) -> float:
+def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
     rounded = width if job.is_exact or job.is_compact else 0
     compute_s = _compute_s(job) + _scan_s(job, rounded * job.batches + 3 * rounded * (job.batches - 1) / job.workers)
@@ -140,20 +140,20 @@ def _sharded_batches_s(job: Job, width: int, nccl: bool) -> float:
     return max(compute_s + CONTENTION * beyond_fsdp_s, job.batches * _received(job, width + 4) / rate)
 
 
-def _to_neighbours(job: Job, copies: int) -> float:
+def _to_neighbours(job: JobSize, copies: int) -> float:
     """Bytes per second of all copies together; one of them is on another host, if there is any."""
     return job.nvlink if job.workers <= job.per_node else min(job.nvlink, job.network * max(1, copies))
 
 
-def fits(job: Job, cost: Cost) -> bool:
+def fits(job: JobSize, cost: Cost) -> bool:
     return cost.device_bytes < job.device_memory and cost.host_bytes <= job.host_memory
 
 
-def after_loss(job: Job) -> Job:
+def after_loss(job: JobSize) -> JobSize:
     return replace(job, workers=max(1, job.workers - 1))
 
 
-def workers_needed(job: Job) -> int | None:
+def workers_needed(job: JobSize) -> int | None:
     """The fewest workers, on whole hosts, that can train the sharded model, also after a loss; None if none can."""
     for workers in range(job.per_node, 1 << 17, job.per_node):
         left = after_loss(replace(job, workers=workers))
@@ -162,34 +162,34 @@ def workers_needed(job: Job) -> int | None:
     return None
 
 
-def _compute_s(job: Job) -> float:
+def _compute_s(job: JobSize) -> float:
     return 6 * job.model_parameters * job.tokens / job.flops
 
 
-def _unhidden_s(job: Job, exchange_s: float) -> float:
+def _unhidden_s(job: JobSize, exchange_s: float) -> float:
     """What isn't hidden of an exchange behind the last backward pass, which is two thirds of a batch."""
     return max(TAIL_S, exchange_s - _compute_s(job) / job.batches * 2 / 3)
 
 
-def _scan_s(job: Job, width: float) -> float:
+def _scan_s(job: JobSize, width: float) -> float:
     """Time of a device to read or write so many bytes for each parameter."""
     return width * job.model_parameters / job.device_speed
 
 
-def _received(job: Job, width: float) -> float:
+def _received(job: JobSize, width: float) -> float:
     """What a worker gets from the others, if all exchange so many bytes for each parameter."""
     return width * job.model_parameters * (1 - 1 / job.workers)
 
 
-def _between_devices(job: Job) -> float:
+def _between_devices(job: JobSize) -> float:
     return job.nvlink if job.workers <= job.per_node else min(job.nvlink, job.network * job.per_node)
 
 
-def _through_hosts(job: Job) -> float:
+def _through_hosts(job: JobSize) -> float:
     return job.host_reads if job.workers <= job.per_node else min(job.host_reads, job.network)
 
 
-def _exchange_s(job: Job, width: float, nccl: bool, *, sums: bool = False) -> float:
+def _exchange_s(job: JobSize, width: float, nccl: bool, *, sums: bool = False) -> float:
     """Time to gather, or to sum and scatter, so many bytes for each parameter."""
     size = width * job.model_parameters
     if job.workers == 1:
