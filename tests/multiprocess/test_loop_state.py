@@ -22,15 +22,15 @@ class Trained:
         self.weights = [nn.Parameter(torch.randn(shape, generator=random)) for shape in SHAPES]
         self.optimizer, self.steps = torch.optim.Adam(self.weights[:5], lr=0.1), 0
         if me is not None:
-            self.crew = SimpleNamespace(has_state=True, domains_of=tuple, together=lambda work: work())
-            self.crew.carrier = SimpleNamespace(carry_on=lambda group, device, work: work(lambda group: group))
+            self.workers = SimpleNamespace(has_state=True, domains_of=tuple, together=lambda work: work())
+            self.workers.carrier = SimpleNamespace(carry_on=lambda group, device, work: work(lambda group: group))
             self.enter(me)
-            self.holders = Holders(self.crew, self.optimizer, copies=1)  # type: ignore[arg-type]
+            self.holders = Holders(self.workers, self.optimizer, copies=1)  # type: ignore[arg-type]
 
     def enter(self, me: Rank) -> None:
         group = me.enter()
-        vars(self.crew).update(group=group, worker_ids=group.members, me=group.members[group.rank])
-        self.crew.is_first = group.rank == 0
+        vars(self.workers).update(group=group, ids=group.members, own_id=group.members[group.rank])
+        self.workers.is_first = group.rank == 0
 
     def step(self) -> None:
         self.steps += 1
@@ -44,9 +44,9 @@ class Trained:
 
     def boundary(self, leaving: int = 0) -> None:
         """As between two steps: the last members leave."""
-        crew = self.crew.worker_ids
-        adopt = self.holders.replace(crew, crew[: len(crew) - leaving])
-        self.crew.group.barrier()
+        ids = self.workers.ids
+        adopt = self.holders.replace(ids, ids[: len(ids) - leaving])
+        self.workers.group.barrier()
         if adopt is not None:
             adopt()
 
