@@ -24,6 +24,7 @@ from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
 from elaswave.launch.bootstrap import is_worker_itself
 from elaswave.links.mesh import LOOK_S, Mesh
+from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
 from elaswave.script.variables import openings
 
@@ -129,10 +130,10 @@ class Role:
     # -- where this worker is ----------------------------------------------------------------------------------
 
     def _loop(self) -> Loop | None:
-        """The engine of the job, until its training is over."""
+        """The loop of the job, until its training is over."""
         job = self._job()
         engine = None if job is None or job.member.done else job.member.engine
-        return engine if isinstance(engine, Loop) else None
+        return engine.loop if isinstance(engine, LoopEngine) else None
 
     def _mesh(self) -> Mesh:
         stay = current_stay()
