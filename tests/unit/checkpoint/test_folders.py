@@ -1,11 +1,13 @@
 """Which folders are checkpoints, which is the newest, and which are deleted."""
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from elaswave.base import files
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
@@ -243,3 +245,225 @@ def test_each_training_of_a_script_has_a_folder_until_the_one_before_is_repeated
     assert found() == ["step-00000004", "training-2/step-00000009", ""]
     made(tmp_path, 2, run="20260102-000000-a")
     assert found() == ["step-00000002", "", ""]
+
+
+def refusal(call, *arguments) -> ConfigError:
+    with pytest.raises(ConfigError) as caught:
+        call(*arguments)
+    return caught.value
+
+
+def test_every_refusal_names_the_checkpoint_that_it_means(tmp_path: Path):
+    folder = folders.path_of_step(made(tmp_path, 9), 9)
+    whole = folders.read_manifest(folder)
+    newer = replace(whole, config={**whole.config, "model": {"later": 3}})
+    (tmp_path / "file").touch()
+    for path, error, words in (
+        (folder, refusal(folders.check_manifest, whole, from_mapping({"model": {"width": 64}}), folder), "width"),
+        (folder, refusal(folders.check_manifest, whole, from_mapping({"training": {"steps": 8}}), folder), "beyond"),
+        (folder, refusal(folders.check_manifest, newer, from_mapping({}), folder), "does not know"),
+        (folder, refusal(folders.resolve, str(tmp_path), None, lambda _: "torn"), "no older whole checkpoint: torn; r"),
+        (tmp_path, refusal(folders.read_manifest, tmp_path), "there is no elaswave.json"),
+        (tmp_path / "file", refusal(folders.resolve, str(tmp_path / "file")), "is a file"),
+        (tmp_path / "none", refusal(folders.resolve, str(tmp_path / "none")), "no such folder"),
+        (tmp_path / "file", refusal(folders.read_manifest, tmp_path / "file"), "cannot be used"),
+        ("what://x", refusal(folders.resolve, "what://x"), "cannot be used"),
+        ("auto", refusal(folders.find_resumable, from_mapping({}), None, lambda _: ""), "no run folder"),
+    ):
+        assert str(error).startswith(f"checkpoint.resume = '{path}'")
+        assert words in str(error)
+    assert folders.check_manifest(whole, from_mapping({"training": {"steps": 9}}), folder) == (
+        "training.steps = 9, was 100",
+    )
+
+
+def test_the_name_of_a_run_leads_to_a_hint_at_its_folder(tmp_path: Path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    assert str(refusal(folders.resolve, "latest")).endswith("no such folder")
+    (tmp_path / "runs" / "latest").mkdir(parents=True)
+    assert str(refusal(folders.resolve, "latest")).endswith("no such folder; did you mean runs/latest?")
+    assert "'runs': holds no complete checkpoint" in str(refusal(folders.resolve, "runs"))
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("[]", "(it is not a JSON object)"),
+        ("{}", "(its format is None, not 1)"),
+        ('{"format": 0}', "(its format is 0, not 1)"),
+        ("{}" + " " * 2**20, "(larger than 1 MiB)"),
+        ("{}".ljust(2**20), "(its format is None, not 1)"),
+    ],
+    ids=range(5),
+)
+def test_what_is_wrong_with_a_manifest_is_told(tmp_path: Path, monkeypatch, text: str, words: str):
+    monkeypatch.setattr(folders, "MANIFEST_BYTES_MAX", 2**20)
+    (tmp_path / folders.MANIFEST_FILE).write_text(text)
+    assert words in str(refusal(folders.read_manifest, tmp_path))
+
+
+def test_a_checkpoint_that_names_no_run_is_the_oldest_and_an_unreadable_one_the_newest(tmp_path: Path):
+    for step, run in enumerate(["", "20260101-000000-job-10", "20260101-000000-job-9", "", "by hand"], 1):
+        made(tmp_path, step, run=run)
+    (folders.path_of_step(tmp_path, 1) / folders.MANIFEST_FILE).write_text("{")
+    (folders.path_of_step(tmp_path, 4) / folders.MANIFEST_FILE).write_text("{}")
+    assert steps_in(tmp_path) == [4, 5, 3, 2, 1]
+    assert steps_in(tmp_path, "") == [4]
+    assert folders.newest_of_run(tmp_path, "by hand") == folders.path_of_step(tmp_path, 5)
+    assert folders.newest_of_run(tmp_path, "another") is None
+
+
+def test_a_job_writes_where_its_settings_say_and_its_run_folder_leads_there(tmp_path: Path):
+    run = tmp_path / "20260101-000000-a"
+    elsewhere = made(made(tmp_path / "kept", 3, run=run.name), 5, run="20260102-000000-b")
+    assert folders.folder_of_job(from_mapping({"checkpoint": {"folder": str(elsewhere)}}), run) == elsewhere
+    assert folders.folder_of_job(from_mapping({}), run) == run / folders.SUBFOLDER
+    assert folders.folder_of_job(from_mapping({}), None) is None
+    run.mkdir()
+    (run / "config.json").write_text(json.dumps({"checkpoint": {"folder": str(elsewhere)}}))
+    assert folders.resolve(str(run)) == folders.path_of_step(elsewhere, 3)
+
+
+def test_earlier_runs_are_folders_with_the_name_of_a_run_the_newest_first(tmp_path: Path):
+    first, second, present = (run_of(tmp_path, f"2026010{day}-000000-{name}") for day, name in enumerate("aba", 1))
+    run_of(tmp_path, "notes")
+    (tmp_path / "20250101-000000-link").symlink_to(first)
+    (tmp_path / "20250101-000000-file").touch()
+    assert folders.runs_before(present) == [second, first]
+    assert folders.runs_before(present, same_name=True) == [first]
+    assert folders.runs_before(tmp_path / "notes") == folders.runs_before(tmp_path / "none" / present.name) == []
+    made(first / folders.SUBFOLDER, 4)
+    assert folders.resolve(str(first), present).parent.parent == first
+
+
+def test_auto_passes_over_damage_and_goes_no_further_back_in_a_run_of_another_training(tmp_path: Path):
+    config = from_mapping({})
+    present = run_of(tmp_path, "20260109-000000-a")
+    older = run_of(tmp_path, "20260101-000000-a", 2, 4) / folders.SUBFOLDER
+    other = run_of(tmp_path, "20260102-000000-a", 6) / folders.SUBFOLDER
+    made(other, 8, config={"model": {"layers": 1}})
+
+    def damage(folder: Path) -> str:
+        return "torn" * (folders.step_of(folder) == 4)
+
+    in_folder = from_mapping({"checkpoint": {"folder": str(older)}})
+    for settings in (config, in_folder):
+        assert folders.find_resumable(settings, present, lambda _: "", damage=damage) == folders.path_of_step(older, 2)
+    assert "step-00000004" in str(refusal(folders.resolve, str(older), None, lambda _: "torn")), "the newest is named"
+    error = refusal(folders.find_resumable, in_folder, present, lambda _: "of another model")
+    assert str(error).startswith(f"checkpoint.folder = '{older}'")
+
+
+def test_a_pointer_is_followed_if_its_checkpoint_is_complete_and_else_the_newest_complete_one_is_taken(tmp_path: Path):
+    parent = tmp_path / folders.SUBFOLDER
+    for written_at, name in enumerate(["old", "named", "newer", "torn", ".hidden"]):
+        (parent / name).mkdir(parents=True)
+        os.utime(parent / name, (written_at, written_at))
+
+    def newest(path: Path, damaged: str = "") -> str | None:
+        def is_complete(folder: Path) -> bool:
+            return folder.name in ("old", "named", "newer", ".hidden")
+
+        found = folders.newest_by_pointer(path, "latest", is_complete, lambda folder: "bad" * (folder.name == damaged))
+        return found and found.name
+
+    assert (newest(tmp_path), newest(parent), newest(parent / "old")) == ("newer", "newer", "old")
+    assert newest(tmp_path / "none") is None
+    (parent / "latest").write_text("named\n")
+    assert (newest(tmp_path), newest(tmp_path, damaged="named")) == ("named", "newer")
+    (parent / "latest").write_text("torn")
+    assert newest(tmp_path) == "newer"
+
+
+def test_an_archive_is_whole_if_it_ends_with_its_directory(tmp_path: Path):
+    file = tmp_path / "state.pt"
+    assert not folders.is_whole_archive(file)
+    for content, is_whole in ((b"PK\x05\x06" + bytes(18), True), (bytes(99) + b"PK\x05\x06" + bytes(60), True)):
+        file.write_bytes(content)
+        assert folders.is_whole_archive(file) is is_whole
+    file.write_bytes(b"PK\x05\x06" + bytes(61))
+    assert not folders.is_whole_archive(file)
+
+
+def test_an_unfinished_one_of_the_same_step_and_other_folders_are_not_pruned(tmp_path: Path):
+    made(tmp_path, 4)
+    for name in (folders.unfinished_path(tmp_path, 4, 9).name, ".gone-step-00000002-7", "notes"):
+        (tmp_path / name).mkdir()
+    folders.prune(folders.path_of_step(tmp_path, 4), keep=1)
+    assert sorted(path.name for path in tmp_path.iterdir()) == [".step-00000004.9", "notes", "step-00000004"]
+
+
+def test_an_error_that_is_no_older_checkpoint_in_the_way_is_not_hidden(tmp_path: Path):
+    (tmp_path / "aside").mkdir()
+    (tmp_path / "file").touch()
+    with pytest.raises(NotADirectoryError):
+        folders.publish(tmp_path / "aside", tmp_path / "file")
+
+
+def test_a_file_is_on_the_disk_before_it_has_its_name(tmp_path: Path, monkeypatch):
+    flushed = []
+    monkeypatch.setattr(files, "flush_to_disk", lambda path: flushed.append(path.read_bytes()))
+    folders.write_file(tmp_path / "file", lambda file: file.write(b"state"))
+    assert flushed == [b"state"]
+
+
+def test_checkpoints_of_other_runs_go_first_whichever_began_later(tmp_path: Path):
+    made(tmp_path, 50, run="20260102-000000-a")
+    made(tmp_path, 10, 20, run="20260101-000000-a")
+    folders.prune(folders.path_of_step(tmp_path, 20), keep=2)
+    assert steps_in(tmp_path) == [10, 20]
+
+
+def test_a_later_training_is_void_only_if_the_one_just_before_it_was_repeated(tmp_path: Path):
+    config = from_mapping({"checkpoint": {"folder": str(tmp_path)}})
+    made(folders.of_training(tmp_path, 2), 9, run="20260101-000000-a")
+    assert folders.find_resumable(config, None, lambda _: "", 2) is not None
+    made(folders.of_training(tmp_path, 1), 4, run="20260102-000000-a")
+    assert folders.find_resumable(config, None, lambda _: "", 2) is None
+
+
+def test_a_run_without_a_folder_setting_does_not_lead_to_the_present_folder(tmp_path: Path, monkeypatch):
+    run = run_of(tmp_path, "20260101-000000-a")
+    (run / "config.json").write_text(json.dumps({"checkpoint": {"folder": ""}}))
+    monkeypatch.chdir(made(tmp_path / "here", 4, run=run.name))
+    assert "holds no complete checkpoint" in str(refusal(folders.resolve, str(run)))
+
+
+def test_a_digest_has_hexadecimal_digits_only(tmp_path: Path):
+    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 4), 4))
+    (tmp_path / folders.MANIFEST_FILE).write_text(replace(whole, digest="0g").to_json())
+    assert "cannot be used" in str(refusal(folders.read_manifest, tmp_path))
+
+
+def test_a_checkpoint_that_cannot_be_deleted_stays_one_and_its_successor_is_not_published(tmp_path: Path, monkeypatch):
+    made(tmp_path, 4)
+    (tmp_path / "aside").mkdir()
+    monkeypatch.setattr(folders, "remove", lambda folder: None)
+    assert not folders.publish(tmp_path / "aside", folders.path_of_step(tmp_path, 4))
+
+
+def test_remains_that_cannot_be_deleted_stop_no_job(tmp_path: Path):
+    made(tmp_path, 4)
+    (tmp_path / ".gone-file").touch()
+    folders.prune(folders.path_of_step(tmp_path, 4), keep=1)
+    assert steps_in(tmp_path) == [4]
+
+
+def test_at_a_url_older_remains_go_and_kept_or_newer_folders_stay(tmp_path: Path):
+    parent = made(folders.parse_path(f"memory://{tmp_path}"), 2, 4, 6)
+    for step in (3, 8):
+        folders.write_file(folders.path_of_step(parent, step) / "part", "unfinished")
+    folders.prune(folders.path_of_step(parent, 6), keep=2)
+    assert sorted(folders.step_of(path) for path in parent.iterdir()) == [4, 6, 8]
+    assert folders.newest_by_pointer(parent, "latest", lambda _: True) is None
+
+
+def test_runs_of_one_second_are_in_the_order_of_their_numbers(tmp_path: Path):
+    ninth, tenth, present = (run_of(tmp_path, f"20260101-000000-job-{number}") for number in (9, 10, 11))
+    assert folders.runs_before(present) == [tenth, ninth]
+
+
+def test_an_unfinished_folder_that_no_pointer_names_is_not_damaged(tmp_path: Path):
+    (tmp_path / "torn").mkdir()
+    assert folders.newest_by_pointer(tmp_path, "latest", lambda _: False, lambda _: "cut short") is None
+    assert refusal(folders.newest_by_pointer, "what://x", "latest", bool).key == "checkpoint.resume"

@@ -44,7 +44,7 @@ def roster(names="abc", **fields):
 class Primary:
     """A coordinator and its clock. Every event returns the actions that it has led to."""
 
-    def __init__(self, name="a", *, view=None, roster=None, has_storage=True, **policy):
+    def __init__(self, name="a", *, view=None, roster=None, has_storage=True, timeouts=TIMEOUTS, **policy):
         self.now = 100.0
         self.witnesses = []
         self.views = []
@@ -58,7 +58,7 @@ class Primary:
             node_id=name,
             now=self.now,
             policy=Policy(**policy),
-            timeouts=TIMEOUTS,
+            timeouts=timeouts,
             witness=take_witness,
             lineage="job",
             view=view,
@@ -456,3 +456,27 @@ def test_a_long_life_at_a_place_makes_good_whatever_views_came_meanwhile():
         primary.hears("b", report())
         primary.hears("b", report(f"b{number}"))
         assert len(primary.views[-1].members) == 2
+
+
+def test_a_node_that_only_the_view_knows_gets_an_index_of_its_own():
+    primary = successor("b", view(5), roster("ab"))
+    assert sent(primary.reconnects("c", view(5)), msg.NodeWelcome)["c"].index == 2
+
+
+def test_the_count_of_witnesses_never_goes_back():
+    primary = Primary("e", min_nodes=2)
+    primary.connects("e", report=report())
+    for name, claims in (("a", 2), ("b", 1)):
+        primary.connects(name, roster=roster("abc", claims=claims))
+    assert primary.coordinator.replicated.roster.claims == 2
+
+
+def test_a_worker_is_turned_away_only_when_its_node_can_hear_it():
+    primary = formed(timeouts=replace(TIMEOUTS, join_coalesce_s=TICK_S))
+    primary.hears("c", report("wc", "late"))
+    primary.gets(Coordinator.disconnected, "c")
+    primary.hears("a", report(fates={"wa": msg.Fate.FINISHED}))
+    assert not sent(primary.runs(TICK_S), msg.Turned)
+    assert primary.views[-1].finished
+    actions = primary.reconnects("c", primary.views[0], report=report("wc", "late"))
+    assert sent(actions, msg.Turned)["c"].worker_id == "late"

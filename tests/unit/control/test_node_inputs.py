@@ -11,7 +11,7 @@ from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToPrimary, ToWorker
 from elaswave.control.primary.membership import Policy, Published, Record
 from elaswave.control.protocol import messages as msg
-from elaswave.errors import LaunchError, ProtocolError, RefusedError
+from elaswave.errors import AuthenticationError, LaunchError, ProtocolError, RefusedError
 
 TIMEOUTS = Timeouts(heartbeat_s=0.25, suspicion_s=2.0, grace_s=1.0, wait_for_workers_s=8.0, join_coalesce_s=0.0)
 TICK_S = 0.125
@@ -172,8 +172,9 @@ def test_a_broken_link_is_dialled_again_and_a_dead_primary_is_not():
 
 def test_a_primary_has_no_link_to_lose():
     node = primary("b")
+    coordinator = node.core.coordinator
     assert node.gets(NodeCore.link_closed) == []
-    assert not node.core.failover.searching
+    assert node.core.coordinator is coordinator
 
 
 def test_a_redirect_ends_the_connection_and_its_hint_is_next():
@@ -327,7 +328,8 @@ def test_a_node_that_is_not_the_primary_names_it_once_per_connection():
     assert node.hears_peer(1, hello("d")) == [ToPeer(1, msg.Redirect(hint=address("a")))]
     node.hears(msg.Bye())
     assert node.hears_peer(1, hello("d")) == [], "it is about to close that connection"
-    assert of_kind(node.hears_peer(2, hello("d")), msg.NodeWelcome)
+    node.gets(NodeCore.peer_closed, 1)
+    assert of_kind(node.hears_peer(1, hello("d")), msg.NodeWelcome), "nothing is kept of a closed connection"
 
 
 def test_a_node_of_another_version_is_told_so_and_disconnected():
@@ -402,3 +404,15 @@ def test_a_claim_does_not_disturb_a_node_that_has_a_primary():
 def test_a_listener_without_a_name_is_listed_at_the_address_that_its_node_came_from():
     sent = primary().hears_peer(1, hello("b", node=replace(entry("b"), address=("", 7001))))
     assert of_kind(sent, msg.Roster)[-1].message.nodes[1].address == ("10.0.0.1", 7001)
+
+
+def test_a_node_that_has_connected_again_is_no_longer_taken_for_dead():
+    node = primary("b")
+    node.gets(NodeCore.node_gone, "b")
+    node.hears_peer(2, hello("b"))
+    assert not node.core.failover.gone
+
+
+def test_an_error_of_any_other_kind_ends_the_workers_too():
+    to_worker, _ = dialling().gets(NodeCore.dial_failed, AuthenticationError("another secret"))
+    assert to_worker.message.turn is msg.Turn.ENDED

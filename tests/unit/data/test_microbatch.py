@@ -3,7 +3,8 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from elaswave.engines.layers.data.microbatch import permute, sample_ids
+from elaswave.base.splitmix import mix
+from elaswave.engines.layers.data.microbatch import SampleIds, permute, sample_ids
 
 
 def ids(step, micro_batch, *, size, batch, samples, seed=1):
@@ -46,3 +47,21 @@ def test_passes_and_seeds_differ_in_order():
 
 def test_known_answer():
     assert ids(3, 1, size=2, batch=8, samples=1000, seed=7) == (196, 154)
+
+
+def test_the_order_of_every_size_stays_what_stored_runs_have_trained_with():
+    orders = [[permute(index, size, key=7) for index in range(size)] for size in (1, 2, 3, 4, 5, 8, 9, 17)]
+    assert orders == [
+        [0],
+        [0, 1],
+        [0, 2, 1],
+        [0, 2, 3, 1],
+        [1, 2, 3, 4, 0],
+        [1, 2, 3, 4, 5, 7, 6, 0],
+        [1, 2, 3, 4, 5, 7, 8, 0, 6],
+        [6, 8, 16, 5, 9, 14, 0, 7, 2, 1, 3, 13, 10, 15, 11, 4, 12],
+    ]
+
+
+def test_the_key_of_a_sample_is_that_of_its_seed_and_its_position_in_the_run():
+    assert SampleIds([5, 5], seed=7, first=10).key(1) == SampleIds([9], seed=7, first=11).key(0) == mix(mix(7) ^ 11)

@@ -4,7 +4,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.launch.restarts import BACKOFF_MAX_S, FAILURES_MAX, Action, Death, History, decide, describe_exit
+from elaswave.launch.restarts import (
+    BACKOFF_MAX_S,
+    FAILURES_MAX,
+    Action,
+    Death,
+    History,
+    decide,
+    describe_exit,
+    shell_status,
+)
 
 LIMIT = 100
 
@@ -98,3 +107,18 @@ def test_the_budget_holds(deaths: list[tuple[int, bool]]):
 
 def test_exit_codes_in_words():
     assert [describe_exit(code) for code in (3, -9, -250)] == ["exit code 3", "SIGKILL", "signal 250"]
+
+
+def test_every_verdict_against_a_restart_says_why():
+    after_loop = Death(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
+    assert decide(after_loop, History(), LIMIT).why == "it failed after the last step"
+    assert decide(death(finished=True), History(), LIMIT).why == "the job is complete"
+
+
+def test_the_last_restart_of_the_budget_is_granted():
+    assert [decide(death(), History(restarts=used), 2).action for used in (1, 2)] == [Action.RESTART, Action.GIVE_UP]
+
+
+def test_a_shell_shows_a_signal_above_128():
+    assert [shell_status(code) for code in (0, 3, -9)] == [0, 3, 137]
+    assert describe_exit(0) == "exit code 0"

@@ -6,7 +6,7 @@ import pytest
 
 from elaswave.launch.launcher import rounds
 from elaswave.launch.launcher.rounds import Announcement, Loss, Phase
-from elaswave.launch.restarts import Action, History, decide
+from elaswave.launch.restarts import JOINED_S, Action, History, decide
 
 
 def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> Loss:
@@ -80,3 +80,37 @@ def test_ranks_count_through_nodes_of_any_size():
     variables = rounds.variables_of(nodes(a={"processes": 3}, b={}), "b", 1)
     names = ("RANK", "WORLD_SIZE", "GROUP_RANK", "MASTER_ADDR")
     assert [variables[name] for name in names] == ["4", "5", "1", "a"]
+
+
+def test_a_node_that_has_missed_a_round_forgets_what_it_knew_of_an_earlier_one():
+    waiting = nodes(a={"round": 1, "loss": KILLED, "has_progressed": True})["a"]
+    same, later = (nodes(a={"round": 1}, b={"round": number}) for number in (1, 2))
+    assert rounds.aligned(waiting, same) == replace(waiting, nodes_seen=rounds.digest_of(same))
+    assert rounds.aligned(waiting, later) == nodes(a={"round": 2}, b={})["a"]
+    assert rounds.aligned(replace(waiting, round=0), {}).round == 0
+    assert not rounds.all_ready(waiting, {})
+
+
+def test_the_job_is_done_when_all_nodes_are():
+    assert rounds.all_done(nodes(a={"phase": Phase.DONE}, b={"phase": Phase.DONE}))
+    assert not rounds.all_done(nodes(a={"phase": Phase.DONE}, b={}))
+
+
+def test_a_round_without_a_loss_is_explained_by_the_nodes_that_came_and_went():
+    before = nodes(a={}, b={})
+    assert rounds.cause_of(before, before) is None
+    assert rounds.describe_change(before, nodes(a={}, c={})) == "the node on b is gone, a node on c has joined"
+    assert rounds.describe_change(before, before) == "another node has stopped its processes"
+
+
+def test_the_first_node_has_the_master_of_all():
+    variables = rounds.variables_of(nodes(a={"port": 7}, b={"port": 8}), "b", 0)
+    assert (variables["MASTER_PORT"], variables["GROUP_WORLD_SIZE"]) == ("7", "2")
+
+
+@pytest.mark.parametrize(
+    ("lived_s", "has_progressed", "has_joined"),
+    [(JOINED_S - 1, False, False), (JOINED_S, False, True), (0, True, True)],
+)
+def test_a_process_has_taken_part_if_it_got_further_or_lived_long(lived_s, has_progressed, has_joined):
+    assert rounds.death_of(KILLED, lived_s=lived_s, has_progressed=has_progressed).has_joined is has_joined

@@ -128,3 +128,37 @@ def test_the_view_is_entered_once_all_have_it(monkeypatch: pytest.MonkeyPatch):
 def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3] * 99, monkeypatch)
     assert wait(job, LOST, limit_s=2.0) is None
+
+
+def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_missing():
+    seen = Seen(steps_left=3, step_s=3.0, arrival_s=50.0)
+    assert choose(seen, BEFORE, LOST)[1] == "shrink: 3 steps are done in 12 s (stay never, swap never, wait 59 s)"
+    priced = replace(seen, shrink_s=2.0, admit_s=4.0)
+    assert choose(priced, BEFORE, LOST)[1] == "shrink: 3 steps are done in 14 s (stay never, swap never, wait 63 s)"
+
+
+def test_several_places_that_are_taken_at_once_are_named():
+    successors = [replace(member, worker_id=f"new{member.rank}") for member in BEFORE.members[2:]]
+    swapped = replace(BEFORE, epoch=3, members=(*BEFORE.members[:2], *successors))
+    assert choose(SEEN, BEFORE, swapped) == (Choice.SWAP, "swap: the places of rank 2, 3 are taken at once")
+
+
+def test_only_the_last_measurements_count():
+    replacements = Replacements(Watch())
+    for seconds in [9.0] * 3 * views.REMEMBERED + [1.0] * views.REMEMBERED:
+        replacements.stepped(seconds)
+    assert replacements.row(0)[1] == 1_000_000
+
+
+def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit(monkeypatch: pytest.MonkeyPatch):
+    job = job_of([], monkeypatch)
+    waits_of_other = [0, 2_000_000, 2_000_001, 9_000_000]
+    rows = []
+
+    def gather_rows(group, row):
+        rows.append(row)
+        return [row, [3, waits_of_other.pop(0)]]
+
+    monkeypatch.setattr(views, "gather_rows", gather_rows)
+    assert wait(job, LOST, limit_s=2.0) is None
+    assert [waited_us for _, waited_us in rows] == [0, 100_000, 200_000]

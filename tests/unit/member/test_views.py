@@ -1,10 +1,14 @@
 """The path through the views is the same for all, however many of them each has seen."""
 
+from dataclasses import replace
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.topology import Member, View
 from elaswave.core.views import Course, at_boundary, chain, interrupting
+from elaswave.errors import Dismissed, Fenced
 
 
 def view(epoch: int, ids: str, *, departed: str = "", term: int = 0, paused: bool = False) -> View:
@@ -93,3 +97,47 @@ def test_members_can_choose_a_view_that_only_adds_one() -> None:
     assert a.next("a", ahead=0) == larger
     a.received(view(3, "ab"))
     assert a.next("a", ahead=0) == view(3, "ab")
+
+
+def test_a_worker_begins_with_the_first_view_that_has_it_and_never_enters_a_paused_one() -> None:
+    course = Course()
+    for coming in (view(1, "b"), view(2, "ab", paused=True)):
+        assert course.received(coming) is None
+    assert course.next("a", ahead=0) is None
+    course.received(view(3, "abc"))
+    assert course.next("a", ahead=0) == view(3, "abc")
+
+
+def test_a_view_that_ends_the_job_or_lacks_the_worker_ends_the_worker() -> None:
+    for last, error, words in (
+        (replace(view(2, "a"), finished=True), Dismissed, "the job was done"),
+        (view(2, "b"), Fenced, "view 2 does not contain this worker"),
+    ):
+        course = Course()
+        course.enter(view(1, "ab"))
+        assert course.received(last) == 2
+        with pytest.raises(error, match=words):
+            course.next("a", ahead=0)
+
+
+def test_after_a_recovery_only_later_views_count_and_a_planned_leave_waits_for_the_boundary() -> None:
+    course = Course(chosen=view(2, "ab"))
+    course.received(view(2, "ab"))
+    course.enter(view(2, "ab"))
+    course.note_recovered()
+    assert (course.seen, course.chosen, course.newest_epoch) == ([], None, 2)
+    left = view(3, "a", departed="b")
+    assert course.received(left) is None
+    assert (course.at_boundary(2), course.at_boundary(3)) == (None, left)
+
+
+def test_views_up_to_the_present_one_interrupt_nothing_and_new_connections_do() -> None:
+    now, relinked = view(2, "ab"), replace(view(3, "ab"), relinks=1)
+    assert interrupting(now, [view(1, "a"), view(2, "a"), relinked], settled=True) == relinked
+    assert at_boundary(now, [now], agreed_epoch=2) is None
+    assert chain(now, [view(3, "a", departed="b")]).epoch == 3
+
+
+def test_a_member_follows_only_one_that_is_ahead_and_only_into_a_view_that_it_has() -> None:
+    course = Course(view=view(2, "ab"), entered_epoch=2, seen=[view(3, "abc"), view(4, "abcd")])
+    assert [course.next("a", ahead) for ahead in (2, 3, 4, 5)] == [None, view(3, "abc"), view(4, "abcd"), None]

@@ -75,7 +75,7 @@ def test_a_very_slow_member_gets_nothing_where_others_are_done_sooner_without_it
 
 
 def test_layers_of_a_stage_without_members_are_refused() -> None:
-    with pytest.raises(ValueError, match="stage 1 has layers"):
+    with pytest.raises(ValueError, match="stage 1 has layers of micro-batch 0, but no member"):
         route([(0, 2, 4)], [(0,), ()], [1.0] * 4)
 
 

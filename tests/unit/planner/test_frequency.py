@@ -5,7 +5,16 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from support.planning import jobs, settle
 
-from elaswave.engines.layers.planner.frequency import ClockProfile, Clocks, choose, choose_again
+from elaswave.config import Dvfs
+from elaswave.engines.layers.planner.frequency import (
+    LOWERED,
+    TRIALS_MAX,
+    ClockProfile,
+    Clocks,
+    choose,
+    choose_again,
+    profile_of,
+)
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.planner.timetable import step_time_function, timetable
 
@@ -164,3 +173,108 @@ def test_the_fill_of_a_pipeline_is_not_slowed_either(job, boost):
 def test_senseless_numbers_are_refused(wrong):
     with pytest.raises(ValueError, match="="):
         wrong()
+
+
+def test_a_faster_clock_costs_the_square_of_its_voltage_and_a_late_device_draws_until_it_is_done():
+    device = ClockProfile(nominal_mhz=1000, compute_share=1.0, knee=0.5, knee_voltage=0.75)
+    assert (device.voltage(2000), device.power_w(2000)) == (1.5, 100 + 300 * 2 * 1.5**2)
+    assert device.energy_j(500, 1.0, 1.0) == 2 * device.power_w(500)
+
+
+def test_the_profile_is_that_of_the_settings():
+    assert profile_of(Dvfs(compute_share=0.5), 900) == ClockProfile(nominal_mhz=900, compute_share=0.5)
+    assert profile_of(Dvfs(nominal_mhz=800), 900).nominal_mhz == 800
+
+
+def test_the_least_numbers_that_make_sense_are_taken():
+    assert choose([0.0, 0.5], [1], DEVICE, counts=[0, 1]).mhz == (1, 1)
+    assert choose_again(choose([1.0], RANGE, DEVICE), [1]).mhz == (1,)
+    assert choose([0.0], RANGE, DEVICE).reason == "1 lowered to 500 MHz: step time +0.0 %, energy +0.0 %"
+    assert choose([1.0], [1100, 1200], DEVICE).mhz == (1100,)
+    for counts in ([1], [1, -1]):
+        with pytest.raises(ValueError, match=r"counts = \(1,"):
+            choose([1.0, 1.0], RANGE, DEVICE, counts=counts)
+    with pytest.raises(ValueError, match=r"range_mhz = \(0, 1\).*give positive clocks"):
+        choose([1.0], [0, 1], DEVICE)
+
+
+def test_without_a_boost_nobody_is_raised():
+    assert choose([1.0, 2.0], RANGE, DEVICE).mhz == (500, 1000)
+
+
+def test_the_even_share_counts_every_member_that_a_load_stands_for():
+    clocks = choose([0.5, 0.55], RANGE, DEVICE, boost=1.2, counts=[3, 1])
+    assert clocks.mhz == choose([0.5, 0.5, 0.5, 0.55], RANGE, DEVICE, boost=1.2).mhz[2:]
+    assert clocks.step_s == pytest.approx(0.5125, rel=0.01)
+
+
+def test_nobody_is_raised_if_the_step_gains_nothing():
+    clocks = choose([1.0, 2.0], RANGE, DEVICE, boost=1.2, step_s=lambda slowdowns: max(3.0, *slowdowns))
+    assert clocks.mhz == (500, 1000)
+
+
+def test_a_member_keeps_a_clock_of_its_own_through_further_rounds():
+    second = choose_again(choose([1.0, 1.0, 1.0], RANGE, DEVICE, boost=1.2), [800, 1000, 1000])
+    third = choose_again(second, [800, 900, second.mhz[2]])
+    assert (second.mhz, third.mhz) == ((800, 800, 800), (800, 900, 800))
+    assert third.before == second.before == (1.0, 1200.0)
+
+
+def lowered(loads_s, delays, tolerance):
+    """The clocks of a step that takes as long as its slowest member, and a part of each member's slowdown."""
+
+    def step_s(slowdowns):
+        rows = list(zip(loads_s, delays, slowdowns, strict=True))
+        return max(load * slowdown for load, _, slowdown in rows) + sum(d * (slowdown - 1) for _, d, slowdown in rows)
+
+    device = ClockProfile(nominal_mhz=1000, compute_share=1.0)
+    return choose(loads_s, range(200, 1001, 100), device, tolerance=tolerance, step_s=step_s).mhz
+
+
+@pytest.mark.parametrize(
+    ("tolerance", "mhz"), [(0.0, 1000), (0.02, 1000), (0.025, 800), (0.07, 600), (0.15, 400), (0.39, 400), (0.4, 200)]
+)
+def test_a_member_that_delays_the_step_is_lowered_as_far_as_is_tolerated(tolerance, mhz):
+    assert lowered([10.0, 2.0], [0.0, 1.0], tolerance) == (1000, mhz)
+
+
+def test_the_tolerance_goes_to_those_that_save_most():
+    assert lowered([10.0, 1.0, 2.0], [0.0, 1.0, 1.0], 0.4) == (1000, 1000, 200)
+    assert lowered([10.0, 1.5, 1.5, 2.0], [0.0, 0.5, 0.5, 1.0], 0.4) == (1000, 200, 200, 1000)
+    assert lowered([10.0, 5.0, 4.0], [0.0, 1.5, 1.0], 0.15) == (1000, 500, 1000)
+
+
+def test_of_equal_members_those_are_lowered_that_delay_nothing():
+    assert lowered([10.0, 2.0, 2.0], [0.0, 1.0, 0.0], 0.0) == (1000, 1000, 200)
+
+
+def test_the_search_for_lower_clocks_is_bounded():
+    simulated = []
+
+    def step_s(slowdowns):
+        simulated.append(slowdowns)
+        return sum(slowdowns)
+
+    choose([1.0 + member for member in range(40)], RANGE, DEVICE, step_s=step_s)
+    assert len(simulated) == TRIALS_MAX + 4, "the step as it was, twice; with all lowered; and the result"
+
+
+def test_a_clock_of_its_own_is_not_raised_and_a_load_that_stands_for_one_member_is_the_mean():
+    assert choose_again(choose([2.0, 1.0], RANGE, DEVICE, boost=1.2), [1300, 500]).mhz[1] == 500
+    assert choose([1.0], RANGE, DEVICE, boost=1.2).mhz == (1000,)
+
+
+def test_a_saving_is_the_load_times_the_way_down():
+    assert lowered([10.0, 4.0, 1.0], [0.0, 2.0, 0.75], 0.3) == (1000, 400, 1000)
+    assert lowered([10.0, 8.0, 3.0], [0.0, 7.0, 0.75], 0.175) == (1000, 1000, 300)
+
+
+def test_each_way_down_is_tried_once_and_only_for_members_that_have_one():
+    simulated = []
+
+    def step_s(slowdowns):
+        simulated.append(slowdowns)
+        return sum(slowdowns)
+
+    choose([1.0, 2.0], RANGE, DEVICE, step_s=step_s)
+    assert len(simulated) == len(LOWERED) + 4

@@ -1,10 +1,13 @@
 """Clocks of a plan: from its own timetable, and from what all devices can be set to."""
 
+from dataclasses import replace
+
 import pytest
 from support.planning import plan_of
 
 from elaswave.config import Dvfs, Parallelism
 from elaswave.engines.layers.planner.frequency import AvailableClocks, clocks_of, common_clocks
+from elaswave.engines.layers.planner.scheduler import step_time
 from elaswave.engines.layers.planner.timetable import plan_timetable
 
 RANGE = tuple(range(500, 1201, 10))
@@ -46,3 +49,12 @@ def test_a_slow_member_is_raised_and_its_peers_are_lowered():
     assert alike.mhz == (1000,) * 4
     assert clocks.mhz[1] > 1000 > max(clocks.mhz[0], clocks.mhz[2], clocks.mhz[3])
     assert clocks.step_s < clocks.before[0] == pytest.approx(1.3 * alike.step_s)
+
+
+def test_clocks_are_chosen_for_the_step_as_it_runs():
+    parallel, costs = Parallelism(stages=2, virtual_stages=2), [1.0] * 4
+    plan = replace(plan_of(range(2), costs, 4, stages=2, virtual_stages=2), message=0.5)
+    clocks = clocks_of(plan, costs, parallel, Dvfs(boost=1.0, tolerance=0.125), OFFER, slowdowns=[1.0, 2.0])
+    assert clocks.before[0] == step_time(plan, parallel, costs, {"w1": 2.0})
+    assert (clocks.request.loads_s, clocks.request.tolerance) == ((24.0, 48.0), 0.125)
+    assert clocks_of(plan, costs, parallel, Dvfs(), OFFER).before[0] == step_time(plan, parallel, costs, {})

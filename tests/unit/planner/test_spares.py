@@ -73,3 +73,21 @@ def test_what_never_comes_is_not_waited_for(steps, arrival, now, shrunk, shrink,
     assert choice(outlook, arrival_s=math.inf) in (Choice.STAY, Choice.SHRINK)
     assert choice(outlook, arrival_s=0.0) is not Choice.WAIT
     assert choice(outlook, arrival_s=1 + arrival) is not Choice.SWAP
+
+
+@pytest.mark.parametrize("arrival_s", [0.25, 0.5, 0.75, 2.0, 5.0, 50.0])
+@pytest.mark.parametrize("step_shrunk_s", [0.0, 1.0, 2.0])
+def test_shrinking_is_priced_as_the_better_of_staying_small_and_growing_at_the_first_boundary(arrival_s, step_shrunk_s):
+    changes = {"steps_left": 8, "step_full_s": 0.5, "shrink_s": 0.5, "admit_s": 0.25}
+    outlook = dataclasses.replace(LOST, arrival_s=arrival_s, step_shrunk_s=step_shrunk_s, **changes)
+    boundaries = [0.5 + steps * step_shrunk_s for steps in range(9)]
+    grown = [time + 0.25 + (8 - steps) * 0.5 for steps, time in enumerate(boundaries) if time >= arrival_s]
+    price = f"{min([boundaries[-1], *grown[:1]]):.3g} s"
+    reason = decide(outlook)[1]
+    assert f"shrink {price}" in reason or reason.startswith(f"shrink: 8 steps are done in {price}")
+
+
+def test_no_steps_take_no_time_and_long_times_have_no_exponent():
+    assert decide(dataclasses.replace(LOST, steps_left=0))[1].startswith("stay: 0 steps are done in 0 s")
+    reason = decide(dataclasses.replace(LOST, arrival_s=0.0, admit_s=0.0))[1]
+    assert reason == "swap: 1000 steps are done in 1000 s (stay never, shrink 1000 s, wait 1000 s)"

@@ -13,7 +13,16 @@ from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import retask
 from elaswave.engines.layers.planner.plan import Plan, Task
 from elaswave.engines.layers.planner.scheduler import make_plan
-from elaswave.engines.layers.planner.timetable import Op, Timetable, plan_timetable
+from elaswave.engines.layers.planner.timetable import (
+    DIGITS,
+    Op,
+    Timetable,
+    plan_timetable,
+    rules_of,
+    step_time_function,
+    ticks_of,
+    timetable,
+)
 
 
 def table(plan: Plan, schedule: Schedule, costs=None, tasks=None, virtual_stages=1) -> Timetable:
@@ -184,3 +193,52 @@ def test_only_forwards_below_the_lowest_missing_layer_and_no_weights_between():
 def test_nothing_to_do_takes_no_time():
     plan = plan_of(range(4), [1.0] * 8, 2, stages=4)
     assert table(plan, Schedule.ONE_F_ONE_B, tasks=()).finish == 0
+
+
+@pytest.mark.parametrize(("depth", "virtual_stages"), [(2, 2), (3, 2), (2, 3)])
+def test_a_full_grid_with_virtual_stages_runs_megatrons_interleaved_order(depth, virtual_stages):
+    """Micro-batches go through the chunks in groups of one per stage, backwards through the last chunk first."""
+    chunks, groups = range(virtual_stages), [range(first, first + depth) for first in range(0, 3 * depth, depth)]
+    plan = plan_of(range(depth), [1.0] * depth * virtual_stages, 3 * depth, stages=depth, virtual_stages=virtual_stages)
+    found = table(plan, Schedule.ONE_F_ONE_B, virtual_stages=virtual_stages)
+    for stage, ops in enumerate(found.ops):
+        for kind, order in (("F", chunks), ("I", chunks[::-1])):
+            expected = [(micro_batch, chunk) for group in groups for chunk in order for micro_batch in group]
+            if kind == "F" or stage == depth - 1:
+                assert [(op.micro_batch, op.leg // depth) for op in ops if op.kind == kind] == expected
+    warmups = [2 * (depth - stage - 1) + (virtual_stages - 1) * depth + 1 for stage in range(depth)]
+    members = list(range(depth))
+    rules = rules_of(Schedule.SPLIT, plan.stages, members, {}, virtual_stages)
+    assert (rules.waiting, rules.held, rules.in_order) == (warmups, [warmups[0]] * depth, True)
+
+
+def test_a_member_may_hold_more_where_its_stage_has_fewer_and_always_enough_to_go_on():
+    stages, members = [(0, 1, 2), (), (3, 4), (5,)], range(6)
+    rules = rules_of(Schedule.ONE_F_ONE_B, stages, members, {(0, 0): 4, (0, 1): 2}, 1)
+    assert (rules.waiting, rules.held) == ([5, 3, 3, 3, 3, 3], [5, 3, 3, 5, 5, 9])
+    assert rules_of(Schedule.ONE_F_ONE_B, [(0,)], [0], {}, 1).waiting == [1]
+    assert [rules_of(Schedule.GPIPE, stages, members, {}, pieces).in_order for pieces in (1, 2)] == [False, True]
+
+
+def test_every_layer_takes_time_and_the_largest_has_enough_digits():
+    ticks, unit = ticks_of([3.0, 1e-30])
+    assert (ticks[0] * unit, ticks[0].bit_length(), ticks[1]) == (3.0, DIGITS, 1)
+
+
+def test_only_results_that_go_to_another_member_take_the_time_of_a_message():
+    plan = plan_of(range(2), [0.125] * 2, 1, stages=2)
+    found = table(plan, Schedule.GPIPE, [0.125] * 2)
+    assert step_time_function(found, plan.tasks, [0.125] * 2, 8.0)([1.0, 1.0]) == 5 * 0.125 + 2 * 8.0
+    assert plan_timetable(plan, plan.tasks, [0.125] * 2, Schedule.GPIPE) == found
+
+
+def test_without_further_word_there_are_no_virtual_stages():
+    plan, costs = plan_of(range(3), [1.0] * 3, 6, stages=3), [1.0] * 3
+    expected = table(plan, Schedule.ONE_F_ONE_B)
+    assert plan_timetable(plan, plan.tasks, costs, Schedule.ONE_F_ONE_B) == expected
+    assert timetable(plan.tasks, plan.stages, costs, Schedule.ONE_F_ONE_B, 3) == expected
+
+
+def test_a_team_that_has_nothing_to_do_again_is_done_at_once_with_virtual_stages_too():
+    plan = plan_of(range(2), [1.0] * 4, 2, stages=2, virtual_stages=2)
+    assert table(plan, Schedule.SPLIT, tasks=(), virtual_stages=2).finish == 0

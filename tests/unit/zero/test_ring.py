@@ -219,3 +219,90 @@ def test_as_many_members_as_there_are_copies_may_be_lost(domains, copies, data):
         assert {int(w[1:]) for w in decision.holders[shard]} == {shard, *table[shard]} - lost
         if shard not in lost:
             assert decision.servers[shard] == f"w{shard}"
+
+
+def flaws(domains, stages, table) -> tuple[int, int, int]:
+    """Copies in their owner's domain, in its stage, and in a domain that has another copy of the same shard."""
+    pairs = [(owner, holder) for owner, row in enumerate(table) for holder in row]
+    return (
+        sum(domains[owner] == domains[holder] for owner, holder in pairs),
+        sum(stages[owner] == stages[holder] for owner, holder in pairs),
+        sum(len(row) - len({domains[holder] for holder in row}) for row in table),
+    )
+
+
+# fmt: off
+FLAWS = (
+    (0, 1, 0), (1, 1, 0), (2, 0, 1), (1, 1, 2), (0, 2, 0), (0, 0, 0), (7, 3, 5), (0, 2, 0), (0, 4, 4), (4, 0, 7),
+    (7, 0, 5), (0, 12, 4), (3, 0, 5), (5, 2, 6), (2, 2, 2), (3, 1, 3), (0, 3, 0), (0, 5, 14), (10, 0, 5), (3, 3, 0),
+    (2, 5, 4), (0, 0, 2), (8, 1, 6), (6, 2, 1), (0, 2, 6), (7, 2, 2), (0, 0, 0), (11, 13, 11), (0, 3, 0), (0, 0, 0),
+    (1, 1, 12), (0, 3, 0), (6, 12, 5), (11, 0, 17), (5, 0, 9), (0, 0, 0), (3, 5, 5), (3, 1, 9), (0, 0, 0), (0, 0, 0),
+    (0, 0, 0), (5, 0, 10), (0, 0, 0), (2, 2, 1), (0, 1, 0), (7, 0, 0), (0, 2, 2), (8, 0, 0),
+)
+"""Of the members of each seed. The placement is a heuristic; a better one lowers them."""
+# fmt: on
+
+
+def members_of(seed):
+    draw = random.Random(seed)
+    size = draw.randint(3, 12)
+    return draw.choices("aabcd"[: draw.randint(3, 5)], k=size), draw.choices(range(3), k=size), draw.randint(1, 3)
+
+
+@pytest.mark.parametrize("first", range(0, len(FLAWS), 12))
+def test_placements_have_only_the_flaws_that_are_recorded(first):
+    for seed in range(first, first + 12):
+        domains, stages, copies = members_of(seed)
+        table = holders(domains, copies, stages)
+        check_shares(domains, copies, table)
+        assert flaws(domains, stages, table) == FLAWS[seed], seed
+
+
+@pytest.mark.parametrize(("inside", "outside", "copies"), [(7, 2, 1), (12, 1, 1), (11, 1, 3), (9, 3, 2), (3, 1, 0)])
+def test_the_few_outside_a_large_domain_share_its_copies_evenly_up_to_a_limit(inside, outside, copies):
+    domains = ["large"] * inside + ["small"] * outside
+    table = holders(domains, copies)
+    kept = Counter(holder for row in table for holder in row)
+    loads = [kept[member] for member in range(inside, inside + outside)]
+    limit = {0: 0, 1: 8, 2: 8, 3: 9}[copies]
+    assert max(loads) - min(loads) <= 1
+    assert max(loads) <= limit
+    assert len([owner for owner in at_risk(domains, table) if owner < inside]) == max(0, inside - limit * outside)
+
+
+def test_copies_leave_domains_that_are_longer_than_any_near_shift():
+    domains = [f"n{member // 100}" for member in range(400)]
+    assert flaws(domains, range(400), holders(domains, 3)) == (0, 0, 0)
+
+
+def test_shards_with_the_fewest_holders_choose_their_server_first_and_owners_have_their_own_to_serve():
+    def offer(owned, *copies):
+        shards = [(shard, True) for shard in owned] + [(shard, False) for shard in copies]
+        return [holding(shard, 1, num_shards=6, owner=is_owner) for shard, is_owner in shards]
+
+    assert choose({"a": offer([], 0, 1, 2), "b": offer([], 0), "c": offer([3, 4, 5], 0, 1)}).servers[:3] == tuple("baa")
+    assert choose({"a": offer([0, 1], 3, 4, 5), "b": offer([2], 3, 4, 5)}).servers[3:] == tuple("bab")
+    assert choose({"a": offer([], 0), "b": offer(range(6), 0)}).holders[0] == ("b", "a")
+
+
+def test_the_state_that_lacks_least_is_named_and_of_equals_the_newest():
+    nearly = [holding(0, 5), holding(1, 5)]
+    assert choose({"a": [*nearly, holding(0, 6)]}) == LostState(layout_epoch=1, version=5, shards=(2,))
+    assert choose({"a": [*nearly, holding(0, 5, epoch=2, num_shards=2)]}).layout_epoch == 2
+    with pytest.raises(ValueError, match="number of shards of layout 1"):
+        choose({"a": nearly, "b": [holding(0, 5, num_shards=2)]})
+
+
+def test_servers_of_orphans_take_turns():
+    copies = [holding(shard, 1, num_shards=5, owner=False) for shard in range(1, 5)]
+    offers = {"a": copies, "b": [holding(0, 1, num_shards=5), *copies]}
+    assert choose(offers).servers == tuple("baaba")
+    assert choose({"a": offers["b"], "b": offers["a"]}).servers == tuple("ababa")
+
+
+def test_both_neighbours_keep_the_copies_in_a_large_job_too():
+    assert holders(["one"] * 200, 2)[0] == (1, 199)
+
+
+def test_of_states_that_lack_equally_much_the_newest_version_is_named():
+    assert choose({"a": [holding(0, 5, epoch=2), holding(0, 6, epoch=1)]}).version == 6

@@ -193,3 +193,37 @@ def test_addends_are_all_that_is_held_of_what_is_wanted(data):
         for ranges in held.values():
             expected[elements(intersect(ranges, wanted[name]))] += 1
         assert (found[row] == expected).all()
+
+
+def transfers(plan: Sequence[Transfer]) -> list[tuple]:
+    return [(t.source, t.destination, t.shard, t.start, t.stop) for t in plan]
+
+
+def test_larger_parts_choose_their_source_first_and_each_takes_the_least_loaded():
+    wanted = {"x": ((0, 1),), "y": ((0, 2), (5, 7)), "z": ((0, 3),), "b": ((0, 8),), "v": ((3, 3), (6, 8))}
+    plan = supply(cut([8], 1, chunk=1), [["b", "a"]], wanted)
+    assert {t.destination: t.source for t in plan} == {"b": "b", "y": "b", "z": "a", "v": "a", "x": "b"}
+    assert len(plan) == 6
+
+
+def test_ranges_are_split_at_old_shards_and_merged_across_units():
+    old, new = cut([3, 3, 2], 2, "contiguous", 1), cut([3, 3, 2], 3, "contiguous", 1)
+    assert transfers(route(old, new, [["a"], ["b"]], ["a", "c", "b"])) == [
+        ("a", "a", 0, 0, 2),
+        ("a", "c", 0, 2, 4),
+        ("b", "c", 1, 4, 5),
+        ("b", "b", 1, 5, 8),
+    ]
+    assert transfers(supply(old, [["a"], ["b"]], {"x": ((1, 2), (7, 8))})) == [("a", "x", 0, 1, 2), ("b", "x", 1, 7, 8)]
+    assert supply(old, [["a"], ["b"]], {}) == ()
+    assert transfers(addends({"a": ((0, 4),)}, {"x": ((2, 6),)})) == [("a", "x", 0, 2, 4)]
+
+
+def test_all_ranges_of_one_shard_for_one_worker_come_from_one_source_and_count_once():
+    wanted = {"z": ((0, 1),), "x": ((0, 2), (4, 6)), "y": ((0, 1), (2, 3))}
+    plan = supply(cut([8], 1, chunk=1), [["a", "b"]], wanted)
+    assert {t.destination: t.source for t in plan} == {"x": "a", "y": "b", "z": "b"}
+
+
+def test_a_model_without_elements_has_nothing_to_route():
+    assert route(cut([], 1), cut([], 2), [["a"]], ["a", "b"]) == ()
