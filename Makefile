@@ -2,12 +2,15 @@
 
 PYTHON ?= $(shell command -v python3.11 || command -v python3)
 TORCH ?= torch==2.13.0
+SEED ?= 1
+COUNT ?= 300
+ONLY ?= *
 BIN := .venv/bin
 PIP := $(BIN)/python -m pip install -qq --disable-pip-version-check
 COMPILE = $(BIN)/python -m compileall -q elaswave  # where PYTHONDONTWRITEBYTECODE is set, each worker would do it
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test lint bench gpu clean
+.PHONY: help demo test lint mutants bench gpu clean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /  make \1	/p' $(MAKEFILE_LIST)
@@ -23,6 +26,9 @@ lint: .venv/.stamp-dev  ## check style, types and layers
 	@$(BIN)/ruff format --check .
 	@$(BIN)/pyrefly check
 	@$(BIN)/lint-imports
+
+mutants: .venv/.stamp-mutation  ## see whether tests notice wrong decisions; SEED, COUNT and ONLY draw the sample
+	@PYTHONPATH=tests $(BIN)/python -m support.mutation --seed $(SEED) --count $(COUNT) '$(ONLY)'
 
 bench: .venv/.stamp-bench  ## measure what the README claims
 	@for name in mttr communicator snapshot migration consistency overhead planner throughput continual; do $(BIN)/elaswave bench $$name || exit; done
@@ -57,6 +63,11 @@ clean:  ## remove the environment and all caches; runs are kept
 	@$(PIP) -e '.[dev]'
 	@$(COMPILE)
 	@touch $@ .venv/.stamp-run .venv/.stamp-gpu
+
+.venv/.stamp-mutation: .venv/.stamp-dev
+	@echo "==> installing mutmut"
+	@$(PIP) -e '.[mutation]'
+	@touch $@
 
 .venv/.stamp-gpu: pyproject.toml $(wildcard elaswave/base/kernels/*.c) .venv/.stamp-torch
 	@echo "==> installing elaswave and transformers"

@@ -27,9 +27,9 @@ def test_few_seeds_have_every_kind_of_trouble():
         assert {bool(getattr(scenario, trouble)) for scenario in drawn} == {False, True}
 
 
-@pytest.mark.parametrize("first", range(0, FEW, 40))
+@pytest.mark.parametrize("first", range(0, FEW, 10))
 def test_some_seeds(first):
-    check(first, 40)
+    check(first, 10)
 
 
 @pytest.mark.slow
