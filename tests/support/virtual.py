@@ -8,7 +8,7 @@ from support.simulation.world import PORT
 from support.simulation.world import World as Simulation
 
 from elaswave.control.detector import Evidence, Timeouts
-from elaswave.control.primary.membership import Policy
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import NODES_MAX, VERSION, Depart, Fate, Join, Pulse, Turned, WorkerHello
 from elaswave.control.protocol.wire import pack, unpack
 
@@ -94,7 +94,7 @@ class World:
     def __init__(self, timeouts=TIMEOUTS, policy=None, seeds=1, shared_storage=True):
         plain = replace(draw(0), seeds=seeds, shared_storage=shared_storage, slow_s=0.0, lossy=0.0, twice=0.0)
         self._all, seen = Simulation(plain), Seen()
-        self._all.timeouts, self._all.policy, self._all.checker = timeouts, policy or Policy(), seen
+        self._all.timeouts, self._all.policy, self._all.checker = timeouts, policy or JobLimits(), seen
         self._all.restarts = False
         self.timeouts, self.workers = timeouts, self._all.workers
         self.cores, self.published, self.ended = {}, seen.views, seen.errors

@@ -15,7 +15,7 @@ from elaswave.control.node.failover import Failover
 from elaswave.control.node.workers import NodeWorkers, ToPrimary, WorkerAction
 from elaswave.control.primary import membership as primary
 from elaswave.control.primary.coordinator import Coordinator
-from elaswave.control.primary.membership import Policy
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol import messages as msg
 from elaswave.errors import ElasWaveError, LaunchError, ProtocolError
 from elaswave.run.event_fields import Error
@@ -53,7 +53,7 @@ Action = WorkerAction | failover.Dial | ToPeer | ClosePeer | CloseLink | WatchNo
 class NodeCore:
     now: float
     entry: msg.NodeEntry  # of this node
-    policy: Policy
+    policy: JobLimits
     timeouts: Timeouts
     workers: NodeWorkers
     failover: Failover
@@ -290,7 +290,7 @@ class NodeCore:
         turn = next((turn for turn, kind in msg.ERRORS.items() if isinstance(error, kind)), msg.Turn.ENDED)
         self.workers.turn_away(now, msg.Turned(turn=turn, reason=str(error)))
         self._pass_on_worker_actions(now)
-        self.actions.append(primary.Record(Error, message=str(error), ended=True))
+        self.actions.append(primary.RecordEvent(Error, message=str(error), ended=True))
 
     def _tell_coordinator(self, now: float, event: Callable[..., list[primary.Action]], *arguments: object) -> None:
         """Tell the coordinator, if this node has it, of an event, which is one of its methods."""
@@ -307,7 +307,7 @@ class NodeCore:
                     ]
                 case primary.Drop(node_id):
                     self._close_peers(node_id)
-                case primary.Published() | primary.Record():
+                case primary.Published() | primary.RecordEvent():
                     self.actions.append(action)
         self._pass_on_worker_actions(now)
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 
 from elaswave.base.topology import View
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts, examine_worker
-from elaswave.control.primary.membership import Record, lowest_free
+from elaswave.control.primary.membership import RecordEvent, lowest_free
 from elaswave.control.protocol import messages as msg
 from elaswave.run.event_fields import Death, Spare
 
@@ -28,7 +28,7 @@ class ToPrimary:
     message: msg.Message
 
 
-WorkerAction = ToWorker | Kill | Record | ToPrimary
+WorkerAction = ToWorker | Kill | RecordEvent | ToPrimary
 
 
 @dataclass(slots=True)
@@ -219,7 +219,7 @@ class NodeWorkers:
         if self.finished or self.leaving:
             self._dismiss(now, worker)
         elif worker.spare:
-            self.actions.append(Record(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id))
+            self.actions.append(RecordEvent(Spare, what="ready", pid=worker.pid, worker_id=worker.worker_id))
             if worker.join is not None:
                 self._report_spares()
 
@@ -257,7 +257,7 @@ class NodeWorkers:
         evidence = worker.error or evidence
         self._predecessors[worker.local_rank] = worker.worker_id
         self.actions.append(
-            Record(Death, worker_id=worker.worker_id, rank=worker.rank, pid=worker.pid, evidence=evidence)
+            RecordEvent(Death, worker_id=worker.worker_id, rank=worker.rank, pid=worker.pid, evidence=evidence)
         )
         if worker.turned_away is None:
             self._fates[worker.worker_id] = msg.Fate.LOST
@@ -280,7 +280,7 @@ class NodeWorkers:
         self._activated[local_rank] = spare.worker_id
         self.actions.append(ToWorker(spare.worker_id, msg.Activate(local_rank=local_rank)))
         self.actions.append(
-            Record(Spare, what="activated", pid=spare.pid, worker_id=spare.worker_id, local_rank=local_rank)
+            RecordEvent(Spare, what="activated", pid=spare.pid, worker_id=spare.worker_id, local_rank=local_rank)
         )
         self._report_spares()
         self.report_is_due = True
@@ -418,7 +418,10 @@ class NodeWorkers:
         if not start.killed and (is_late or now - start.running_at >= self.timeouts.suspicion_s):
             start.killed = True
             why = str(Evidence.NEVER_JOINED if is_late else Evidence.STOPPED)
-            self.actions += [Kill(start.pid), Record(Death, worker_id=worker_id, rank=-1, pid=start.pid, evidence=why)]
+            self.actions += [
+                Kill(start.pid),
+                RecordEvent(Death, worker_id=worker_id, rank=-1, pid=start.pid, evidence=why),
+            ]
 
     def _check_worker(self, now: float, worker: Worker) -> None:
         if worker.has_ended:

@@ -12,7 +12,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.control.primary import membership
 from elaswave.control.primary.admission import Admission
 from elaswave.control.primary.failures import Complaints, Failures, Quarantine, WaitGraph
-from elaswave.control.primary.membership import Action, Policy, Send, State
+from elaswave.control.primary.membership import Action, JobLimits, MembershipState, Send
 from elaswave.control.primary.roster import NodeRegistry, ReplicatedState, nodes_of
 from elaswave.control.protocol import messages as msg
 
@@ -49,7 +49,7 @@ class Timers:
             self.takeover_until = None
         return self.takeover_until is not None
 
-    def with_due_times(self, now: float, state: State, *, may_lose_more_nodes: bool) -> State:
+    def with_due_times(self, now: float, state: MembershipState, *, may_lose_more_nodes: bool) -> MembershipState:
         """The state with the earliest times of the next view; a cut is judged once it is clear who is cut off."""
         changes = membership.changes_in(state)
         if not changes.lost:
@@ -69,7 +69,7 @@ class Timers:
         self.join_due = None
         self._set_lacking_since((self.lacks_workers_since or now) if view.paused else None)
 
-    def exceeded_limit(self, now: float, state: State) -> str | None:
+    def exceeded_limit(self, now: float, state: MembershipState) -> str | None:
         """The setting whose limit the wait for workers exceeds; missing processes and slow ones have one each."""
         if self.lacks_workers_since is None:
             return None
@@ -97,7 +97,7 @@ class Timers:
 class Coordinator:
     node_id: str  # node that it runs in
     now: InitVar[float]
-    policy: Policy
+    policy: JobLimits
     timeouts: Timeouts
     # takes the witness file of that name; True: taken, False: another node has it, None: there is no shared storage
     witness: Callable[[str], bool | None]
@@ -270,7 +270,7 @@ class Coordinator:
             actions += self._registry.catch_up(newest)
             actions += self._admission.turn_away(newest, self._registry.workers(of_connected=True))
 
-    def _current_state(self, now: float, actions: list[Action]) -> State:
+    def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
         if self.replicated.view is not None:
             self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
         state = self.replicated.state(self._registry.states(self._admission.refused), self.policy)
@@ -279,7 +279,7 @@ class Coordinator:
         actions += quarantine_events
         return self._timers.with_due_times(now, state, may_lose_more_nodes=self._registry.may_lose_more_nodes(now))
 
-    def _publish(self, now: float, state: State, view: View, actions: list[Action]) -> bool:
+    def _publish(self, now: float, state: MembershipState, view: View, actions: list[Action]) -> bool:
         old = state.view
         replicated = self.replicated
         took_witness = False

@@ -12,7 +12,7 @@ from itertools import pairwise
 
 from elaswave.base.topology import Member, View, absent_from
 from elaswave.control.detector import AWAITED_S, Standing, Timeouts
-from elaswave.control.primary.membership import NodeState, Record, State, Status, changes_in
+from elaswave.control.primary.membership import MembershipState, NodeState, RecordEvent, Status, changes_in
 from elaswave.control.protocol.messages import Await, Failed, WorkerRecord
 from elaswave.run.event_fields import Rest
 
@@ -128,7 +128,7 @@ class Quarantine:
     # the number of early losses in a row, and the time of the last
     _losses: dict[WorkerLocation, tuple[int, float]] = field(default_factory=dict)
 
-    def with_waiting(self, now: float, state: State) -> tuple[State, list[Record]]:
+    def with_waiting(self, now: float, state: MembershipState) -> tuple[MembershipState, list[RecordEvent]]:
         """Let newcomers wait, unless the job would have too few workers to run; returns events for new cases."""
         if state.view is None or not self.young_s:
             return state, []
@@ -147,10 +147,10 @@ class Quarantine:
                     f"{rest_s:.3g} s"
                 )
                 node_id = node.entry.node_id
-                events.append(Record(Rest, worker_id=worker_id, node_id=node_id, rest_s=rest_s, message=message))
+                events.append(RecordEvent(Rest, worker_id=worker_id, node_id=node_id, rest_s=rest_s, message=message))
         return replace(state, waiting=frozenset(waiting)), events
 
-    def published(self, now: float, state: State, view: View) -> None:
+    def published(self, now: float, state: MembershipState, view: View) -> None:
         old = state.view
         for member in view.members if old is None else absent_from(view, old):
             node = state.nodes[member.node_id]
@@ -270,7 +270,7 @@ class Complaints:
         if view.member(worker_id) is not None:
             self._complained_at.setdefault(worker_id, now)
 
-    def with_unreachable(self, now: float, state: State) -> State:
+    def with_unreachable(self, now: float, state: MembershipState) -> MembershipState:
         """The state with members long unreachable, except on nodes that the primary can't reach either."""
         if not self._complained_at or state.view is None:
             return state
@@ -301,7 +301,7 @@ class Complaints:
     def _recent_reconnects(self, now: float) -> list[tuple[float, str]]:
         return [(at, worker) for at, worker in self._reconnects if now - at < WITHIN_LEASES * self.timeouts.suspicion_s]
 
-    def published(self, now: float, state: State) -> None:
+    def published(self, now: float, state: MembershipState) -> None:
         """A view was published for that state: members that still can't reach others complain again."""
         self._reconnects = [*self._recent_reconnects(now), *((now, worker) for worker in sorted(state.unreachable))]
         self._complained_at = {}

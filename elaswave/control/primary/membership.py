@@ -26,7 +26,7 @@ class NodeState:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class State:
+class MembershipState:
     view: View | None  # the newest view; None while the job forms
     nodes: Mapping[str, NodeState]  # by node id
     vacancies: tuple[Vacancy, ...] = ()  # ranks without a worker
@@ -60,7 +60,7 @@ _PLANNED_ENDS = (Status.DEPARTED, Status.FINISHED)
 class Changes:
     statuses: Mapping[str, Status]  # of its members, by worker id
     joiners: tuple[tuple[NodeState, WorkerRecord], ...]  # workers that will become members, with their nodes
-    # statuses of `State.electorate`; empty: the members alone decide
+    # statuses of `MembershipState.electorate`; empty: the members alone decide
     electors: Mapping[str, Status] = field(default_factory=dict)
     unreachable: frozenset[str] = frozenset()  # members that must reconnect
     addresses: Mapping[str, Mapping[str, object]] = field(default_factory=dict)  # new ones of members, by worker id
@@ -79,7 +79,7 @@ class Changes:
         return sum(actual is status for actual in self.statuses.values())
 
 
-def changes_in(state: State) -> Changes:
+def changes_in(state: MembershipState) -> Changes:
     view = state.view
     if view is None:
         return Changes(statuses={}, joiners=())
@@ -97,20 +97,20 @@ def changes_in(state: State) -> Changes:
     return Changes(statuses=statuses, joiners=joiners, electors=electors, unreachable=unreachable, addresses=addresses)
 
 
-def _new_addresses(view: View, state: State) -> dict[str, Mapping[str, object]]:
+def _new_addresses(view: View, state: MembershipState) -> dict[str, Mapping[str, object]]:
     """A worker's never changes; a node that is a member itself tells the others its state by it."""
     known = {member.worker_id: member.address for member in view.members}
     reported = {worker.worker_id: worker.join.address for node in _live_nodes(state) for worker in node.report.workers}
     return {worker_id: address for worker_id, address in reported.items() if known.get(worker_id, address) != address}
 
 
-def _live_nodes(state: State) -> list[NodeState]:
+def _live_nodes(state: MembershipState) -> list[NodeState]:
     """Nodes that are alive, in the order that determines the first ranks."""
     live = [node for node in state.nodes.values() if node.standing is Standing.LIVE]
     return sorted(live, key=lambda node: node.entry.index)
 
 
-def _ready_workers(state: State) -> list[tuple[NodeState, WorkerRecord]]:
+def _ready_workers(state: MembershipState) -> list[tuple[NodeState, WorkerRecord]]:
     return [
         (node, worker)
         for node in _live_nodes(state)
@@ -118,7 +118,7 @@ def _ready_workers(state: State) -> list[tuple[NodeState, WorkerRecord]]:
     ]
 
 
-def lacks_processes(state: State) -> bool:
+def lacks_processes(state: MembershipState) -> bool:
     """Whether a job that has too few workers waits for processes that don't exist, not just for some to get ready."""
     reports = [node.report for node in _live_nodes(state) if node.report.expected_workers]
     if state.view is not None:
@@ -127,7 +127,7 @@ def lacks_processes(state: State) -> bool:
     return len(reports) < state.min_nodes or is_incomplete
 
 
-def status_of(member: Member, state: State) -> Status:
+def status_of(member: Member, state: MembershipState) -> Status:
     node = state.nodes.get(member.node_id)
     if node is None:
         return Status.UNKNOWN
@@ -149,7 +149,7 @@ def status_of(member: Member, state: State) -> Status:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Policy:
+class JobLimits:
     """How many nodes the job needs to form, and workers to run; and the terms it gets if this node forms it."""
 
     min_nodes: int = 1
@@ -176,7 +176,7 @@ class Published:
     follows: int
 
 
-class Record:
+class RecordEvent:
     """Record an event; takes what `Recorder.emit` takes."""
 
     __match_args__ = "kind", "fields"
@@ -186,11 +186,11 @@ class Record:
         self.fields: Mapping[str, Any] = fields
 
 
-Event = Published | Record
+Event = Published | RecordEvent
 Action = Send | Drop | Event
 
 
-def next_view(now: float, state: State) -> tuple[View | None, str]:
+def next_view(now: float, state: MembershipState) -> tuple[View | None, str]:
     """The next view and its reason; or None, and what the job waits for."""
     if state.view is None:
         return _first_view(state)
@@ -203,7 +203,7 @@ def next_view(now: float, state: State) -> tuple[View | None, str]:
     return view, view.reason
 
 
-def missing_to_form(state: State) -> str | None:
+def missing_to_form(state: MembershipState) -> str | None:
     """What a job waits for before its first view; None if it can start."""
     live = [node for node in _live_nodes(state) if node.report.expected_workers]
     ready = sum(len(node.report.workers) for node in live)
@@ -225,7 +225,7 @@ def _progress_of(node: NodeState) -> str:
     return f"node {node.entry.node_id}: {len(report.workers)} of {report.expected_workers}{coming}"
 
 
-def _first_view(state: State) -> tuple[View | None, str]:
+def _first_view(state: MembershipState) -> tuple[View | None, str]:
     missing = missing_to_form(state)
     if missing is not None:
         return None, missing
@@ -237,7 +237,7 @@ def _first_view(state: State) -> tuple[View | None, str]:
     return view, reason
 
 
-def _successor_of(old: View, state: State, changes: Changes) -> View:
+def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
     staying = [
         replace(member, address=changes.addresses.get(member.worker_id, member.address))
         for member in old.members
@@ -275,7 +275,7 @@ def _member(rank: int, node: NodeState, worker: WorkerRecord) -> Member:
     )
 
 
-def vacancies_after(state: State, staying: Sequence[Member]) -> tuple[Vacancy, ...]:
+def vacancies_after(state: MembershipState, staying: Sequence[Member]) -> tuple[Vacancy, ...]:
     taken_ranks = {member.rank for member in staying}
     free = {vacancy.rank: vacancy for vacancy in state.vacancies if vacancy.rank not in taken_ranks}
     members = state.view.members if state.view else ()
@@ -317,7 +317,7 @@ def assign_ranks(
     return ranks
 
 
-def coming_ranks(state: State, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
+def coming_ranks(state: MembershipState, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
     """Free ranks that will be filled: the node of the last worker runs fewer workers than it should."""
     if not vacancies:
         return ()
@@ -332,7 +332,7 @@ def coming_ranks(state: State, vacancies: Sequence[Vacancy]) -> tuple[int, ...]:
     return tuple(coming)
 
 
-def reason_for(old: View, state: State, changes: Changes, joined: Sequence[Member]) -> str:
+def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[Member]) -> str:
     parts: list[str] = []
     missing = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
     for status, verb in (
@@ -353,7 +353,7 @@ def reason_for(old: View, state: State, changes: Changes, joined: Sequence[Membe
     return "; ".join(parts)
 
 
-def _cause_of_absence(member: Member, state: State) -> str:
+def _cause_of_absence(member: Member, state: MembershipState) -> str:
     node = state.nodes.get(member.node_id)
     if member.worker_id in state.evicted:
         return ": others cannot reach it"
@@ -400,7 +400,7 @@ def _majority(statuses: Mapping[str, Status]) -> Quorum:
     return Quorum.WITNESS if alive == unknown else Quorum.STOP
 
 
-def electorate_after(state: State, view: View) -> frozenset[str]:
+def electorate_after(state: MembershipState, view: View) -> frozenset[str]:
     """Earlier live members that also count for the quorum until enough have `view`; empty if they are its members."""
     if state.view is None:
         return frozenset()

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field, replace
 from elaswave.base.topology import Member, View
 from elaswave.control.detector import Standing, Timeouts, examine_node
 from elaswave.control.primary import membership
-from elaswave.control.primary.membership import NodeState, Policy, Send, State, lowest_free
+from elaswave.control.primary.membership import JobLimits, MembershipState, NodeState, Send, lowest_free
 from elaswave.control.protocol import messages as msg
 
 
@@ -222,9 +222,9 @@ class ReplicatedState:
         self.roster = replace(self.roster, term=max(self.roster.term, view.term + 1))
         return True
 
-    def state(self, nodes: Mapping[str, NodeState], policy: Policy) -> State:
+    def state(self, nodes: Mapping[str, NodeState], policy: JobLimits) -> MembershipState:
         """The inputs of the next view, before complaints and quarantine are added."""
-        return State(
+        return MembershipState(
             view=self.view,
             nodes=nodes,
             vacancies=self.roster.vacancies,
@@ -235,7 +235,7 @@ class ReplicatedState:
             electorate=self.roster.electorate,
         )
 
-    def record_view(self, state: State, view: View, *, took_witness: bool) -> None:
+    def record_view(self, state: MembershipState, view: View, *, took_witness: bool) -> None:
         if self.view is not None:
             electorate = frozenset() if took_witness else membership.electorate_after(state, view)
             staying = [member for member in self.view.members if view.rank_of(member.worker_id) == member.rank]

@@ -204,7 +204,7 @@ class Roster(Message):
     claims: int = 0  # how many witness files this job has taken
     vacancies: tuple[Vacancy, ...] = ()  # ranks that wait for a replacement
     term: int = 0  # how often the primary has changed
-    # workers that also count for the quorum after a partition, see `primary.membership.State`
+    # workers that also count for the quorum after a partition, see `primary.membership.MembershipState`
     electorate: frozenset[str] = frozenset()
     terms: Terms = Terms()  # of the job
 

@@ -17,7 +17,7 @@ from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import Action, CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
-from elaswave.control.primary.membership import Policy, Published, Record
+from elaswave.control.primary.membership import JobLimits, Published, RecordEvent
 from elaswave.control.protocol.messages import NODES_MAX, Failed, Fate, Join, NodeEntry, Terms, WorkerRecord
 from elaswave.control.protocol.tls import Tls
 from elaswave.control.service import reactor, tcp
@@ -107,7 +107,7 @@ class NodeService:
                 started_ticks=processes.started_ticks(os.getpid()),
                 address=self.address,
             ),
-            policy=Policy(
+            policy=JobLimits(
                 min_nodes=self.min_nodes, min_workers=self.min_workers, terms=Terms(max_nodes=self.max_nodes)
             ),
             timeouts=timeouts,
@@ -210,7 +210,7 @@ class NodeService:
                 self._node_connections.watch_node(entry)
             case Kill(pid):
                 processes.kill_session(pid)
-            case Record(kind, fields):
+            case RecordEvent(kind, fields):
                 self.recorder.emit(kind, **fields)
             case Published(view, follows):
                 members = [(member.rank, member.worker_id, member.pid) for member in view.members]

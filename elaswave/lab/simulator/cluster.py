@@ -11,7 +11,7 @@ import numpy as np
 
 from elaswave.base.topology import View
 from elaswave.control.detector import Standing, Timeouts, examine_node, examine_worker
-from elaswave.control.primary.membership import NodeState, State, next_view, vacancies_after
+from elaswave.control.primary.membership import MembershipState, NodeState, next_view, vacancies_after
 from elaswave.control.protocol.messages import Fate, Join, NodeEntry, Report, WorkerRecord
 from elaswave.errors import ConfigError, ElasWaveError
 from elaswave.state.zero import ring
@@ -131,7 +131,7 @@ class ControlPlane:
             )
             for number, ranks in enumerate(nodes)
         }
-        self._state = State(view=None, nodes=self._nodes, min_workers=min_workers)
+        self._state = MembershipState(view=None, nodes=self._nodes, min_workers=min_workers)
         self.view = self._next(0.0)
 
     def lose(self, ranks: Collection[int], kind: FailureKind, now_s: float) -> View:

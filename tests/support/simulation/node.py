@@ -14,7 +14,7 @@ from elaswave.control.detector import Evidence
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, ToPrimary, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToWorker
-from elaswave.control.primary.membership import Published, Record
+from elaswave.control.primary.membership import Published, RecordEvent
 from elaswave.control.protocol.messages import (
     NODES_MAX,
     Address,
@@ -197,13 +197,13 @@ class SimNode(Process):
                 self._dial(address)
             case Kill(pid=pid):
                 self.world.kill_pid(pid)
-            case Record(kind, fields) if kind is Death:
+            case RecordEvent(kind, fields) if kind is Death:
                 self._died(fields["worker_id"])
             case WatchNode(entry):
                 self._watch(entry)
             case Published(view, follows):
                 self.world.checker.published(self, view, follows, self._unheard())
-            case Record(kind) if kind is Error:
+            case RecordEvent(kind) if kind is Error:
                 self.world.checker.ended(self, self.core.error)
             case _:
                 pass

@@ -12,7 +12,7 @@ from support.simulation.scenario import Fault, Kind, Scenario
 from support.simulation.worker import SimWorker
 
 from elaswave.control.detector import Evidence, Timeouts
-from elaswave.control.primary.membership import Policy
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import Address, Claim
 
 PORT = 7000
@@ -42,7 +42,7 @@ class World:
         )
         self.checker = Checker()
         self.timeouts = TIMEOUTS
-        self.policy = Policy(min_nodes=len(scenario.hosts), min_workers=scenario.min_workers)
+        self.policy = JobLimits(min_nodes=len(scenario.hosts), min_workers=scenario.min_workers)
         self.seeds: tuple[Address, ...] = tuple((f"h{i}", PORT) for i in range(scenario.seeds))
         self.steps, self.step_s, self.restarts, self.began = scenario.steps, STEP_S, True, False
         self.nodes: list[SimNode] = []

@@ -8,7 +8,7 @@ from elaswave.base.topology import Member, View
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.failures import FREE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
-from elaswave.control.primary.membership import Drop, Policy, Published, Record, Send
+from elaswave.control.primary.membership import Drop, JobLimits, Published, RecordEvent, Send
 from elaswave.control.primary.roster import EPOCH_LEAP
 from elaswave.control.protocol import messages as msg
 
@@ -57,7 +57,7 @@ class Primary:
         self.coordinator = Coordinator(
             node_id=name,
             now=self.now,
-            policy=Policy(**policy),
+            policy=JobLimits(**policy),
             timeouts=timeouts,
             witness=take_witness,
             lineage="job",
@@ -417,7 +417,7 @@ def test_the_user_is_told_once_that_a_newcomer_has_to_wait(fate, min_workers, wa
     for number in range(FREE_LOSSES + 1):
         primary.hears("b", report(fates={primary.views[-1].worker_ids()[1]: fate}))
         actions = primary.hears("b", report(f"new{number}"))
-    records = [action.fields for action in actions + primary.runs(1.0) if isinstance(action, Record)]
+    records = [action.fields for action in actions + primary.runs(1.0) if isinstance(action, RecordEvent)]
     assert (len(primary.views[-1].members) == 1) is waits
     assert [(told["worker_id"], told["node_id"], told["rest_s"]) for told in records] == [("new3", "b", 2.0)] * waits
     primary.runs(1.0)

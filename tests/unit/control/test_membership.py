@@ -11,9 +11,9 @@ from elaswave.control.detector import Standing
 from elaswave.control.primary.membership import (
     REASONS_SHOWN,
     Changes,
+    MembershipState,
     NodeState,
     Quorum,
-    State,
     Status,
     assign_ranks,
     changes_in,
@@ -64,7 +64,7 @@ def view(*members, **fields):
 
 
 def state(old, *nodes, **fields):
-    return State(view=old, nodes={n.entry.node_id: n for n in nodes}, next_epoch=6, **fields)
+    return MembershipState(view=old, nodes={n.entry.node_id: n for n in nodes}, next_epoch=6, **fields)
 
 
 def test_forming_orders_by_node_and_local_rank():
@@ -369,7 +369,7 @@ def test_a_delta_applied_is_the_new_view(old, new):
 def test_a_view_tells_which_ranks_are_to_come_back(expected, workers, coming):
     old = view(*(member(rank, f"m{rank}") for rank in range(3)), member(3, "m3", "b"))
     nodes = {"a": node("a", workers, expected=expected), "b": node("b", ["m3"])}
-    after, _ = next_view(0.0, State(view=old, nodes=nodes, next_epoch=6))
+    after, _ = next_view(0.0, MembershipState(view=old, nodes=nodes, next_epoch=6))
     assert after is not None
     assert after.coming == coming
 
@@ -379,7 +379,7 @@ def test_nobody_comes_back_to_a_node_that_is_gone_or_to_a_job_that_is_done():
     gone = {"a": node("a", ["m0"]), "b": node("b", [], standing=Standing.GONE, expected=1)}
     done = {"a": node("a", ["m0"]), "b": node("b", [], expected=1, fates={"m1": Fate.FINISHED})}
     for nodes in (gone, done):
-        after, _ = next_view(0.0, State(view=old, nodes=nodes, next_epoch=6))
+        after, _ = next_view(0.0, MembershipState(view=old, nodes=nodes, next_epoch=6))
         assert after is not None
         assert after.coming == ()
 

@@ -9,7 +9,7 @@ from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, WatchNode
 from elaswave.control.node.failover import Dial, Failover
 from elaswave.control.node.workers import Kill, NodeWorkers, ToPrimary, ToWorker
-from elaswave.control.primary.membership import Policy, Published, Record
+from elaswave.control.primary.membership import JobLimits, Published, RecordEvent
 from elaswave.control.protocol import messages as msg
 from elaswave.errors import AuthenticationError, LaunchError, ProtocolError, RefusedError
 
@@ -58,7 +58,7 @@ class Node:
             timeouts=TIMEOUTS,
         )
         workers = NodeWorkers(expected_workers=1, timeouts=TIMEOUTS, is_stopped=lambda pid: self.is_worker_stopped)
-        defaults = {"policy": Policy(), "lineage": "job", "witness": lambda name: None}
+        defaults = {"policy": JobLimits(), "lineage": "job", "witness": lambda name: None}
         self.core = NodeCore(
             now=0.0, entry=entry(name), timeouts=TIMEOUTS, workers=workers, failover=failover, **defaults | options
         )
@@ -363,7 +363,7 @@ def test_the_primary_forgets_a_node_that_has_ended_at_once_and_one_that_has_hung
 
 
 def test_a_primary_claims_the_seeds_that_are_not_its_nodes():
-    node = Node("a", seeds="abd", policy=Policy(min_nodes=2))
+    node = Node("a", seeds="abd", policy=JobLimits(min_nodes=2))
     assert node.core.seed_claims() == []
     node.runs(TIMEOUTS.grace_s)
     for _ in "bd":
@@ -391,7 +391,7 @@ def test_of_two_primaries_the_later_view_wins_and_then_the_larger_name(claim, ou
     node = primary("c")
     actions = node.hears_peer(9, msg.Claim(**{"address": address("d"), "lineage": "job", "epoch": 1} | claim))
     assert (node.core.coordinator is not None) is (outcome == "stays")
-    assert bool(of_kind(actions, Record)) is (outcome == "ends")
+    assert bool(of_kind(actions, RecordEvent)) is (outcome == "ends")
     assert (actions == [ClosePeer(1), Dial(address("d"))]) is (outcome == "yields")
 
 

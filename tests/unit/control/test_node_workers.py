@@ -7,7 +7,7 @@ import pytest
 from elaswave.base.topology import Member, View
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
 from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
-from elaswave.control.primary.membership import Record
+from elaswave.control.primary.membership import RecordEvent
 from elaswave.control.protocol.messages import (
     RESTS,
     Activate,
@@ -70,12 +70,14 @@ class Node:
         self.workers.tick(self.now)
 
     def recorded(self, kind: type) -> list[dict]:
-        return [action.fields for action in self.workers.actions if isinstance(action, Record) and action.kind is kind]
+        return [
+            action.fields for action in self.workers.actions if isinstance(action, RecordEvent) and action.kind is kind
+        ]
 
     def done(self, kind: type) -> list[str]:
         """Names of the workers that this was done to since the last time; a message counts as done to its receiver."""
         actions, self.workers.actions = self.workers.actions, []
-        events = [action for action in actions if isinstance(action, Record)]
+        events = [action for action in actions if isinstance(action, RecordEvent)]
         found = [event.fields["worker_id"] for event in events if event.kind is kind]
         found += [chr(action.pid) for action in actions if isinstance(action, Kill) and kind is Kill]
         told = [action for action in actions if isinstance(action, ToWorker)]

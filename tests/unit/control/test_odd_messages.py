@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.virtual import World
 
-from elaswave.control.primary.membership import Policy
+from elaswave.control.primary.membership import JobLimits
 from elaswave.control.protocol.messages import KINDS, decode, encode
 from elaswave.errors import ProtocolError
 
@@ -26,7 +26,7 @@ def few_words():
 
 
 def formed() -> tuple[World, str, str]:
-    world = World(policy=Policy(min_nodes=2))
+    world = World(policy=JobLimits(min_nodes=2))
     first, second = world.node(1), world.node(1)
     world.run_until(lambda: world.view(second) is not None)
     return world, first, second

@@ -3,7 +3,7 @@
 from elaswave.base.topology import Member, View
 from elaswave.control.detector import Standing, Timeouts
 from elaswave.control.primary.coordinator import Timers
-from elaswave.control.primary.membership import NodeState, State
+from elaswave.control.primary.membership import MembershipState, NodeState
 from elaswave.control.protocol.messages import Join, NodeEntry, Report, WorkerRecord
 
 TIMEOUTS = Timeouts(heartbeat_s=0.25, loss_coalesce_s=0.0625, join_coalesce_s=0.5, wait_for_workers_s=5)
@@ -11,14 +11,14 @@ MEMBER = Member(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)
 VIEW = View(epoch=1, members=(MEMBER,), reason="")
 
 
-def state(*workers: str, standing: Standing = Standing.LIVE, coming: int = 0, min_workers: int = 1) -> State:
+def state(*workers: str, standing: Standing = Standing.LIVE, coming: int = 0, min_workers: int = 1) -> MembershipState:
     """A job of one member, whose node reports these workers."""
     records = tuple(
         WorkerRecord(worker_id=worker, pid=1, local_rank=0, join=Join(), member=worker == "a") for worker in workers
     )
     report = Report(expected_workers=2, workers=records, coming=coming)
     node = NodeState(entry=NodeEntry(node_id="n", host_id="h"), standing=standing, report=report)
-    return State(view=VIEW, nodes={"n": node}, min_workers=min_workers)
+    return MembershipState(view=VIEW, nodes={"n": node}, min_workers=min_workers)
 
 
 def test_changes_gather_from_the_first_one_on() -> None:
