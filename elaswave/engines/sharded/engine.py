@@ -309,7 +309,9 @@ class ShardedEngine(LoopEngine):
     def _recover_behind_step(self) -> None:
         loop = self.loop
         loop.present_step = None
-        if not self.rows.is_restored:
+        if self.rows.is_restored:
+            self.rows.install_again()
+        else:
             loop.workers.recover()
         loop.step_is_abandoned = False
         self.rows.is_restored = False

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
-from torch.distributed.tensor import DTensor
 
 from elaswave.base.device import CPU, finish_reads
 from elaswave.core.carrier import gather_json
@@ -52,7 +51,7 @@ class CommittedRows:
         copies: of each worker's rows, on others.
         cut_for: ids of the workers for which the script's tensors are cut now.
         is_within_batches: this worker recovers within its loop over batches, and could go on with them.
-        is_restored: it could not, and its rows are restored already when the abandoned step ends.
+        is_restored: it could not, and has recovered already when the abandoned step ends.
         is_stranded: a member was lost in something that can't be repeated.
     """
 
@@ -226,7 +225,7 @@ class CommittedRows:
         step_goes_on = all(report["within"] for report in reports)
         if step_goes_on or (is_outside_steps and step_before == decision.version):
             unsharded = own_state.unsharded
-        self._install(leaves, unsharded, own_state.tensors if own_state.leaves == leaves else [])
+        self._install(unsharded, own_state)
         loop.step_is_abandoned = self.is_restored = self.is_within_batches and not step_goes_on
 
     def _part_from_partners(self) -> None:
@@ -338,12 +337,17 @@ class CommittedRows:
             f"{self._member.checkpoints.advice()}"
         )
 
-    def _install(self, leaves: tuple[Leaf, ...], unsharded: Any, old_tensors: Sequence[DTensor]) -> None:
+    def install_again(self) -> None:
+        """The rows were restored within a step that was abandoned, and the rest of its code has changed them since."""
+        self._install(self.committed().unsharded, self.present_state())
+
+    def _install(self, unsharded: Any, old_state: SplitState) -> None:
         """Put the rows that are held into the objects of the script, with the rest of the state."""
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self.committed()
-        aliases = engine.unkept.aliases(old_tensors)
+        leaves = marked_leaves(snapshot.unsharded)
+        aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == leaves else [])
         rows_move = bool(self.cut_for) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
         engine.meshes.renew(engine.grid, group.rank)
