@@ -336,5 +336,7 @@ class Reduce(ReduceScatter):
 
     def alone(self, reduced: torch.Tensor) -> None:
         """FSDP2 reduces nothing for a single worker, and only calls this hook behind it."""
+        if not reduced.is_cpu:  # the hook has a stream of its own, and FSDP2 frees this once it has queued a cast there
+            reduced.record_stream(torch.accelerator.current_stream())
         if self._unit.mesh_info.shard_mesh_size == 1:
             self._add(self._unit, reduced.view(1, -1))
