@@ -1,6 +1,5 @@
 """A script whose model FSDP2 has sharded ends with the bits of one process, whatever workers it loses."""
 
-import json
 import re
 from functools import cache
 from pathlib import Path
@@ -140,20 +139,3 @@ def test_the_example_trains_on_an_accelerator_as_on_a_cpu(job: TrainJob):
     agent = job.torchrun(2, command=command, environment=pretended.environment())
     assert job.ended(agent) == 0, job.story()
     assert TOLD.findall(job.output(agent)) == TOLD.findall(warm.run(command, timeout_s=150).stdout) != []
-
-
-def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
-    """Of two workers that compute two batches each, with three units of four parameters."""
-    environment = {**pretended.environment(), "GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
-    agent = job.torchrun(2, command=[str(ROOT / "tests/support/sharded_budget.py")], environment=environment)
-    assert job.ended(agent) == 0, job.story()
-    (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
-    batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
-    assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
-    assert costs["bytes of gathers"] == 2 * batches * 4 * elements
-    assert costs["bytes of reductions"] == batches * 8 * elements
-    assert (costs["sends"], costs["bytes of sends"]) == (1, 4 * elements // 2), "the gradient, and none of the state"
-    assert costs["agreements"] <= 4, "the vote, the norm, the commit, and who comes and goes"
-    assert costs["waits"] <= 3, "for the first three of these"
-    assert "hidden waits" not in costs
-    assert costs["bytes to the host"] <= 12 * elements + (2 << 10), "the state of both, behind the next step"

@@ -1,0 +1,109 @@
+"""On the pretended accelerator, with gloo in NCCL's place, a sharded model has the bits of one process on a CPU."""
+
+import json
+import re
+from functools import cache
+from pathlib import Path
+
+import pytest
+from support import pretended, warm
+from support.torchrun_job import ROOT, TrainJob
+
+from elaswave.faults.checker import check, violations
+
+SCRIPT = str(ROOT / "tests/support/sharded_mixture.py")
+RESULT = re.compile(r"^evaluated.*", re.MULTILINE)
+CHANGED_BY_HAND = {5, 6, 7, 11, 12}  # steps of that script
+
+
+@cache
+def alone(steps: int, *settings: str) -> list[str]:
+    done = warm.run([SCRIPT, "shards", *settings], timeout_s=150, STEPS=str(steps))
+    assert done.returncode == 0, done.stderr
+    return RESULT.findall(done.stdout)
+
+
+def run(job: TrainJob, folder: Path, workers: int, words: list[str], steps: int, mishaps: str = "", **more: str) -> str:
+    """Returns the output of a job in which all mishaps have happened."""
+    marks = folder / f"marks{len(job.agents)}"
+    marks.mkdir()
+    orders = {name: str(folder / name) for name in ("FAILS_IN_NCCL", "HANGS_IN_NCCL")}
+    environment = {"GLOO_FOR_NCCL": "apart", "MISHAPS": mishaps, "MARKS": str(marks), "STEPS": str(steps), **orders}
+    agent = job.torchrun(workers, command=[SCRIPT, *words], environment=pretended.environment() | environment | more)
+    assert job.ended(agent, 280) == 0, job.story()
+    planned = (mishap.rpartition(":") for mishap in mishaps.split())
+    assert {mark.name for mark in marks.iterdir()} == {f"{at}:{rank}" for at, _, ranks in planned for rank in ranks}
+    assert not any(Path(order).exists() for order in orders.values())
+    return job.output(agent)
+
+
+def steps_told(what: str, output: str) -> set[int]:
+    return {*map(int, re.findall(rf"^{what} (\d+)", output, re.MULTILINE))}
+
+
+def test_neighbours_step_to_the_bits_of_the_owner_and_go_on_with_them(job: TrainJob, tmp_path: Path):
+    mishaps = "3:wrong:1 5:backward:3 8:behind-commit:0 8:misses-commit:1"
+    saving = ["--checkpoint.every_steps=4", f"--checkpoint.folder={tmp_path / 'saved'}"]
+    output = run(job, tmp_path, 4, ["shards", *saving], 9, mishaps, ELASWAVE_SPARES="0")
+    assert RESULT.findall(output) == alone(9) != [], job.story()
+    assert steps_told("copies mended", output) <= {3, *CHANGED_BY_HAND}
+    assert steps_told("copies whole", output).isdisjoint({2, 3, 4})
+    assert re.findall(r"^wrong .*", output, re.MULTILINE) == ["wrong 3 1"]
+    assert violations(check(job.run_folder)) == []
+    resumed = warm.run([SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000004"], 150, STEPS="9")
+    assert RESULT.findall(resumed.stdout) == alone(9), resumed.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("grid", "settings", "mishaps"),
+    [
+        ("shards", [], "1:clip:1 3:forward:0 5:before-vote:2 7:behind-vote:1 7:misses-vote:3 9:clip:3 11:gradients:0"),
+        ("shards", [], "3:optimizer:2 6:before-commit:1 9:behind-commit:0 11:backward:12 13:evaluation:3"),
+        ("shards", [], "3:behind-commit:3 3:misses-commit:01 3:recovery:2 7:optimizer:0 7:recovery:1"),
+        ("shards", [], "4:gradients-FAILS_IN_NCCL:1 9:forward-HANGS_IN_NCCL:1"),
+        ("shards", ["--training.numerics=compact", "--snapshot.copies=1"], "3:optimizer:2 8:backward:0"),
+        ("shards", ["--elasticity.collectives=links"], "3:gradients:2 6:before-commit:1 9:backward:0"),
+        ("replicas", [], "3:optimizer:2 6:backward:01 9:behind-commit:3 9:misses-commit:0"),
+    ],
+)
+def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, job: TrainJob, tmp_path: Path):
+    output = run(job, tmp_path, 4, [grid, *settings], 13, mishaps, WORKERS="4", ELASWAVE_SPARES="1")
+    numerics = [setting for setting in settings if "numerics" in setting]
+    assert RESULT.findall(output) == alone(13, *numerics) != [], job.story()
+    assert steps_told("copies mended", output) <= CHANGED_BY_HAND
+    assert not steps_told("wrong", output)
+    assert violations(check(job.run_folder)) == []
+
+
+@pytest.mark.slow
+def test_tensor_parallel_partners_step_the_rows_of_other_partners(job: TrainJob, tmp_path: Path):
+    healthy = run(job, tmp_path, 2, ["partners"], 9, ELASWAVE_SPARES="0")
+    wounded = run(job, tmp_path, 4, ["partners"], 9, "4:optimizer:1 8:backward:2", WORKERS="4")
+    assert RESULT.findall(wounded) == RESULT.findall(healthy) != [], job.story()
+    assert steps_told("copies mended", wounded) <= CHANGED_BY_HAND
+
+
+@pytest.mark.slow
+def test_copies_follow_their_owners_with_fast_sums(job: TrainJob, tmp_path: Path):
+    output = run(job, tmp_path, 3, ["shards", "--training.numerics=fast"], 9, "8:optimizer:1", ELASWAVE_SPARES="0")
+    (fast,), (exact,) = RESULT.findall(output), alone(9)
+    assert float.fromhex(fast.split()[1]) == pytest.approx(float.fromhex(exact.split()[1]), rel=0.01)
+    assert steps_told("copies mended", output) == {5, 6, 7}
+
+
+def test_a_step_on_accelerators_keeps_within_its_budget(job: TrainJob):
+    """Of two workers that compute two batches each, with three units of four parameters."""
+    environment = {**pretended.environment(), "GLOO_FOR_NCCL": "apart", "ELASWAVE_SPARES": "0"}
+    agent = job.torchrun(2, command=[str(ROOT / "tests/support/sharded_budget.py")], environment=environment)
+    assert job.ended(agent) == 0, job.story()
+    (costs,) = map(json.loads, re.findall(r"^costs (.*)", job.output(agent), re.MULTILINE))
+    batches, units, elements = 2, 3, 3 * (32 * 32 + 3 * 32)
+    assert (costs["gathers"], costs["reductions"]) == (2 * batches * units, batches * units), "as plain FSDP2"
+    assert costs["bytes of gathers"] == 2 * batches * 4 * elements
+    assert costs["bytes of reductions"] == batches * 8 * elements
+    assert (costs["sends"], costs["bytes of sends"]) == (1, 4 * elements // 2), "the gradient, and none of the state"
+    assert costs["agreements"] <= 4, "the vote, the norm, the commit, and who comes and goes"
+    assert costs["waits"] <= 3, "for the first three of these"
+    assert "hidden waits" not in costs
+    assert costs["bytes to the host"] <= 12 * elements + (2 << 10), "the state of both, behind the next step"
