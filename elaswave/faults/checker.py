@@ -128,12 +128,16 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
     for worker_id, events in record.workers.items():
         last_step = None
+        adopted_step = None  # that others had committed when this worker recovered; it may record that afterwards
         for event in events:
             if event["kind"] == Kind.STEP_COMMITTED:
-                if last_step is not None and event["step"] != last_step + 1:
+                if last_step is not None and event["step"] not in (last_step + 1, adopted_step):
                     yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
                 last_step = event["step"]
+                adopted_step = None
             elif event["kind"] == Kind.RECOVERY:
+                if last_step is not None and event["step"] == last_step + 1:
+                    adopted_step = event["step"]
                 last_step = event["step"]
                 epoch = event["epoch"]
                 before = max((step for its_epoch, step in newest.items() if its_epoch < epoch), default=0)
