@@ -146,31 +146,42 @@ def square_sums(values: torch.Tensor, starts: torch.Tensor) -> torch.Tensor:
     if values.dtype is torch.int64:
         values = to_float(values)
     lengths = np.diff(starts.numpy(), append=len(values))
-    sums = [torch.empty(0, dtype=torch.float64, device=values.device)]
+    matrices = list[torch.Tensor]()
     at = 0
     edges = np.flatnonzero(np.diff(lengths, prepend=-1))
     for first, last in zip(edges.tolist(), [*edges[1:].tolist(), len(lengths)], strict=True):
         size = int(lengths[first])  # neighbouring chunks of the same length
-        sums.append(_square_sums_of_rows(values[at : at + size * (last - first)].view(last - first, size)))
+        matrices.append(values[at : at + size * (last - first)].view(last - first, size))
         at += size * (last - first)
-    return torch.cat(sums)
+    return square_sums_of_rows(matrices) if matrices else values.new_empty(0, dtype=torch.float64)
 
 
-def _square_sums_of_rows(values: torch.Tensor) -> torch.Tensor:
-    padded = torch.nn.functional.pad(values, (0, -values.shape[1] % LANES))
-    squares = padded.view(len(values), -1, LANES).double().square()
-    lanes = torch.zeros_like(squares[:, 0])
-    for index in range(squares.shape[1]):
-        lanes += squares[:, index]
+def square_sums_of_rows(matrices: Tensors) -> torch.Tensor:
+    """The sums for all rows of some float32 matrices, one after another."""
+    lanes = _kernels(matrices[0].device).square_lanes(matrices)
     while lanes.shape[1] > 1:
         half = lanes.shape[1] // 2
         lanes = lanes[:, :half] + lanes[:, half:]
     return lanes[:, 0]
 
 
+def _square_lanes(matrices: Tensors) -> torch.Tensor:
+    """Returns (rows of all, LANES) in float64."""
+    return torch.cat([*map(_square_lanes_of, matrices)])
+
+
+def _square_lanes_of(matrix: torch.Tensor) -> torch.Tensor:
+    padded = torch.nn.functional.pad(matrix, (0, -matrix.shape[1] % LANES))
+    squares = padded.view(len(matrix), -1, LANES).double().square()
+    lanes = torch.zeros_like(squares[:, 0])
+    for index in range(squares.shape[1]):
+        lanes += squares[:, index]
+    return lanes
+
+
 KINDS = ("cuda", "xpu")  # device types that Triton supports
 TRIED = 70_001  # elements in a comparison: not a multiple of a vector, and more than one block of positions
-PLAIN = SimpleNamespace(add_fixed=_add_fixed, to_float=_to_float, weigh=_weigh)
+PLAIN = SimpleNamespace(add_fixed=_add_fixed, to_float=_to_float, weigh=_weigh, square_lanes=_square_lanes)
 
 
 def _kernels(device: torch.device) -> ModuleType | SimpleNamespace:
@@ -233,7 +244,10 @@ def differs(kernels: ModuleType | SimpleNamespace, device: torch.device) -> str:
             )
         ]
 
-    for name, trial in (("sums", added), ("means", converted), ("digests", weighed)):
+    def squared(implementation: ModuleType | SimpleNamespace) -> list[torch.Tensor]:
+        return [implementation.square_lanes([values[-131 * 45 :].view(131, 45), values[-3:].view(3, 1)])]
+
+    for name, trial in (("sums", added), ("means", converted), ("digests", weighed), ("norms", squared)):
         if not all(map(torch.equal, trial(kernels), trial(PLAIN))):
             return f"Triton's kernel for {name} gives other bits there than torch"
     return ""

@@ -1,12 +1,13 @@
 """Triton kernels for passes over tensors: each reads memory once, where torch operations read it several times.
 
-One launch does all tensors: each program works on a part of one, whose addresses are in a row of a table. All sums are
-integer sums, so the order of additions doesn't change the bits. Import this only if Triton is installed.
+One launch does all tensors: each program works on a part of one, whose addresses are in a row of a table. Sums across
+programs are integer sums, so their order doesn't change the bits. Import this only if Triton is installed.
 """
 
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import accumulate
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ import torch
 import triton
 import triton.language as tl
 
-from elaswave.base.kernels.in_torch import Before, Tensors, magic, resolution
+from elaswave.base.kernels.in_torch import LANES, Before, Tensors, magic, resolution
 
 SIZE = 1024  # elements per program
 OPTIONS: dict[str, Any] = {"enable_fp_fusion": False}  # round every operation, as on the host
@@ -123,3 +124,28 @@ def weigh(values: Tensors, starts: Sequence[int], table: torch.Tensor, blocks: T
         sizes = {"WORD": WORDS[width], "PER_WORD": 8 // width, "BLOCK": len(table)}
         _run(_weigh, rows, counts, totals, table, **sizes)
     return totals
+
+
+@triton.jit
+def _square_lanes(rows, owners, out, LANES: tl.constexpr, SIZE: tl.constexpr):
+    row = rows + 4 * tl.load(owners + 2 * tl.program_id(0)).to(tl.int64)
+    at = tl.load(owners + 2 * tl.program_id(0) + 1).to(tl.int64) * SIZE + tl.arange(0, SIZE)  # among the matrix's lanes
+    inside = at < tl.load(row) * LANES
+    width = tl.load(row + 1)
+    first = tl.load(row + 2).to(tl.pointer_type(tl.float32)) + at // LANES * width + at % LANES
+    total = tl.zeros((SIZE,), tl.float64)
+    column = width * 0
+    while column < width:
+        value = tl.load(first + column, mask=inside & (column + at % LANES < width), other=0.0).to(tl.float64)
+        total += value * value
+        column += LANES
+    tl.store(out + tl.load(row + 3) * LANES + at, total, mask=inside)
+
+
+def square_lanes(matrices: Tensors) -> torch.Tensor:
+    matrices = [matrix.contiguous() for matrix in matrices]
+    starts = [*accumulate(map(len, matrices), initial=0)]
+    lanes = torch.empty(starts[-1], LANES, dtype=torch.float64, device=matrices[0].device)
+    rows = [(*matrix.shape, matrix.data_ptr(), start) for matrix, start in zip(matrices, starts, strict=False)]
+    _run(_square_lanes, rows, [triton.cdiv(len(matrix) * LANES, SIZE) for matrix in matrices], lanes, LANES=LANES)
+    return lanes

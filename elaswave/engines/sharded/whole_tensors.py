@@ -72,30 +72,34 @@ class WholeTensors:
     def norms(self, groups: Sequence[Sequence[torch.Tensor]], order: float) -> list[float]:
         """The norm of each group of tensors, of which some are sharded."""
         if order == math.inf:
-            largest = self._of_all_rows("computes a norm", groups, lambda rows: rows.abs().max().double()[None])
+            largest = self._of_all_rows("computes a norm", groups, partial(_each, _largest), _maximum)
             return [float(np.max(values, initial=0.0)) for values in largest]
         powers = self._of_all_rows("computes a norm", groups, partial(_power_sums, order=order), _exact_terms)
         return [math.sqrt(total) if order == 2 else total ** (1 / order) for total in map(_total, powers)]
 
     def sum(self, tensor: torch.Tensor) -> float:
-        (terms,) = self._of_all_rows("computes a sum", [[tensor]], _row_sums, _exact_terms)
+        (terms,) = self._of_all_rows("computes a sum", [[tensor]], partial(_each, _row_sums), _exact_terms)
         return _total(terms)
 
     def _of_all_rows(
         self,
         what: str,
         groups: Sequence[Sequence[torch.Tensor]],
-        by_row: Callable[[torch.Tensor], torch.Tensor],
-        shorten: Callable[[np.ndarray], list[float]] = np.ndarray.tolist,
+        by_row: Callable[[Sequence[torch.Tensor]], torch.Tensor],
+        shorten: Callable[[np.ndarray], list[float]],
     ) -> list[list[float]]:
-        """For each group of tensors, the numbers that all workers compute from their rows, which are never divided."""
+        """For each group of tensors, the numbers that all workers compute from their rows, which are never divided.
+
+        `by_row` returns one number for each row of some tensors.
+        """
         engine = self._engine
 
         def own_numbers() -> list[list[float]]:
-            parts = [[by_row(rows) for rows in self._own_rows(group)] for group in groups]
-            every = torch.cat([*chain(*parts)]) if any(parts) else torch.empty(0)
-            (on_host,) = engine.member.mesh.read([every])
-            return [shorten(numbers.numpy()) for numbers in on_host.split([sum(map(len, part)) for part in parts])]
+            rows_by_group = [self._own_rows(group) for group in groups]
+            all_rows = [*chain(*rows_by_group)]
+            (on_host,) = engine.member.mesh.read([by_row(all_rows) if all_rows else torch.empty(0)])
+            sizes = [sum(map(len, tensors)) for tensors in rows_by_group]
+            return [shorten(numbers.numpy()) for numbers in on_host.split(sizes)]
 
         def work() -> list[list[float]]:
             reports = engine.exchange(lambda: engine.loop.workers.gather(f"{what} of sharded tensors", own_numbers()))
@@ -165,17 +169,35 @@ class WholeTensors:
             self.repeats = False
 
 
+def _each(by_row: Callable[[torch.Tensor], torch.Tensor], tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+    return torch.cat([*map(by_row, tensors)])
+
+
+def _largest(rows: torch.Tensor) -> torch.Tensor:
+    return rows.abs().reshape(len(rows), -1).amax(1).double()
+
+
 def _row_sums(rows: torch.Tensor) -> torch.Tensor:
     return rows.double().reshape(len(rows), -1).sum(1)
 
 
-def _power_sums(rows: torch.Tensor, order: float) -> torch.Tensor:
-    """For each row, the sum of a power of its elements."""
+def _power_sums(tensors: Sequence[torch.Tensor], order: float) -> torch.Tensor:
+    """For each row, the sum of a power of its elements; a device squares all tensors in one launch."""
+    if order == 2 and not any(rows.is_cpu or rows.dtype is torch.float64 for rows in tensors):
+        return in_torch.square_sums_of_rows([rows.reshape(len(rows), -1).float() for rows in tensors])
+    return _each(partial(_power_sums_of, order=order), tensors)
+
+
+def _power_sums_of(rows: torch.Tensor, order: float) -> torch.Tensor:
     if order != 2 or rows.dtype is torch.float64:
         return _row_sums(rows.double().abs().pow(order))
     values = flat(rows).float()
     starts = torch.arange(0, rows.numel(), rows[0].numel())
     return torch.from_numpy(loops.square_sums(values, starts)) if rows.is_cpu else in_torch.square_sums(values, starts)
+
+
+def _maximum(values: np.ndarray) -> list[float]:
+    return [float(np.max(values, initial=0.0))]
 
 
 def _exact_terms(values: np.ndarray) -> list[float]:

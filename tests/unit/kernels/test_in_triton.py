@@ -34,6 +34,7 @@ from elaswave.base.kernels import in_triton
 rows = {"rows": "*i64", "owners": "*i32"}
 for kernel, types, fixed in (
     (in_triton._add_fixed, {"largest": "*i32"}, {"KIND": tl.bfloat16, "SUM": tl.int32, "SIZE": 1024}),
+    (in_triton._square_lanes, {"out": "*fp64"}, {"LANES": 8, "SIZE": 1024}),
     (in_triton._to_float, {"_": "*i64"}, {"SUM": tl.int64, "SIZE": 1024}),
     (
         in_triton._weigh,
