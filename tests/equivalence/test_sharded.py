@@ -55,14 +55,20 @@ def test_a_sharded_model_has_the_bits_of_a_plain_one_and_goes_on_from_a_checkpoi
 @pytest.mark.parametrize(
     ("what", "workers", "faults"),
     [
-        ("replicas", 4, [([1], "forward", 2), ([0, 2], "reduce", 4), ([4], "restore", 7), ([3], "commit", 9)]),
+        ("replicas", 4, [([1], "forward", 8), ([3], "commit", 9)]),
+        pytest.param(
+            "replicas",
+            4,
+            [([1], "forward", 2), ([0, 2], "reduce", 4), ([4], "restore", 7), ([3], "commit", 9)],
+            marks=pytest.mark.slow,
+        ),
         # the first one is lost when nobody has copies of its rows yet
         ("rich", 3, [([2], "restore", 1), ([1], "forward", 3), ([0], "snapshot", 5)]),
         pytest.param("compiled", 3, [([1], "forward", 2), ([2], "reduce", 3)], marks=pytest.mark.slow),
     ],
 )
 def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: TrainJob, tmp_path: Path):
-    (tmp_path / "faults.toml").write_text("".join(fault(*one) for one in faults))
+    (tmp_path / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
     environment = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "ELASWAVE_SPARES": "1"}
     command = [SCRIPT, what, "--checkpoint.every_steps=4"]
     agent = job.torchrun(workers, command=command, environment=environment)
@@ -72,15 +78,24 @@ def test_lost_workers_change_no_bit(what, workers, faults, folder: Path, job: Tr
     assert violations(check(job.run_folder)) == []
 
 
-def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(job: TrainJob, tmp_path: Path):
+@pytest.mark.parametrize(
+    ("faults", "complete_at"),
+    [
+        ([([1], "forward", 6)], "0"),
+        pytest.param([([3], "restore", 1), ([1], "forward", 5), ([2], "reduce", 6)], "5", marks=pytest.mark.slow),
+    ],
+)
+def test_a_lost_worker_takes_only_its_tensor_parallel_partners_along(
+    faults, complete_at, job: TrainJob, tmp_path: Path
+):
     command, short = [SCRIPT, "partners"], {"STEPS": "6"}
     saving = [f"--checkpoint.folder={tmp_path}", "--checkpoint.every_steps=4"]
     healthy = job.torchrun(2, command=[*command, *saving], environment=short)
     assert job.ended(healthy) == 0, job.story()
     expected = TOLD.findall(job.output(healthy))
-    (tmp_path / "faults.toml").write_text(fault([3], "restore", 1) + fault([1], "forward", 5) + fault([2], "reduce", 6))
+    (tmp_path / "faults.toml").write_text("".join(fault(*entry) for entry in faults))
     command.append(f"--checkpoint.resume={tmp_path}/step-00000004")
-    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": "5"}
+    wounding = {"ELASWAVE_FAULTS": str(tmp_path / "faults.toml"), "COMPLETE_AT": complete_at}
     agent = job.torchrun(4, command=command, environment=short | wounding)
     assert job.ended(agent) == 0, job.story()
     assert "keeps its own" not in job.output(agent)

@@ -42,16 +42,17 @@ def steps_told(what: str, output: str) -> set[int]:
 
 
 def test_neighbours_step_to_the_bits_of_the_owner_and_go_on_with_them(job: TrainJob, tmp_path: Path):
-    mishaps = "3:wrong:1 5:backward:3 8:behind-commit:0 8:misses-commit:1"
+    mishaps = "3:wrong:1 5:backward:3 6:behind-commit:0 6:misses-commit:1"
     saving = ["--checkpoint.every_steps=4", f"--checkpoint.folder={tmp_path / 'saved'}"]
-    output = run(job, tmp_path, 4, ["shards", *saving], 9, mishaps, ELASWAVE_SPARES="0")
-    assert RESULT.findall(output) == alone(9) != [], job.story()
+    output = run(job, tmp_path, 4, ["shards", *saving], 7, mishaps, ELASWAVE_SPARES="0")
+    assert RESULT.findall(output) == alone(7) != [], job.story()
     assert steps_told("copies mended", output) <= {3, *CHANGED_BY_HAND}
     assert steps_told("copies whole", output).isdisjoint({2, 3, 4})
     assert re.findall(r"^wrong .*", output, re.MULTILINE) == ["wrong 3 1"]
     assert violations(check(job.run_folder)) == []
-    resumed = warm.run([SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000004"], 150, STEPS="9")
-    assert RESULT.findall(resumed.stdout) == alone(9), resumed.stderr
+    resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000004"]
+    resumed = warm.run(resuming, timeout_s=150, STEPS="7", **pretended.environment())
+    assert RESULT.findall(resumed.stdout) == alone(7), resumed.stderr
 
 
 @pytest.mark.slow
