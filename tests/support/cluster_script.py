@@ -9,6 +9,7 @@ from support.paced import pause
 from torch.utils.data import DataLoader, TensorDataset
 
 import elaswave as ew
+from elaswave.launch.exit_report import this_worker
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--steps", type=int, default=40)
@@ -24,7 +25,7 @@ with ew.join() as job:
         for x, y in step:
             (model(x) - y).pow(2).mean().backward()
         optimizer.step()
-        if job.member.view is not None:
+        if not this_worker.is_replaying:  # a new worker that paused like the others would never catch up with them
             pause(min(step.number, 16))
     if job.is_main:
         weights = b"".join(parameter.detach().numpy().tobytes() for parameter in model.parameters())
