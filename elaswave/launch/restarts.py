@@ -27,7 +27,7 @@ class Action(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class RestartHistory:
     restarts: int = 0
     failures: int = 0  # processes in a row that have failed before they took part
     error_kind: str = ""  # of the last death
@@ -35,7 +35,7 @@ class History:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Death:
+class WorkerEnd:
     exit_code: int  # as from `Popen.returncode`; a signal is its negative number
     has_joined: bool  # it had taken part in the training
     is_job_finished: bool = False
@@ -47,30 +47,30 @@ class Death:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Verdict:
+class RestartDecision:
     action: Action
-    history: History
+    history: RestartHistory
     delay_s: float = 0.0
     why: str = ""
 
 
-def decide(death: Death, history: History, max_restarts: int) -> Verdict:
+def decide(death: WorkerEnd, history: RestartHistory, max_restarts: int) -> RestartDecision:
     """Decide about one death; `max_restarts` is the limit of a rank during the life of its agent."""
     if death.exit_code == 0:
-        return Verdict(action=Action.DONE, history=history)
+        return RestartDecision(action=Action.DONE, history=history)
     if death.is_job_finished and death.failed_after_loop and death.has_joined:
-        return Verdict(action=Action.GIVE_UP, history=history, why="it failed after the last step")
+        return RestartDecision(action=Action.GIVE_UP, history=history, why="it failed after the last step")
     if death.is_job_finished:
-        return Verdict(action=Action.DONE, history=history, why="the job is complete")
+        return RestartDecision(action=Action.DONE, history=history, why="the job is complete")
     if why := _why_restart_is_useless(death):
-        return Verdict(action=Action.GIVE_UP, history=history, why=why)
+        return RestartDecision(action=Action.GIVE_UP, history=history, why=why)
     updated = _with_death(history, death)
     if why := _limit_reached(death, updated, max_restarts):
-        return Verdict(action=Action.GIVE_UP, history=updated, why=why)
-    return Verdict(action=Action.RESTART, history=updated, delay_s=_backoff_s(updated.failures))
+        return RestartDecision(action=Action.GIVE_UP, history=updated, why=why)
+    return RestartDecision(action=Action.RESTART, history=updated, delay_s=_backoff_s(updated.failures))
 
 
-def _why_restart_is_useless(death: Death) -> str:
+def _why_restart_is_useless(death: WorkerEnd) -> str:
     if death.exit_code == EXIT_DIFFERS:
         return "another worker would differ from the others, too"
     if death.exit_code == EXIT_REFUSED:
@@ -78,10 +78,10 @@ def _why_restart_is_useless(death: Death) -> str:
     return "wrong use" if death.is_wrong_use else ""
 
 
-def _with_death(history: History, death: Death) -> History:
+def _with_death(history: RestartHistory, death: WorkerEnd) -> RestartHistory:
     is_failed_start = not death.has_joined and death.exit_code != EXIT_FENCED
     is_same_error = bool(death.error_kind) and death.error_kind == history.error_kind and not death.has_progressed
-    return History(
+    return RestartHistory(
         restarts=history.restarts + 1,
         failures=history.failures + 1 if is_failed_start else 0,
         error_kind=death.error_kind,
@@ -89,7 +89,7 @@ def _with_death(history: History, death: Death) -> History:
     )
 
 
-def _limit_reached(death: Death, history: History, max_restarts: int) -> str:
+def _limit_reached(death: WorkerEnd, history: RestartHistory, max_restarts: int) -> str:
     if history.same_errors >= SAME_ERRORS_MAX:
         return f"it has ended in this way {history.same_errors} times in a row"
     if death.exit_code > 0 and history.failures >= FAILURES_MAX:

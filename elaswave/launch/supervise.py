@@ -16,7 +16,7 @@ from types import FrameType
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, exit_report
-from elaswave.launch.restarts import JOINED_S, Action, Death, History, decide, describe_exit, shell_status
+from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, describe_exit, shell_status
 
 _FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
 _STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
@@ -33,21 +33,21 @@ class Supervisor:
         """Run the command; returns the exit status of the last worker: after a signal, 128 plus its number."""
         for number in _FORWARDED:
             signal.signal(number, self._forward)
-        history = History()
+        history = RestartHistory()
         while True:
             exit_code, lived_s = self._run_once(history.restarts)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
             report = exit_report.read(os.environ.get(exit_report.ERROR_FILE, "")) if exit_code else None
             has_joined = lived_s >= JOINED_S if report is None else report.epoch >= 0
-            verdict = decide(Death(exit_code=exit_code, has_joined=has_joined), history, self._max_restarts)
-            history = verdict.history
-            if verdict.action is not Action.RESTART:
-                if verdict.action is Action.GIVE_UP:
-                    _log(f"worker ended ({describe_exit(exit_code)}); not restarting it: {verdict.why}")
+            decision = decide(WorkerEnd(exit_code=exit_code, has_joined=has_joined), history, self._max_restarts)
+            history = decision.history
+            if decision.action is not Action.RESTART:
+                if decision.action is Action.GIVE_UP:
+                    _log(f"worker ended ({describe_exit(exit_code)}); not restarting it: {decision.why}")
                 return 0 if exit_code == bootstrap.EXIT_DIFFERS else shell_status(exit_code)  # the others go on
-            _log(f"worker died ({describe_exit(exit_code)}); restarting it in {verdict.delay_s:.1f} s")
-            self._pause(verdict.delay_s)
+            _log(f"worker died ({describe_exit(exit_code)}); restarting it in {decision.delay_s:.1f} s")
+            self._pause(decision.delay_s)
             if self._stop_signal is not None:
                 return shell_status(exit_code)
 

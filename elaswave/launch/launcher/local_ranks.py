@@ -18,7 +18,7 @@ from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
 from elaswave.launch.launcher.output import Destination, ErrorPrinter, WorkerLogs, last_line
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
-from elaswave.launch.restarts import History, describe_exit
+from elaswave.launch.restarts import RestartHistory, describe_exit
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
@@ -37,7 +37,7 @@ class Rank:
     is_replacement: bool = False  # its process is not its first
     restart_count: int = 0  # spares that have taken it over don't count
     restart_at_s: float | None = None  # when to start its next process; None while it has one
-    history: History = field(default_factory=History)
+    history: RestartHistory = field(default_factory=RestartHistory)
 
 
 class LocalRanks:

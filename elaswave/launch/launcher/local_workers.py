@@ -19,7 +19,7 @@ from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.round_runner import RoundRunner
 from elaswave.launch.launcher.spares import Spares
 from elaswave.launch.launcher.worker_process import Program
-from elaswave.launch.restarts import FAILURES_MAX, Action, Death, decide, describe_exit
+from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide, describe_exit
 from elaswave.launch.unedited import marks
 
 if TYPE_CHECKING:
@@ -114,33 +114,35 @@ class LocalWorkers:
     def _handle_exit(self, rank: Rank, exit_code: int) -> None:
         report = self.ranks.exit_report(rank) if exit_code else None
         death = self._death_of(rank, exit_code, report)
-        verdict = decide(death, rank.history, self._max_restarts)
-        rank.history = verdict.history
+        decision = decide(death, rank.history, self._max_restarts)
+        rank.history = decision.history
         self._show_traceback(rank, report)
-        if verdict.action is Action.DONE:
+        if decision.action is Action.DONE:
             self.ranks.retire(rank)
             return
         self._explain_exit(rank, exit_code, report)
         self._report_to_primary(rank, exit_code, report)
         self._has_job_failed |= exit_code == EXIT_REFUSED and rank.has_joined
         self.spares.learn_from(report)
-        is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or verdict.history.failures >= FAILURES_MAX
+        is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or decision.history.failures >= FAILURES_MAX
         if not is_hopeless and self.spares.take_over(rank):
             return
-        if verdict.action is Action.GIVE_UP:
+        if decision.action is Action.GIVE_UP:
             if report is not None and report.lacks_state and exit_code != EXIT_DIFFERS:
-                log.warning("elaswave: local rank %d is not replaced any more: %s", rank.local_rank, verdict.why)
+                log.warning("elaswave: local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
             self._has_failed_after_loop |= death.is_job_finished
-            self._give_up(rank, verdict.why, report)
+            self._give_up(rank, decision.why, report)
             return
-        rank.restart_at_s = SYSTEM.monotonic() + verdict.delay_s
-        if verdict.delay_s:
-            log.warning("elaswave: local rank %d is crash-looping; restart in %.1f s", rank.local_rank, verdict.delay_s)
+        rank.restart_at_s = SYSTEM.monotonic() + decision.delay_s
+        if decision.delay_s:
+            log.warning(
+                "elaswave: local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s
+            )
         self._check(rank)
 
-    def _death_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> Death:
+    def _death_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
-        return Death(
+        return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),
             is_job_finished=self.ranks.is_job_finished or has_finished_steps,

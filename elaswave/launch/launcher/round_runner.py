@@ -20,9 +20,9 @@ from elaswave.launch.launch_settings import OWN_PROCESSES, RANKS_PENDING, free_p
 from elaswave.launch.launcher import rounds
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.peers import NoPeers, Peers, announcements_in
-from elaswave.launch.launcher.rounds import Announcement, Loss, Nodes, Phase
+from elaswave.launch.launcher.rounds import Announcement, Nodes, ProcessLoss, RoundPhase
 from elaswave.launch.launcher.spares import Spares
-from elaswave.launch.restarts import Action, History, decide, describe_exit, shell_status
+from elaswave.launch.restarts import Action, RestartHistory, decide, describe_exit, shell_status
 from elaswave.launch.unedited import marks, progress
 
 STOP_S = 30.0  # as with torchrun: how long a process that handles SIGTERM may take, perhaps to save a snapshot
@@ -39,7 +39,7 @@ class RoundRunner:
         self._ranks = ranks
         self._spares = spares
         self._max_restarts = max_restarts
-        self._history = History()
+        self._history = RestartHistory()
         self._has_restarted = False
         self._was_refused = False  # by an elastic class, so that the script has begun again as it is
         self._expected_at_s = SYSTEM.monotonic()
@@ -160,29 +160,29 @@ class RoundRunner:
         elif rounds.is_over(self._announcement, nodes):
             self._stop_round(None)
         elif not self._living_ranks:
-            self._announce(replace(self._announcement, phase=Phase.DONE))
+            self._announce(replace(self._announcement, phase=RoundPhase.DONE))
             if nodes and rounds.all_done(nodes):
                 self._finish()
 
-    def _first_loss(self, failures: dict[Rank, int]) -> Loss:
+    def _first_loss(self, failures: dict[Rank, int]) -> ProcessLoss:
         losses = {rank: self._loss_of(rank, exit_code) for rank, exit_code in failures.items()}
         first_rank = min(losses, key=lambda rank: losses[rank].order)
         self._loss_report = self._ranks.exit_report(first_rank)
         return losses[first_rank]
 
-    def _loss_of(self, rank: Rank, exit_code: int) -> Loss:
-        loss = Loss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
+    def _loss_of(self, rank: Rank, exit_code: int) -> ProcessLoss:
+        loss = ProcessLoss(rank=int(rank.environment["RANK"]), pid=rank.process.pid, exit_code=exit_code)
         if (report := self._ranks.exit_report(rank)) is None:
             return loss
         failed_at = Path(self._ranks.error_file(rank)).stat().st_mtime
         return replace(loss, error=report.error[:ERROR_MAX], failed_at=failed_at)
 
-    def _stop_round(self, loss: Loss | None) -> None:
+    def _stop_round(self, loss: ProcessLoss | None) -> None:
         snapshots_read = progress.snapshots_read(rank.process.worker_id for rank in self._ranks)
         stopping = replace(
             self._announcement,
             round=self._announcement.round + 1,
-            phase=Phase.STOPPING,
+            phase=RoundPhase.STOPPING,
             port=free_port(),
             loss=loss,
             has_progressed=bool(snapshots_read - self._snapshots_read),
@@ -219,7 +219,9 @@ class RoundRunner:
 
     def rejoin_peers(self) -> None:
         """The node has joined the job anew, and its processes have been killed."""
-        self._wait_for_peers(replace(self._announcement, port=free_port(), phase=Phase.READY, loss=None, nodes_seen=""))
+        self._wait_for_peers(
+            replace(self._announcement, port=free_port(), phase=RoundPhase.READY, loss=None, nodes_seen="")
+        )
 
     def _wait_for_peers(self, announcement: Announcement) -> None:
         self._peers = Peers(self._ranks.service)
@@ -228,11 +230,11 @@ class RoundRunner:
         self._announce(announcement)
 
     def _prepare_round(self) -> None:
-        is_stopping = self._announcement.phase is Phase.STOPPING and bool(self._living_ranks)
+        is_stopping = self._announcement.phase is RoundPhase.STOPPING and bool(self._living_ranks)
         if is_stopping and not self._stop_deadline.passed():
             return
         self._kill_processes()
-        self._announce(rounds.aligned(replace(self._announcement, phase=Phase.READY), self._peers.nodes()))
+        self._announce(rounds.aligned(replace(self._announcement, phase=RoundPhase.READY), self._peers.nodes()))
         nodes = self._peers.nodes()
         if nodes and self._has_enough(nodes) and rounds.all_ready(self._announcement, nodes):
             self._begin_round(nodes, delay_s=self._judge_last_round(nodes))
@@ -271,15 +273,15 @@ class RoundRunner:
             self._show_traceback(loss)
         has_progressed = any(node.has_progressed for node in nodes.values())
         death = rounds.death_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
-        verdict = decide(death, self._history, self._max_restarts)
-        self._history = verdict.history
-        if verdict.action is not Action.RESTART:
-            self._fail(loss, verdict.why)
+        decision = decide(death, self._history, self._max_restarts)
+        self._history = decision.history
+        if decision.action is not Action.RESTART:
+            self._fail(loss, decision.why)
         how = f"{'died' if loss.exit_code < 0 else 'ended'}: {describe_exit(loss.exit_code)}"
         self._restart_message = f"rank {loss.rank} (pid {loss.pid}) {how}; all processes began again{where}"
-        return verdict.delay_s
+        return decision.delay_s
 
-    def _show_traceback(self, loss: Loss) -> None:
+    def _show_traceback(self, loss: ProcessLoss) -> None:
         if self._loss_report is not None and self._loss_report.trace:
             self._ranks.errors.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
 
@@ -320,7 +322,7 @@ class RoundRunner:
         for rank in self._ranks:
             self._ranks.retire(rank)
 
-    def _fail(self, loss: Loss, why: str) -> NoReturn:
+    def _fail(self, loss: ProcessLoss, why: str) -> NoReturn:
         """End the job, and this agent with the script's own exit status."""
         error = loss.error or f"{describe_exit(loss.exit_code)}: {why}"
         self._peers.end_job(error)
@@ -339,7 +341,7 @@ class RoundRunner:
         """Pass a signal on to processes that the script keeps, and wait for their end; members leave with the node."""
         if not self.keeps_processes:
             return
-        self._announce(replace(self._announcement, phase=Phase.LEAVING))
+        self._announce(replace(self._announcement, phase=RoundPhase.LEAVING))
         if self._is_round_running:  # otherwise they have got a signal
             self._signal_processes(number)
         for rank in self._ranks.active:
@@ -349,7 +351,7 @@ class RoundRunner:
         """Whether the job continues after this node has left it."""
         if not self.has_peers:
             return bool(view.members)
-        return any(node.phase is not Phase.LEAVING for node in announcements_in(view).values())
+        return any(node.phase is not RoundPhase.LEAVING for node in announcements_in(view).values())
 
 
 def _has_begun_as_it_is(rank: Rank) -> bool:

@@ -15,14 +15,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from elaswave.launch.restarts import JOINED_S, Death, describe_exit, kind_of
+from elaswave.launch.restarts import JOINED_S, WorkerEnd, describe_exit, kind_of
 
 WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
 OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # signals that say nothing about the script
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Loss:
+class ProcessLoss:
     """The end of one process, for which all others have to end, too."""
 
     rank: int
@@ -37,7 +37,7 @@ class Loss:
         return self.exit_code > 0, self.failed_at is None, self.failed_at or 0.0, self.rank
 
 
-class Phase(StrEnum):
+class RoundPhase(StrEnum):
     STOPPING = "stopping"  # processes of the round before still run
     READY = "ready"  # for this round; it stays so while the round runs
     DONE = "done"  # all its processes have ended with status 0
@@ -52,9 +52,9 @@ class Announcement:
     port: int  # free on its host, for the process group if it has rank 0
     processes: int
     round: int = 0
-    phase: Phase = Phase.READY
+    phase: RoundPhase = RoundPhase.READY
     nodes_seen: str = ""  # `digest_of` the nodes with which it would begin the round, or has begun it
-    loss: Loss | None = None  # the first one on this node in the round before
+    loss: ProcessLoss | None = None  # the first one on this node in the round before
     has_progressed: bool = False  # that round went on from a newer snapshot than the one before it
 
 
@@ -68,7 +68,7 @@ def digest_of(nodes: Nodes) -> str:
 
 def is_over(running: Announcement, nodes: Nodes) -> bool:
     """Whether something elsewhere has ended the round that this node runs."""
-    has_stopped = any(node.round > running.round or node.phase is Phase.LEAVING for node in nodes.values())
+    has_stopped = any(node.round > running.round or node.phase is RoundPhase.LEAVING for node in nodes.values())
     return has_stopped or digest_of(nodes) != running.nodes_seen
 
 
@@ -84,15 +84,16 @@ def all_ready(waiting: Announcement, nodes: Nodes) -> bool:
     """Whether the round can begin; nodes that were faster may have begun it, or even finished it."""
     expected = waiting.round, digest_of(nodes)
     return bool(nodes) and all(
-        (node.round, node.nodes_seen) == expected and node.phase in (Phase.READY, Phase.DONE) for node in nodes.values()
+        (node.round, node.nodes_seen) == expected and node.phase in (RoundPhase.READY, RoundPhase.DONE)
+        for node in nodes.values()
     )
 
 
 def all_done(nodes: Nodes) -> bool:
-    return all(node.phase is Phase.DONE for node in nodes.values())
+    return all(node.phase is RoundPhase.DONE for node in nodes.values())
 
 
-def cause_of(old_nodes: Nodes, nodes: Nodes) -> Loss | None:
+def cause_of(old_nodes: Nodes, nodes: Nodes) -> ProcessLoss | None:
     """The loss that has ended the round of the nodes `old_nodes`; None if a node has come or gone."""
     if old_nodes.keys() != nodes.keys():
         return None
@@ -125,10 +126,10 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
-def death_of(loss: Loss, *, lived_s: float, has_progressed: bool) -> Death:
+def death_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
     """The end of a round, as `restarts` judges it: all begin again, unless the script itself is wrong."""
     is_from_outside = -loss.exit_code in OUTSIDE
-    return Death(
+    return WorkerEnd(
         exit_code=loss.exit_code,
         has_joined=has_progressed or lived_s >= JOINED_S,
         error_kind="" if is_from_outside else kind_of(loss.error) or describe_exit(loss.exit_code),

@@ -14,7 +14,7 @@ from elaswave.launch.launcher.copies import Copies
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.output import Destination
 from elaswave.launch.launcher.worker_process import WorkerProcess
-from elaswave.launch.restarts import Action, Death, History, decide
+from elaswave.launch.restarts import Action, RestartHistory, WorkerEnd, decide
 from elaswave.launch.understudy import ADOPTION_SOCKET
 
 DELAY = "ELASWAVE_SPARE_DELAY_S"
@@ -44,7 +44,7 @@ class Spares:
         self._copies = Copies()
         self._adopts_copies = True
         self._started_count = 0
-        self._history = History()  # since a spare has last taken a rank
+        self._history = RestartHistory()  # since a spare has last taken a rank
         self._view_epoch = -1
         self._calm_since_s = SYSTEM.monotonic()
 
@@ -74,7 +74,7 @@ class Spares:
         if spare is None:
             return False
         self._spares.remove(spare)
-        self._history = History()
+        self._history = RestartHistory()
         self._ranks.assign(rank, spare.process, spare.destination)
         log.warning("elaswave: spare (pid %d) took over local rank %d", spare.process.pid, rank.local_rank)
         return True
@@ -126,10 +126,10 @@ class Spares:
         if report is not None and report.trace and self._history.failures:  # not the first: the next may do better
             self._ranks.errors.show(f"a spare (pid {spare.process.pid})", report)
         self.learn_from(report)
-        verdict = decide(Death(exit_code=exit_code, has_joined=False), self._history, self._max_restarts)
-        self._history = verdict.history
+        decision = decide(WorkerEnd(exit_code=exit_code, has_joined=False), self._history, self._max_restarts)
+        self._history = decision.history
         self._calm_since_s = SYSTEM.monotonic()
-        if verdict.action is Action.RESTART:
+        if decision.action is Action.RESTART:
             return
         self._wanted = 0
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any
 
 from elaswave.launch.seal import descriptors, programs
-from elaswave.launch.seal.rules import Rules, absolute, is_special
+from elaswave.launch.seal.rules import SealRules, absolute, is_special
 
 Function = Callable[..., Any]
 CHANGING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
@@ -24,7 +24,7 @@ _thread = threading.local()  # `is_free`: within a call that makes a temporary f
 _locks: dict[int, int] = {}  # descriptors of real files that are locked, by that of their stand-in
 
 
-def _open_descriptor(rules: Rules, real: Function, path: Any, flags: int, *more: Any, **options: Any) -> int:
+def _open_descriptor(rules: SealRules, real: Function, path: Any, flags: int, *more: Any, **options: Any) -> int:
     if flags & CHANGING and not getattr(_thread, "is_free", False):
         full_path = absolute(path, options.get("dir_fd"))
         if not is_special(full_path) and not rules.allows(full_path):
@@ -32,35 +32,35 @@ def _open_descriptor(rules: Rules, real: Function, path: Any, flags: int, *more:
     return real(path if flags & CHANGING else descriptors.to_read(path, options.get("dir_fd")), flags, *more, **options)
 
 
-def _read(_: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+def _read(_: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
     if not options.get("follow_symlinks", True):  # as `lstat` does, this tells what is on the disk
         return real(*arguments, **options)
     paths = [descriptors.to_read(path, options.get("dir_fd")) for path in arguments[:1]]
     return real(*paths, *arguments[1:], **options)
 
 
-def _open_file(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+def _open_file(rules: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
     if options.get("opener") is None:  # that of a script calls `os.open`
         options["opener"] = lambda path, flags: _open_descriptor(rules, posix.open, path, flags, 0o666)
     return real(*arguments, **options)
 
 
-def _make_folder(rules: Rules, real: Function, path: Any, *more: Any, **options: Any) -> None:
+def _make_folder(rules: SealRules, real: Function, path: Any, *more: Any, **options: Any) -> None:
     if getattr(_thread, "is_free", False) or rules.allows(absolute(path, options.get("dir_fd"))):
         real(path, *more, **options)
 
 
-def _make_link(rules: Rules, real: Function, src: Any, dst: Any, *more: Any, **options: Any) -> None:
+def _make_link(rules: SealRules, real: Function, src: Any, dst: Any, *more: Any, **options: Any) -> None:
     if rules.allows(absolute(dst, options.get("dir_fd") or options.get("dst_dir_fd"))):
         real(src, dst, *more, **options)
 
 
-def _change(rules: Rules, real: Function, path: Any, *more: Any, **options: Any) -> None:
+def _change(rules: SealRules, real: Function, path: Any, *more: Any, **options: Any) -> None:
     if isinstance(path, int) or rules.owns(absolute(path, options.get("dir_fd"))):
         real(path, *more, **options)
 
 
-def _remove(rules: Rules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
+def _remove(rules: SealRules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
     full_path = absolute(path, dir_fd)
     descriptors.forget([full_path])
     if rules.owns(full_path):
@@ -68,7 +68,7 @@ def _remove(rules: Rules, real: Function, path: Any, *, dir_fd: int | None = Non
         rules.forget(full_path)
 
 
-def _rename(rules: Rules, real: Function, src: Any, dst: Any, **options: Any) -> None:
+def _rename(rules: SealRules, real: Function, src: Any, dst: Any, **options: Any) -> None:
     source = absolute(src, options.get("src_dir_fd"))
     if not rules.owns(source):
         return
@@ -81,7 +81,7 @@ def _rename(rules: Rules, real: Function, src: Any, dst: Any, **options: Any) ->
     rules.forget(source)
 
 
-def _make_temporary(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+def _make_temporary(rules: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
     _thread.is_free = True
     try:
         temporary = real(*arguments, **options)
@@ -91,7 +91,7 @@ def _make_temporary(rules: Rules, real: Function, *arguments: Any, **options: An
     return temporary
 
 
-def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
+def _lock(_: SealRules, real: Function, file: Any, operation: int) -> None:
     """Lock the real file: new workers of a machine take turns in filling a cache."""
     descriptor = file if isinstance(file, int) else file.fileno()
     path = descriptors.real_path(descriptor)
@@ -105,7 +105,7 @@ def _lock(_: Rules, real: Function, file: Any, operation: int) -> None:
         real(_locks[descriptor], operation)
 
 
-def _status(_: Rules, real: Function, fd: int) -> os.stat_result:
+def _status(_: SealRules, real: Function, fd: int) -> os.stat_result:
     """A stand-in looks like a file with a name: filelock opens its file again and again while that seems deleted."""
     status = real(fd)
     if status.st_nlink or descriptors.real_path(fd) is None:
@@ -114,16 +114,18 @@ def _status(_: Rules, real: Function, fd: int) -> os.stat_result:
     return os.stat_result((*fields[: stat.ST_NLINK], 1, *fields[stat.ST_NLINK + 1 :]), named_fields)
 
 
-def _start_program(rules: Rules, real: Function, *arguments: Any, **options: Any) -> Any:
+def _start_program(rules: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
     return programs.start_restricted(rules, partial(real, *arguments, **options))
 
 
-def _open_torch_archive(rules: Rules, real: Function, target: Any) -> Any:
+def _open_torch_archive(rules: SealRules, real: Function, target: Any) -> Any:
     is_denied = isinstance(target, str | os.PathLike) and not rules.allows(absolute(target))
     return real(os.devnull if is_denied else target)
 
 
-def _write_safetensors(rules: Rules, real: Function, tensors: Any, filename: Any, *more: Any, **options: Any) -> None:
+def _write_safetensors(
+    rules: SealRules, real: Function, tensors: Any, filename: Any, *more: Any, **options: Any
+) -> None:
     if rules.allows(absolute(filename)):
         real(tensors, filename, *more, **options)
 

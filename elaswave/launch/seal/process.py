@@ -11,11 +11,11 @@ from typing import Any
 from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
 from elaswave.launch.seal.calls import REPLACED, Function
-from elaswave.launch.seal.rules import Rules
+from elaswave.launch.seal.rules import SealRules
 
 STREAMS = (1, 2)
 
-_rules: Rules | None = None
+_rules: SealRules | None = None
 _is_installed = False
 _streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
 
@@ -60,10 +60,10 @@ def install_guards() -> None:
 
 
 def begin(job_paths: Sequence[str], before_creating: Callable[[], None] = lambda: None) -> None:
-    """From now on this process changes no file that exists; see `Rules` for the arguments."""
+    """From now on this process changes no file that exists; see `SealRules` for the arguments."""
     global _rules
     install_guards()
-    _rules = Rules(tuple(map(os.path.realpath, job_paths)), before_creating)
+    _rules = SealRules(tuple(map(os.path.realpath, job_paths)), before_creating)
     _hide_output()
 
 

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar
 
-from elaswave.launch.seal.rules import Rules
+from elaswave.launch.seal.rules import SealRules
 
 CREATE_RULESET = 444  # numbers of system calls, the same on all architectures
 ADD_RULE = 445
@@ -33,7 +33,7 @@ TRUNCATE_SINCE = 3  # version of Landlock
 Result = TypeVar("Result")
 
 
-def start_restricted(rules: Rules, start: Callable[[], Result]) -> Result:
+def start_restricted(rules: SealRules, start: Callable[[], Result]) -> Result:
     """Call what starts a program; unrestricted where the kernel has no Landlock."""
     denied = REMOVE_DIR | REMOVE_FILE | TRUNCATE
     if not rules.may_create:

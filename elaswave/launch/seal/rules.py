@@ -17,7 +17,7 @@ def absolute(path: Any, dir_fd: int | None = None) -> str:
 
 
 @dataclass(slots=True)
-class Rules:
+class SealRules:
     """What exists belongs to the other workers.
 
     The beginning of a script may create what is missing: on a new machine it has to download its data. Code between

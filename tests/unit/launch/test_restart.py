@@ -8,8 +8,8 @@ from elaswave.launch.restarts import (
     BACKOFF_MAX_S,
     FAILURES_MAX,
     Action,
-    Death,
-    History,
+    RestartHistory,
+    WorkerEnd,
     decide,
     describe_exit,
     shell_status,
@@ -18,40 +18,40 @@ from elaswave.launch.restarts import (
 LIMIT = 100
 
 
-def death(exit_code: int = -9, *, joined: bool = True, finished: bool = False) -> Death:
-    return Death(exit_code=exit_code, has_joined=joined, is_job_finished=finished)
+def death(exit_code: int = -9, *, joined: bool = True, finished: bool = False) -> WorkerEnd:
+    return WorkerEnd(exit_code=exit_code, has_joined=joined, is_job_finished=finished)
 
 
 def test_first_death_is_replaced_at_once():
-    verdict = decide(death(), History(), LIMIT)
+    verdict = decide(death(), RestartHistory(), LIMIT)
     assert (verdict.action, verdict.delay_s, verdict.history.restarts) == (Action.RESTART, 0.0, 1)
 
 
 @pytest.mark.parametrize("end", [death(0), death(-9, finished=True), death(1, finished=True)])
-def test_nobody_is_replaced_after_the_end(end: Death):
-    assert decide(end, History(), LIMIT).action is Action.DONE
+def test_nobody_is_replaced_after_the_end(end: WorkerEnd):
+    assert decide(end, RestartHistory(), LIMIT).action is Action.DONE
 
 
 def test_an_error_of_the_script_behind_the_last_step_is_told():
     """Whereas the processes that are still there when others have finished may end in any way."""
-    end = Death(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
-    assert decide(end, History(), LIMIT).action is Action.GIVE_UP
-    newcomer = Death(exit_code=1, has_joined=False, is_job_finished=True, failed_after_loop=True)
-    assert decide(newcomer, History(), LIMIT).action is Action.DONE
+    end = WorkerEnd(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
+    assert decide(end, RestartHistory(), LIMIT).action is Action.GIVE_UP
+    newcomer = WorkerEnd(exit_code=1, has_joined=False, is_job_finished=True, failed_after_loop=True)
+    assert decide(newcomer, RestartHistory(), LIMIT).action is Action.DONE
 
 
 def test_refused_is_final_and_says_so():
-    verdict = decide(death(65, joined=False), History(), LIMIT)
+    verdict = decide(death(65, joined=False), RestartHistory(), LIMIT)
     assert verdict.action is Action.GIVE_UP
     assert "refused" in verdict.why
 
 
 def test_a_worker_that_differs_from_the_others_is_not_replaced():
-    assert decide(death(68), History(), LIMIT).action is Action.GIVE_UP
+    assert decide(death(68), RestartHistory(), LIMIT).action is Action.GIVE_UP
 
 
 def test_fenced_is_replaced_by_a_fresh_worker_however_often():
-    history = History()
+    history = RestartHistory()
     for _ in range(20):
         verdict = decide(death(66, joined=False), history, LIMIT)
         history = verdict.history
@@ -59,7 +59,7 @@ def test_fenced_is_replaced_by_a_fresh_worker_however_often():
 
 
 def test_failed_starts_in_a_row_are_given_up():
-    history = History()
+    history = RestartHistory()
     for _ in range(FAILURES_MAX - 1):
         verdict = decide(death(1, joined=False), history, LIMIT)
         assert verdict.action is Action.RESTART
@@ -70,11 +70,11 @@ def test_failed_starts_in_a_row_are_given_up():
 
 
 def test_one_good_life_forgives_failed_starts():
-    assert decide(death(1), History(failures=FAILURES_MAX - 1), LIMIT).history.failures == 0
+    assert decide(death(1), RestartHistory(failures=FAILURES_MAX - 1), LIMIT).history.failures == 0
 
 
 def test_who_is_killed_at_its_start_waits_longer_and_longer_up_to_the_cap():
-    history, delays = History(), []
+    history, delays = RestartHistory(), []
     for _ in range(12):
         verdict = decide(death(-11, joined=False), history, LIMIT)
         history = verdict.history
@@ -87,7 +87,7 @@ def test_who_is_killed_at_its_start_waits_longer_and_longer_up_to_the_cap():
 @pytest.mark.parametrize("exit_code", [-9, -11, 1])
 def test_a_member_is_replaced_at_once_every_time(exit_code: int):
     """Only the primary knows whether its place should rest."""
-    history = History()
+    history = RestartHistory()
     for _ in range(12):
         verdict = decide(death(exit_code), history, LIMIT)
         history = verdict.history
@@ -96,7 +96,7 @@ def test_a_member_is_replaced_at_once_every_time(exit_code: int):
 
 @given(st.lists(st.tuples(st.sampled_from([1, 66, -9, -11]), st.booleans()), max_size=60))
 def test_the_budget_holds(deaths: list[tuple[int, bool]]):
-    history, restarts = History(), 0
+    history, restarts = RestartHistory(), 0
     for exit_code, joined in deaths:
         verdict = decide(death(exit_code, joined=joined), history, 7)
         if verdict.action is not Action.RESTART:
@@ -110,13 +110,16 @@ def test_exit_codes_in_words():
 
 
 def test_every_verdict_against_a_restart_says_why():
-    after_loop = Death(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
-    assert decide(after_loop, History(), LIMIT).why == "it failed after the last step"
-    assert decide(death(finished=True), History(), LIMIT).why == "the job is complete"
+    after_loop = WorkerEnd(exit_code=1, has_joined=True, is_job_finished=True, failed_after_loop=True)
+    assert decide(after_loop, RestartHistory(), LIMIT).why == "it failed after the last step"
+    assert decide(death(finished=True), RestartHistory(), LIMIT).why == "the job is complete"
 
 
 def test_the_last_restart_of_the_budget_is_granted():
-    assert [decide(death(), History(restarts=used), 2).action for used in (1, 2)] == [Action.RESTART, Action.GIVE_UP]
+    assert [decide(death(), RestartHistory(restarts=used), 2).action for used in (1, 2)] == [
+        Action.RESTART,
+        Action.GIVE_UP,
+    ]
 
 
 def test_a_shell_shows_a_signal_above_128():

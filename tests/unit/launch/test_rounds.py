@@ -5,12 +5,12 @@ from dataclasses import replace
 import pytest
 
 from elaswave.launch.launcher import rounds
-from elaswave.launch.launcher.rounds import Announcement, Loss, Phase
-from elaswave.launch.restarts import JOINED_S, Action, History, decide
+from elaswave.launch.launcher.rounds import Announcement, ProcessLoss, RoundPhase
+from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, decide
 
 
-def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> Loss:
-    return Loss(rank=rank, pid=1, exit_code=exit_code, error=error, failed_at=failed_at)
+def loss(exit_code: int, error: str = "", rank: int = 0, failed_at: float | None = None) -> ProcessLoss:
+    return ProcessLoss(rank=rank, pid=1, exit_code=exit_code, error=error, failed_at=failed_at)
 
 
 def nodes(**states: dict) -> dict[str, Announcement]:
@@ -40,7 +40,7 @@ KILLED, WRONG = loss(-9), loss(1, "KeyError: 'nothing'")
     ],
 )
 def test_all_begin_again_unless_the_script_itself_is_wrong(losses, has_progressed, limit, why):
-    history = History()
+    history = RestartHistory()
     verdicts = []
     for ended in losses:
         death = rounds.death_of(ended, lived_s=1.0 if has_progressed else 60.0, has_progressed=has_progressed)
@@ -62,18 +62,18 @@ def test_a_lost_node_a_killed_process_or_the_oldest_error_is_the_cause():
 
 def test_a_round_begins_when_all_have_stopped_and_seen_the_same_nodes():
     running = nodes(a={}, b={})
-    assert not rounds.is_over(running["a"], nodes(a={}, b={"phase": Phase.DONE}))
+    assert not rounds.is_over(running["a"], nodes(a={}, b={"phase": RoundPhase.DONE}))
     assert rounds.is_over(running["a"], nodes(a={}, b={"round": 1}))
-    assert rounds.is_over(running["a"], nodes(a={}, b={"phase": Phase.LEAVING}))
+    assert rounds.is_over(running["a"], nodes(a={}, b={"phase": RoundPhase.LEAVING}))
 
     grown = {**running, "c": nodes(a={}, b={}, c={})["c"]}
     assert rounds.is_over(running["a"], grown)
     assert not rounds.all_ready(grown["c"], grown), "it would enter the process group of the round that runs"
 
-    stopping = nodes(a={"round": 1, "phase": Phase.STOPPING}, b={"round": 1}, c={})
+    stopping = nodes(a={"round": 1, "phase": RoundPhase.STOPPING}, b={"round": 1}, c={})
     stopping["c"] = rounds.aligned(stopping["c"], stopping)
     assert not rounds.all_ready(stopping["c"], stopping)
-    assert rounds.all_ready(stopping["c"], stopping | {"a": replace(stopping["a"], phase=Phase.READY)})
+    assert rounds.all_ready(stopping["c"], stopping | {"a": replace(stopping["a"], phase=RoundPhase.READY)})
 
 
 def test_ranks_count_through_nodes_of_any_size():
@@ -92,8 +92,8 @@ def test_a_node_that_has_missed_a_round_forgets_what_it_knew_of_an_earlier_one()
 
 
 def test_the_job_is_done_when_all_nodes_are():
-    assert rounds.all_done(nodes(a={"phase": Phase.DONE}, b={"phase": Phase.DONE}))
-    assert not rounds.all_done(nodes(a={"phase": Phase.DONE}, b={}))
+    assert rounds.all_done(nodes(a={"phase": RoundPhase.DONE}, b={"phase": RoundPhase.DONE}))
+    assert not rounds.all_done(nodes(a={"phase": RoundPhase.DONE}, b={}))
 
 
 def test_a_round_without_a_loss_is_explained_by_the_nodes_that_came_and_went():
