@@ -9,6 +9,7 @@ import torch
 from transformers import TrainingArguments
 
 from elaswave.integrations import launched
+from elaswave.integrations.trl.schedule import divide_generation_batch
 
 __all__ = ["TrainingArguments"]
 
@@ -24,6 +25,14 @@ def choose_device(args: Any) -> torch.device:
     return torch.device("cuda", launched.device_index)
 
 
+def post_init(args: Any) -> None:
+    """The configs of TRL call this before they derive their own sizes."""
+    _post_init(args)
+    divide_generation_batch(args, launched.workers())
+
+
+_post_init = TrainingArguments.__post_init__
+TrainingArguments.__post_init__ = post_init  # type: ignore[method-assign]
 _choose_device = TrainingArguments._setup_devices.func
 TrainingArguments._setup_devices.func = choose_device
 launched.replace_roles(TrainingArguments, ("should_log", "should_save"), main_process_first=launched.main_process_first)

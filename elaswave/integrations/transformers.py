@@ -28,8 +28,7 @@ from elaswave.integrations.trainer.evaluation import evaluate
 from elaswave.integrations.trainer.progress import Progress
 from elaswave.integrations.trainer.scales import Scales, saved_scales
 from elaswave.integrations.training_arguments import TrainingArguments
-from elaswave.integrations.trl.metrics import StepMetrics
-from elaswave.integrations.trl.rollouts import batches_per_generation, generated_tokens
+from elaswave.integrations.trl import rollouts
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import current_run_folder
 from elaswave.script.loop.step import Step
@@ -71,6 +70,8 @@ class Elastic(_Other):
         self.__first_step: Step | None = None
         self.__steps: Any = iter(())
         self.__is_training = False
+        self.__computation: Any = None
+        rollouts.prepare_construction(self, args)
         role.meet()
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
@@ -145,29 +146,23 @@ class Elastic(_Other):
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
             loop_of(self.__job).trackers.resume(runs, logs=role.is_main())
-        return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
+        computation = rollouts.steps_of(self, self.__job, self.__workers, resume_from_checkpoint)
+        self.__scales.generation = computation.resume(saved)
+        self.__computation = computation
+        with computation.training():
+            return super()._inner_training_loop(*args, resume_from_checkpoint=resume_from_checkpoint, **more)
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> Any:
         """See transformers. Here a step has the batches of all workers."""
-        self.__loader = dataloader
+        self.__loader = self.__computation.loader(dataloader)
         job_args = copy.copy(args)
-        job_args.gradient_accumulation_steps = self.__batches_per_step
-        return super().set_initial_training_values(job_args, dataloader)
+        job_args.gradient_accumulation_steps = self.__computation.batches_per_step
+        return super().set_initial_training_values(job_args, self.__loader)
 
-    @property
-    def __batches_per_step(self) -> int:
-        return self.args.gradient_accumulation_steps * self.__workers // batches_per_generation(self.args)
-
-    def get_train_dataloader(self) -> Any:
-        """See transformers. Where TRL repeats what it generates for, to return a part each time, it comes once."""
-        loader = super().get_train_dataloader()
-        if (parts := batches_per_generation(self.args)) > 1:
-            sampler = getattr(getattr(loader, "base_dataloader", loader).batch_sampler, "sampler", None)
-            if sampler is None or getattr(sampler, "repeat_count", 0) != parts:
-                why = "needs a data set with a length, and a released TRL; set 1"
-                raise ConfigError("TrainingArguments.steps_per_generation", parts, why)
-            sampler.repeat_count = 1
-        return loader
+    def get_total_train_batch_size(self, args: Any) -> int:
+        """See transformers; `set_initial_training_values` passes arguments that count the batches of the job."""
+        micro_steps = 1 if args is self.args or self.__computation is None else self.__computation.micro_steps
+        return super().get_total_train_batch_size(args) * micro_steps
 
     def _init_training_state(self, max_steps: int, per_epoch: int, epochs: int, resume: Any, trial: Any) -> Any:
         """Enter the job together with the others. A new worker then has their state, and continues where they are."""
@@ -190,7 +185,7 @@ class Elastic(_Other):
         epoch = None if position is None else loop_of(job).go_on(loader, position)
         self.__steps = job.steps(
             loader,
-            batches_per_step=self.__batches_per_step,
+            batches_per_step=self.__computation.batches_per_step,
             steps=max_steps,
             after=self.state.global_step if position is None else 0,
             epoch=epoch,
@@ -232,7 +227,7 @@ class Elastic(_Other):
             self.__progress.resume()
             self.__check_role()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
-            self.__compute(model, step)
+            self.__add_loss(self.__computation.compute(model, step))
             self.__check_role()
             norm, rate = self.__update(model)
             self.state.global_step += 1
@@ -247,29 +242,7 @@ class Elastic(_Other):
         self.control = self.callback_handler.on_epoch_end(self.args, self.state, self.control)
         log_save_evaluate()
 
-    def __compute(self, model: Any, step: Step) -> None:
-        """Compute this worker's batches of a step. Each is weighted by its number of items, so the sum is the mean."""
-        self.current_gradient_accumulation_steps = parts = batches_per_generation(self.args)
-        self.accelerator.gradient_state._set_sync_gradients(True)
-        seen = self.state.num_input_tokens_seen
-        numbers = StepMetrics(self, step)
-        for inputs in step:
-            items = self._get_num_items_in_batch([inputs], self.args.device)
-            if items is not None:
-                step.weigh(items)
-                items = items.clamp(min=1)
-            self.state.num_input_tokens_seen = 0
-            self._track_num_input_tokens(inputs)
-            loss = sum(self.training_step(model, inputs, items) for _ in range(parts))
-            if (tokens := generated_tokens(self)) is not None:
-                step.weigh(tokens)
-            step.log(_flos=float(self.floating_point_ops(inputs)), loss=loss)
-            step.log(_tokens=self.state.num_input_tokens_seen)
-            numbers.end_batch()
-        self.state.num_input_tokens_seen = seen + int(step.total("_tokens"))
-        numbers.end_step(other_names=("_tokens", "_flos"))
-        self.current_flos += step.total("_flos")
-        loss = step["loss"]
+    def __add_loss(self, loss: float) -> None:
         if self.args.logging_nan_inf_filter and not math.isfinite(loss):
             loss = float(self._tr_loss) / (1 + self.state.global_step - self._globalstep_last_logged)
         self._tr_loss += loss
@@ -302,7 +275,7 @@ class Elastic(_Other):
         plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
         if self.__job is None or not loop_of(self.__job).is_between_batches:
             return plain_loop()
-        return evaluate(self, self.__job, dataloader, plain_loop)
+        return evaluate(self, self.__job, dataloader, plain_loop, rollouts.servers_of(self))
 
     # -- files -------------------------------------------------------------------------------------------------
 
@@ -313,7 +286,7 @@ class Elastic(_Other):
 
         def save_checkpoint() -> dict[str, Any]:
             self.__check_role()
-            super(Elastic, self)._save_checkpoint(model, trial)
+            self.__write_checkpoint(model, trial)
             return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
         vars(self.state).update(self.__job.on_main(save_checkpoint) or {})
@@ -322,9 +295,15 @@ class Elastic(_Other):
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
         self.__scales.update()
         with role.alone(as_main=True):
-            super()._save_checkpoint(self.model_wrapped, None)
-        folder = f"{self.args.output_dir}/checkpoint-{self.state.global_step}"
+            folder = self.__write_checkpoint(self.model_wrapped, None)
         return f"{HOW_TO_RESUME} {folder}"
+
+    def __write_checkpoint(self, model: Any, trial: Any) -> Path:
+        folder = Path(self.args.output_dir, f"checkpoint-{self.state.global_step}")
+        if self.__computation is not None:
+            self.__computation.save(folder)
+        super()._save_checkpoint(model, trial)
+        return folder
 
 
 class Trainer(Elastic, transformers.Trainer):

@@ -27,6 +27,7 @@ FOLDER = "once"  # in the run folder; it has a folder for each span of steps
 SPAN_NAME = re.compile(r"(\d{1,18})-(\d{1,18})")
 RESULT_BYTES_MAX = 1 << 30
 SKELETON = "skeleton"  # the entry of a file that has all but the tensors, as JSON
+MISSING = object()  # a result may be None
 
 
 class Span(NamedTuple):
@@ -100,32 +101,29 @@ class OnceStore:
         if (span, name) in self._unwritten:
             return decode(self._unwritten[span, name], device)
         path = self._folder and self._folder / f"{span.first}-{span.last}" / name
-        with suppress(LookupError):
-            return self._load(path, device)
-        try:
-            result = self._load(saved and saved / name, device)
-        except LookupError:
-            result = work()
-        data = encode(result)
-        if path is not None and self._write(path, data, step):
-            with suppress(LookupError):
-                return self._load(path, device)  # another worker may have been first
+        if (kept := self._load(path, device)) is not MISSING:
+            return kept
+        result = self._load(saved and saved / name, device)
+        data = encode(work() if result is MISSING else result)
+        is_written = path is not None and self._write(path, data, step)
+        if is_written and (kept := self._load(path, device)) is not MISSING:  # another worker may have been first
+            return kept
         self._unwritten[span, name] = data
         return decode(data, device)
 
     def _load(self, path: Path | None, device: torch.device) -> Any:
-        """Raises LookupError if there is no result that can be used."""
+        """`MISSING` if there is no result that can be used."""
         if path is None:
-            raise LookupError
+            return MISSING
         try:
             return decode(_read(path), device)
         except (FileNotFoundError, NotADirectoryError):
-            raise LookupError from None
+            return MISSING
         except (OSError, ValueError) as error:
             self._warn(f"the kept result {path} is got anew, as {error}")
             with suppress(OSError):
                 path.unlink()
-            raise LookupError from None
+            return MISSING
 
     def _write(self, path: Path, data: bytes, step: int) -> bool:
         """A full disk must not end the training."""

@@ -1,5 +1,8 @@
 """Every example loses a worker while it trains, and ends as in one process: the same bits, the same last line."""
 
+import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -24,7 +27,7 @@ SMALL = {
 
 def test_every_example_is_run_and_listed():
     scripts = {path.name for path in EXAMPLES.glob("*.py")}
-    assert scripts == {name.split()[0] for name in SMALL}
+    assert scripts == {name.split()[0] for name in SMALL} | {"rollouts.py", "rollout_server.py"}
     listed = (EXAMPLES / "README.md").read_text()
     assert [name for name in sorted(scripts) if f"]({name})" not in listed] == []
 
@@ -51,3 +54,19 @@ def test_an_example_that_loses_a_worker_ends_as_in_one_process(name: str, starte
         assert digests(history) == reference
         assert last in lines(job), job.log()
         assert list(left_over(read_record(job.folder))) == []
+
+
+@pytest.mark.slow
+def test_the_example_with_a_server_learns_from_aged_answers_and_loses_a_worker(starter: Starter, tmp_path: Path):
+    """Its answers are random: the job would end if the two computations of a batch did not get the same ones."""
+    words = [sys.executable, str(EXAMPLES / "rollout_server.py"), "--port=0"]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as server:
+        try:
+            script = [str(EXAMPLES / "rollouts.py"), f"--server={server.stdout.readline().split()[-1]}", "--steps=30"]
+            with MiniJob(starter, tmp_path, workers=2, script=script, faults=fault([0], "reduce", 15)) as job:
+                assert len(job.wait().faults) == 1
+                reward, age = re.findall(r"step 30: reward (\S+), age of the answers (\S+)", job.log())[0]
+        finally:
+            server.kill()
+    assert float(reward) > 0.3  # chance gives 0.1
+    assert 0 <= float(age) <= 4

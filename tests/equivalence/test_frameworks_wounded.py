@@ -2,14 +2,19 @@
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from functools import cache
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support.generation_servers import COMPLETIONS
 from support.lazy import needs
 from support.torchrun_job import TrainJob
 from support.training import ROOT, MiniJob, Starter, fault
+from support.trl_runs import WoundedRun
+
+from elaswave.launch.launcher.started_script import StartedScript
 
 SCRIPTS = {
     "transformers": ("transformers_script.py", 7),
@@ -25,7 +30,7 @@ def warm() -> Iterator[Starter]:
     """A process that has imported the frameworks, as that takes them longer than the scripts do."""
     frameworks = "transformers.models.gpt2.modeling_gpt2", "transformers.trainer", "lightning.pytorch"
     optional = "deepspeed", "trl.trainer.grpo_trainer"  # accelerate imports the first one where it is installed
-    process = Starter(*frameworks, *(one for one in optional if find_spec(one.partition(".")[0])))
+    process = Starter("support.fake_vllm", *frameworks, *(one for one in optional if find_spec(one.partition(".")[0])))
     yield process
     process.close()
 
@@ -71,8 +76,10 @@ def test_a_script_that_loses_a_worker_has_the_bits_of_one_process(name, warm, al
     script = unedited(words(name, tmp_path / "killed"), tmp_path)
     variables = {"ELASWAVE_WORKERS": "2", "COMPLETE_AT": str(step + 1)}
     faults = fault([0], "forward", step) + (fault([1], "snapshot", 15) if name == "accelerate" else "")
-    with MiniJob(warm, tmp_path / "run", workers=2, script=script, variables=variables, faults=faults) as job:
-        assert len(job.wait().faults) == faults.count("kill")
+    with closing(StartedScript(script)) as started:  # as an agent does, so that an unedited script becomes elastic
+        variables |= started.variables()
+        with MiniJob(warm, tmp_path / "run", workers=2, script=script, variables=variables, faults=faults) as job:
+            assert len(job.wait().faults) == faults.count("kill")
     shown = (tmp_path / "run" / "workers.log").read_text()
     assert "Traceback" not in shown, shown
     assert ("trains elastically as it is" in shown) is (name in ("transformers", "accelerate"))
@@ -108,15 +115,16 @@ def test_what_a_lost_main_process_has_not_written_its_successor_writes(name, fir
 
 
 @needs("dev", "trl")
-def test_a_trainer_that_learns_from_what_it_generates_loses_a_worker(warm: Starter, tmp_path: Path):
-    script, shown = [str(ROOT / "tests/support/trl_script.py")], list[str]()
-    for workers, faults in ((1, ""), (2, fault([1], "forward", 2))):
-        folder, variables = tmp_path / str(workers), {"ELASWAVE_WORKERS": "2"}
-        with MiniJob(warm, folder, workers=workers, script=script, variables=variables, faults=faults) as job:
-            assert len(job.wait().faults) == faults.count("kill")
-        shown.append((folder / "workers.log").read_text())
-    assert len(bits(shown[0])) == 1
-    assert set(bits(shown[1])) == set(bits(shown[0])), shown[1]
+def test_a_trainer_that_learns_from_generation_servers_loses_workers_and_servers(warm: Starter, tmp_path: Path):
+    """The main worker dies as it sends weights, a server as it generates, a worker in the second use of its answers."""
+    with WoundedRun(warm, tmp_path, num_iterations=2, max_steps=6) as run:
+        run.servers[1].fail(COMPLETIONS, [None, "die"])
+        history = run.train(die="send 3, loss 6")
+        assert run.kills == 2
+        assert run.rewards() == [1, 1, 3, 3, 5, 5]  # no replay has called one, and no kept answer was scored again
+        assert len(run.answers()) == 6
+        assert f"generation server {run.servers[1].url} is lost" in str(history.notes)
+        run.check_against_one_process()
 
 
 def test_a_script_that_torchrun_has_started_loses_a_worker(alone, job: TrainJob, tmp_path: Path):

@@ -5,6 +5,7 @@ No import names elaswave, so that scripts which use this module don't count as i
 
 import os
 import signal
+import time
 from importlib import import_module
 
 Deadline = import_module("elaswave.base.clock").Deadline
@@ -32,6 +33,14 @@ def await_members(job, size):
     while len(loop.workers.ids) < job.member.world().size and not loop.admission.are_all_ready():
         job.member.mesh.poll()
         assert not deadline.passed()
+
+
+def await_spare(job):
+    """Wait until a node has a spare that is ready."""
+    deadline, events = Deadline(200), job.member.run_folder / "events"
+    while not any('"ready"' in path.read_text() for path in events.glob("node-*")):
+        assert not deadline.passed()
+        time.sleep(0.05)
 
 
 def stop_job(job, step):

@@ -5,7 +5,6 @@ from typing import Any
 
 from elaswave.errors import ConfigError
 from elaswave.integrations import launched
-from elaswave.integrations.trl.rollouts import batches_per_generation
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
     "fsdp": (bool, launched.NO_FSDP),
@@ -18,10 +17,7 @@ REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
         lambda value: "lomo" in str(value).lower() or "layerwise" in str(value).lower(),
         "steps in the backward pass, where a worker has only its own gradients; use another optimizer",
     ),
-    "num_iterations": (  # of TRL
-        lambda value: launched.in_job() and (value or 1) > 1,
-        "later steps reuse what one worker has generated, and others may compute them; set 1",
-    ),
+    "use_adaptive_entropy": (bool, "each worker would adapt to its own batches; give a fixed entropy_coef"),  # of TRL
 }
 """By training argument: whether a value is refused, and what to do instead."""
 
@@ -33,9 +29,6 @@ def check_arguments(args: Any) -> None:
         value = getattr(args, name, None)
         if is_refused(value):
             raise ConfigError(f"TrainingArguments.{name}", str(value), why)
-    if args.gradient_accumulation_steps % batches_per_generation(args):
-        why = "must divide gradient_accumulation_steps, as one worker computes all that it has generated; leave it out"
-        raise ConfigError("TrainingArguments.steps_per_generation", args.steps_per_generation, why)
     launched.refuse_fsdp()
     if args.accelerator_config.dispatch_batches:
         why = "one worker would load the batches of all; leave it out"

@@ -2,22 +2,25 @@
 
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch.utils.data import IterableDataset
 from transformers.trainer_utils import EvalLoopOutput
 
 from elaswave.base.device import bring, fetch
-from elaswave.integrations.trl.metrics import metric_lists
+from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.job import Job, loop_of
 from elaswave.script.replay.replay import Kind
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
 
 
-def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any]) -> Any:
-    """The output of `plain_loop`, the Trainer's own evaluation; a replay takes it from the journal."""
+def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], Any], servers: Any) -> Any:
+    """The output of `plain_loop`, the Trainer's own evaluation; a replay takes it from the journal.
+
+    `servers`: the pool that the trainer generates with, or None.
+    """
     replay = loop_of(job).replay
     if replay.follows:
         recorded = replay.decode(replay.take(Kind.EVALUATION))
@@ -29,7 +32,12 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
         return EvalLoopOutput(*output)
     loader = getattr(dataloader, "base_dataloader", dataloader)
     is_stream = isinstance(loader.dataset, IterableDataset)
-    with replay.unrecorded(), nullcontext() if is_stream else _shared_predictions(trainer, job, loader):
+    with replay.unrecorded(), ExitStack() as stack:
+        if servers is not None:
+            stack.enter_context(servers.serving(job))
+            servers.update_for_all(job)
+        if not is_stream:
+            stack.enter_context(_shared_predictions(trainer, job, loader))
         output = plain_loop()
     replay.tell(Kind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX))
     return output

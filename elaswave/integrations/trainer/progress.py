@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from transformers.trainer_callback import ExportableState, TrainerControl
 
-from elaswave.integrations.trl.metrics import TOKEN_COUNT, metric_lists
+from elaswave.integrations.trainer.metrics import TOKEN_COUNT, metric_lists
 from elaswave.run.run_folder import current_run_folder
 from elaswave.state.numerics.digests import digest_of_all, flat
 

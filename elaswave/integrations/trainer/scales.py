@@ -18,6 +18,7 @@ class Scales(TrainerCallback, ExportableState):
         exponents: scales of the gradients.
         position: in the data; None in older checkpoints.
         trackers: ids of the runs that the job logs to.
+        generation: of TRL's trainers: micro-batches in a generation, and its iterations; None in older checkpoints.
     """
 
     def __init__(self) -> None:
@@ -25,6 +26,7 @@ class Scales(TrainerCallback, ExportableState):
         self.exponents = list[int]()
         self.position: dict[str, Any] | None = None
         self.trackers: dict[str, str] = {}
+        self.generation: list[int] | None = None
         self._job: Job | None = None
 
     def state(self) -> dict[str, Any]:

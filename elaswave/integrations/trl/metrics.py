@@ -1,47 +1,138 @@
-"""The numbers that TRL's trainers collect in each batch, as numbers of the whole step."""
+"""What TRL's generating trainers log, combined over the batches of a step as TRL combines it over its processes."""
 
-from collections.abc import Container
-from typing import Any
+import math
+import re
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, TypedDict
 
-from elaswave.script.loop.step import Step
+import numpy as np
+from torch.utils._pytree import tree_map
 
-TOKEN_COUNT = "_total_train_tokens"  # attribute in which TRL's trainers count
+from elaswave.state import states
+
+Metrics = dict[str, list[float]]
+MINIMUM = re.compile(r"(completions/min_.*|clip_ratio/low_min|sampling/.*/min)")
+MAXIMUM = re.compile(r"(completions/max_.*|clip_ratio/high_max|sampling/.*/max)")
+DEVIATION = re.compile(r"(?P<reward>reward)_std|(?P<function>rewards/.*)/std")
+BY_TOKEN = ("entropy", "kl")
+TRUNCATED = "completions/clipped_ratio"
 
 
-def metric_lists(trainer: Any, mode: str = "train") -> dict[str, list[float]]:
-    """Where TRL's trainers collect numbers until they log them; empty for others."""
-    is_trl = any(base.__module__.startswith("trl.") for base in type(trainer).__mro__)
-    return getattr(trainer, "_metrics", {}).get(mode, {}) if is_trl else {}
+class BatchMetrics(TypedDict):
+    metrics: Metrics
+    completions: int  # that were generated together
+    tokens: int  # that the batch has learned from
+    table: dict[str, Any]  # columns for `log_completions`
 
 
-class StepMetrics:
-    """StepMetrics that TRL's trainers collect in each batch and log later; here they become those of the whole step."""
+def take_metrics(lists: Metrics) -> Metrics:
+    """Remove what a trainer has collected; the names stay, as online DPO expects them."""
+    taken = {name: list(map(float, values)) for name, values in lists.items() if values and name != "num_tokens"}
+    lists.update({name: [] for name in lists})
+    return taken
 
-    def __init__(self, trainer: Any, step: Step) -> None:
-        self._trainer = trainer
-        self._step = step
-        self._lists = metric_lists(trainer)
-        self._before = dict(self._lists)
-        self._tokens = getattr(trainer, TOKEN_COUNT, None)
-        self._lists.clear()
 
-    def end_batch(self) -> None:
-        self._lists.pop("num_tokens", None)
-        means = {name: sum(values) / len(values) for name, values in self._lists.items() if values}
-        self._step.log(**{f"_{name}": value for name, value in means.items()})
-        self._lists.clear()
-        if self._tokens is not None:
-            self._step.log(_num_tokens=getattr(self._trainer, TOKEN_COUNT) - self._tokens)
-            setattr(self._trainer, TOKEN_COUNT, self._tokens)
+def add_metrics(lists: Metrics, more: Mapping[str, Sequence[float]]) -> None:
+    for name, values in more.items():
+        lists[name] = [*lists.get(name, ()), *values]
 
-    def end_step(self, other_names: Container[str]) -> None:
-        """The step is complete. `other_names`: names of other numbers that were logged."""
-        self._lists.update(self._before)
-        for name, value in self._step.means.items():
-            if name.startswith("_") and name not in other_names:
-                self._lists.setdefault(name[1:], []).append(value)
-        if self._tokens is not None:
-            setattr(self._trainer, TOKEN_COUNT, self._tokens + int(self._step.total("_num_tokens")))
-        if self._lists:
-            seen = getattr(self._trainer, TOKEN_COUNT, 0) or self._trainer.state.num_input_tokens_seen
-            self._lists["num_tokens"] = [seen]
+
+def combine(batches: Sequence[BatchMetrics]) -> Metrics:
+    """The numbers of batches that TRL's processes would have computed side by side."""
+    combined = defaultdict[str, list[float]](list)
+    for name in dict.fromkeys(name for batch in batches for name in batch["metrics"]):
+        for index in range(max(len(batch["metrics"].get(name, ())) for batch in batches)):
+            rows = [_row(batch, index) for batch in batches if index < len(batch["metrics"].get(name, ()))]
+            combined[name].append(_combine_rows(name, rows))
+    return dict(combined)
+
+
+Row = tuple[dict[str, float], BatchMetrics]
+
+
+def _row(batch: BatchMetrics, index: int) -> Row:
+    return {name: values[index] for name, values in batch["metrics"].items() if index < len(values)}, batch
+
+
+def _combine_rows(name: str, rows: Sequence[Row]) -> float:
+    rows = [row for row in rows if not math.isnan(row[0][name])]  # as for a reward that applies to no prompt
+    if not rows:
+        return math.nan
+    weighted = [(row[0][name], weight) for row in rows if (weight := _weight(name, row))]
+    if not weighted:
+        return 0.0
+    if MINIMUM.fullmatch(name):
+        return min(value for value, _ in weighted)
+    if MAXIMUM.fullmatch(name):
+        return max(value for value, _ in weighted)
+    if match := DEVIATION.fullmatch(name):
+        mean_name = match["reward"] or f"{match['function']}/mean"
+        if all(mean_name in numbers for numbers, _ in rows):
+            return _deviation([(numbers[mean_name], numbers[name], batch["completions"]) for numbers, batch in rows])
+    return sum(value * weight for value, weight in weighted) / sum(weight for _, weight in weighted)
+
+
+def _weight(name: str, row: Row) -> float:
+    numbers, batch = row
+    if name.endswith("_terminated_length"):  # TRL says 0 where no completion has come to its end
+        return 1 - numbers.get(TRUNCATED, 0.0)
+    return batch["tokens"] if name in BY_TOKEN else 1
+
+
+def _deviation(groups: Sequence[tuple[float, float, int]]) -> float:
+    """The standard deviation of all samples, from the mean, deviation and size of each group."""
+    total = sum(size for _, _, size in groups)
+    overall_mean = sum(mean * size for mean, _, size in groups) / total
+    squares = sum((size - 1) * deviation**2 + size * (mean - overall_mean) ** 2 for mean, deviation, size in groups)
+    return math.sqrt(squares / max(1, total - 1))
+
+
+# -- the table of completions ----------------------------------------------------------------------------------------
+
+
+@contextmanager
+def own_table(trainer: Any) -> Iterator[dict[str, Any]]:
+    """Yields a dict that afterwards has the rows which the trainer has logged in this context, if it shows them."""
+    table = dict[str, Any]()
+    if not getattr(trainer, "log_completions", False):
+        yield table
+        return
+    before = trainer._logs
+    trainer._logs = _empty_like(before)
+    try:
+        yield table
+        table |= tree_map(_portable, _as_lists(trainer._logs))
+    finally:
+        trainer._logs = before
+
+
+def show_tables(trainer: Any, tables: Sequence[Mapping[str, Any]]) -> None:
+    """Let the trainer's table have the rows of these batches, if they have any."""
+    if tables := [table for table in tables if table]:
+        trainer._logs = _empty_like(trainer._logs)
+        for table in tables:
+            rows = len(trainer._logs["prompt"])
+            for name, column in table.items():
+                if not isinstance(column, Mapping):
+                    trainer._logs[name].extend(column)
+                    continue
+                for inner in {**trainer._logs[name], **column}:  # a reward function may log one in some batches only
+                    values = trainer._logs[name].setdefault(inner, deque([None] * rows))
+                    values.extend(column.get(inner, [None] * len(table["prompt"])))
+
+
+def _empty_like(logs: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: defaultdict(deque) if isinstance(column, Mapping) else deque() for name, column in logs.items()}
+
+
+def _as_lists(column: Any) -> Any:
+    return {name: _as_lists(inner) for name, inner in column.items()} if isinstance(column, Mapping) else list(column)
+
+
+def _portable(cell: Any) -> Any:
+    """What can be sent to other workers: trackers take an image as an array, too."""
+    if states.is_storable(cell):
+        return cell
+    return np.asarray(cell) if hasattr(cell, "__array_interface__") else repr(cell)

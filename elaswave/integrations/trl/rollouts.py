@@ -1,17 +1,291 @@
-"""Batches of trainers that generate what they learn from."""
+"""Steps of TRL's trainers that learn from what they generate.
 
+Each worker generates and scores for its own batches. The result is kept with the step, so it is the same for whoever
+computes the batch again: after a loss, to compare gradients, or in a later step. A server would give other answers
+then, and most of a step's time goes into them.
+"""
+
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import IterableDataset
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.launched import role
+from elaswave.integrations.trainer.metrics import is_of_trl, metric_lists
+from elaswave.integrations.trainer.steps import TrainerSteps
+from elaswave.integrations.trl.metrics import BatchMetrics, add_metrics, combine, own_table, show_tables, take_metrics
+from elaswave.integrations.trl.schedule import Schedule, Use
+from elaswave.job import Job, loop_of
+from elaswave.launch import seal
+from elaswave.script.loop.step import Step
+from elaswave.script.once_store import Span
+from elaswave.script.replay.shortcuts import worthless_like
+
+SAVED = "rollouts"  # in a checkpoint: generations that later steps use
+BY_TOKEN = ("cispo", "dapo", "vespo", None)  # kinds of loss that are divided by the tokens of a whole generation
+OF_ONE_BATCH: dict[str, Callable[[Any], bool]] = {
+    "scale_rewards": lambda value: value == "batch",
+    "multi_objective_aggregation": lambda value: value == "normalize_then_sum",
+    "top_entropy_quantile": lambda value: value < 1,
+}
+"""Arguments with which TRL normalizes over the batches of all its processes."""
+CORRECTED = (
+    "the checkpoint is of a release that generated several times for each prompt (GRPO, RLOO), or took the mean of "
+    "accumulated gradients (online DPO); from here on the training is that of TRL"
+)
+OTHER_SIZES = (
+    "so prompts may be left out or come again; if the run began with N workers and generation_batch_size, start it "
+    "with ELASWAVE_WORKERS=N"
+)
 
 
-def batches_per_generation(args: Any) -> int:
-    """For how many batches a trainer of TRL generates at once; 1 for other trainers."""
-    return getattr(args, "steps_per_generation", None) or 1
+def uses_servers(args: Any) -> bool:
+    return bool(getattr(args, "use_vllm", False)) and getattr(args, "vllm_mode", None) == "server"
 
 
-def generated_tokens(trainer: Any) -> torch.Tensor | None:
-    """By how many tokens TRL has divided the loss of what it has just generated, if its kind of loss does so."""
-    parts = getattr(trainer, "_buffered_inputs", None)
-    by_token = getattr(trainer, "loss_type", "") in ("cispo", "dapo", "vespo")
-    return parts[0]["num_items_in_batch"].clamp(min=1) if parts and by_token else None
+def prepare_construction(trainer: Any, args: Any) -> None:
+    """Called before TRL looks for its server. Only scripts that have one import what is needed for it."""
+    if is_of_trl(trainer) and uses_servers(args):
+        from elaswave.integrations.trl.generation import before_construction
+
+        before_construction(trainer)
+
+
+def servers_of(trainer: Any) -> Any:
+    """The trainer's `ServerPool`, or None."""
+    if not (is_of_trl(trainer) and uses_servers(trainer.args)):
+        return None
+    from elaswave.integrations.trl.generation import pool_of
+
+    return pool_of(trainer)
+
+
+def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> TrainerSteps:
+    """What computes the steps of a training, which goes on from `checkpoint` if there is one."""
+    args = trainer.args
+    accumulation = args.gradient_accumulation_steps
+    if not is_of_trl(trainer):
+        return TrainerSteps(trainer, workers)
+    iterations = getattr(args, "num_iterations", None) or 1
+    parts = getattr(args, "steps_per_generation", None) or accumulation
+    if hasattr(trainer, "_generate_and_score_completions"):
+        schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
+        return ScoredRollouts(trainer, job, schedule, checkpoint)
+    if hasattr(trainer, "_buffered_inputs") and parts * iterations > 1:
+        why = (
+            "generates for several batches at once, which is elastic only in GRPO, RLOO and distillation; set "
+            "gradient_accumulation_steps, steps_per_generation and num_iterations to 1"
+        )
+        raise ConfigError("trainer", type(trainer).__name__, why)
+    if hasattr(trainer, "_calculate_rewards_from_functions"):
+        return PairRollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
+    if uses_servers(args):
+        return Rollouts(trainer, job, Schedule(workers=workers, accumulation=accumulation))
+    return TrainerSteps(trainer, workers)
+
+
+@contextmanager
+def _replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+    """In this context an object has these attributes."""
+    before = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
+    vars(owner).update(attributes)
+    try:
+        yield
+    finally:
+        for name in attributes:
+            vars(owner).pop(name, None)
+        vars(owner).update(before)
+
+
+class Rollouts(TrainerSteps):
+    """Of a trainer that generates for each batch; the answers of its servers are kept."""
+
+    def __init__(self, trainer: Any, job: Job, schedule: Schedule) -> None:
+        super().__init__(trainer, schedule.workers)
+        self.batches_per_step = schedule.batches_per_step
+        self.micro_steps = schedule.micro_steps
+        self.schedule = schedule
+        self._job = job
+        self._servers = servers_of(trainer)
+        self._table = dict[str, Any]()
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if self._servers is not None:
+                stack.enter_context(self._servers.serving(self._job))
+            stack.enter_context(_replaced(self._trainer, **self._methods()))
+            yield
+
+    def _methods(self) -> dict[str, Any]:
+        """Replacements for methods of the trainer."""
+        return {}
+
+    def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
+        generation = [self.schedule.parts, self.schedule.iterations]
+        before = saved.get("generation")
+        if saved and role.is_main():
+            if before is None and self.schedule.accumulation * self.schedule.period > 1:
+                seal.print_line(CORRECTED)
+            elif before not in (None, generation):
+                seal.print_line(f"the checkpoint has steps_per_generation and num_iterations {before}, {OTHER_SIZES}")
+        return generation
+
+    def _generates_in(self, step: Step) -> bool:
+        return any(self.schedule.use(number).is_first for number in step.batches)
+
+    def _compute_batches(self, model: Any, step: Step) -> None:
+        trainer = self._trainer
+        loop = loop_of(self._job)
+        if self._servers is not None and self._generates_in(step):
+            self._servers.update_for_all(self._job)
+        if hasattr(trainer, "_last_loaded_step"):
+            trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
+        lists = metric_lists(trainer)
+        self._earlier_metrics = {name: list(values) for name, values in lists.items()}
+        take_metrics(lists)
+        for inputs in step:
+            if loop.replay.is_on:  # it calls no reward function either, as that may ask a server of its own
+                for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
+                    parameter.grad = worthless_like(parameter)
+                continue
+            self._table = {}
+            completions, tokens = self._compute_rollout(model, step, inputs)
+            metrics = take_metrics(metric_lists(trainer))
+            step.collect(BatchMetrics(metrics=metrics, completions=completions, tokens=tokens, table=self._table))
+
+    def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
+        """Compute a batch; returns the size of its generation and its tokens, by which numbers are weighted."""
+        self._compute_batch(model, step, inputs)
+        return 1, 1
+
+    def _end_step(self, step: Step) -> float:
+        trainer = self._trainer
+        workers = self.schedule.workers
+        lists = metric_lists(trainer)
+        lists.clear()
+        lists.update(self._earlier_metrics)
+        for start in range(0, len(step.collected), workers):
+            add_metrics(lists, combine(step.collected[start : start + workers]))
+        if hasattr(trainer, "_metrics") and self._generates_in(step):
+            lists["num_tokens"] = [trainer.state.num_input_tokens_seen]
+        show_tables(trainer, [batch["table"] for batch in step.collected])
+        return step["loss"]
+
+
+class PairRollouts(Rollouts):
+    """Of online DPO, which generates, scores and learns in one method."""
+
+    def _methods(self) -> dict[str, Any]:
+        self._plain_rewards = self._trainer._calculate_rewards_from_functions
+        return {"_calculate_rewards_from_functions": self._rewards}
+
+    def _rewards(self, *args: Any, **more: Any) -> Any:
+        return loop_of(self._job).once.get(partial(self._plain_rewards, *args, **more))
+
+    def _end_step(self, step: Step) -> float:
+        """Online DPO adds up the gradients of its micro-batches, where other trainers take their mean."""
+        count = len(step.batches) / self.schedule.workers
+        for parameter in self._trainer.model.parameters():
+            if parameter.grad is not None and count != 1:
+                parameter.grad.mul_(count)
+        return super()._end_step(step) * count
+
+
+class ScoredRollouts(Rollouts):
+    """Of GRPO and its like, which generate and score for several micro-batches; that result is kept as a whole.
+
+    It has the log-probabilities of the weights that have generated, which no later step could compute.
+    """
+
+    def __init__(self, trainer: Any, job: Job, schedule: Schedule, checkpoint: str | None) -> None:
+        super().__init__(trainer, job, schedule)
+        self._saved = Path(checkpoint, SAVED) if checkpoint else None
+        self._current: tuple[Step, Use] | None = None
+        if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
+            why = (
+                "does not tell its length, so later steps can't use what was generated; let steps_per_generation times "
+                "num_iterations divide gradient_accumulation_steps"
+            )
+            raise ConfigError("train_dataset", type(trainer.train_dataset).__name__, why)
+        for name, is_set in OF_ONE_BATCH.items():
+            value = getattr(trainer.args, name, None)
+            if value is not None and is_set(value) and schedule.workers > 1 and role.is_main():
+                seal.print_line(f"{name}={value!r} takes its statistics from one worker's batch, not from those of all")
+
+    def _methods(self) -> dict[str, Any]:
+        self._plain_generate = self._trainer._generate_and_score_completions
+        return {"_generate_and_score_completions": self._generate}
+
+    def loader(self, plain: Any) -> Any:
+        """TRL's loader repeats the prompts for each micro-step. Let it make one that does so for each batch."""
+        trainer = self._trainer
+        schedule = self.schedule
+        size = trainer._train_batch_size * schedule.parts
+        args = copy.copy(trainer.args)
+        args.per_device_train_batch_size = size
+        args.gradient_accumulation_steps = 1
+        args.steps_per_generation = 1
+        args.num_iterations = schedule.repeats
+        args.generation_batch_size = size * (schedule.workers if schedule.repeats > 1 else 1)  # repeated as a whole
+        with _replaced(trainer, args=args, num_iterations=schedule.repeats, _train_batch_size=size):
+            return trainer.get_train_dataloader()
+
+    def save(self, checkpoint: Path) -> None:
+        loop = loop_of(self._job)
+        if loop.position is not None:
+            loop.once.store.save(loop.position["step"], checkpoint / SAVED)
+
+    def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
+        trainer = self._trainer
+        use = self.schedule.use(step.batch_number)
+        self._current = step, use
+        trainer._buffered_inputs = None  # so it asks for a generation, whatever this worker has computed before
+        if not use.is_first:
+            model.train()
+            trainer._prepare_inputs(inputs)
+            loop_of(self._job).once.reseed(step.number, step.batch_number)  # dropout differs from step to step
+        self._compute_batch(model, step, inputs)
+        parts: Any = trainer._buffered_inputs
+        if "num_items_in_batch" in parts[0] and getattr(trainer, "loss_type", None) in BY_TOKEN:
+            step.weigh(parts[0]["num_items_in_batch"].clamp(min=1))
+        used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
+        tokens = torch.stack([part["completion_mask"].sum() for part in used]).sum()
+        self._current = None
+        trainer._buffered_inputs = None
+        trainer._step = 0  # the same on all workers, so no new one is sent it
+        return len(inputs), int(tokens)
+
+    def _generate(self, inputs: Any) -> Any:
+        """Replaces `_generate_and_score_completions`."""
+        trainer = self._trainer
+        if self._current is None or not trainer.model.training:
+            return self._plain_generate(inputs)
+        step, use = self._current
+        once = loop_of(self._job).once
+        span = Span(step.number - use.steps_before, step.number + use.steps_after)
+        name = f"rollout-{step.epoch}-{use.generation}"
+        rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved)
+        once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts
+        trainer._step = use.micro_step
+        if use.is_first:
+            add_metrics(metric_lists(trainer), rollout["metrics"])
+            trainer.state.num_input_tokens_seen += rollout["tokens"]
+            self._table = rollout["table"]
+        return rollout["inputs"]
+
+    def _new_rollout(self, inputs: Any) -> dict[str, Any]:
+        """What the trainer generates, and what it logs about that."""
+        trainer = self._trainer
+        tokens_before = trainer.state.num_input_tokens_seen
+        with own_table(trainer) as table:
+            scored = self._plain_generate(inputs)
+        tokens = trainer.state.num_input_tokens_seen - tokens_before
+        trainer.state.num_input_tokens_seen = tokens_before
+        return {"inputs": scored, "metrics": take_metrics(metric_lists(trainer)), "tokens": tokens, "table": table}

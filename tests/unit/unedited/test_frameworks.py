@@ -48,9 +48,12 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
 @pytest.mark.parametrize(
     "text",
     [
-        "frameworks.follow(); import lightning, accelerate, sys;"
-        "assert 'elaswave.integrations.lightning' in sys.modules;"
-        "assert accelerate.Accelerator.__module__ == 'elaswave.integrations.accelerate'",
+        pytest.param(
+            "frameworks.follow(); import lightning, accelerate, sys;"
+            "assert 'elaswave.integrations.lightning' in sys.modules;"
+            "assert accelerate.Accelerator.__module__ == 'elaswave.integrations.accelerate'",
+            marks=pytest.mark.slow,
+        ),
         "import sys; from importlib.util import find_spec; frameworks.follow('accelerate');"
         "assert find_spec('accelerate') and 'accelerate' not in sys.modules;"
         "from accelerate import Accelerator; assert Accelerator.__module__ == 'elaswave.integrations.accelerate'",

@@ -1,0 +1,75 @@
+"""How a Trainer computes the batches of a step."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from elaswave.integrations.trainer.metrics import StepMetrics
+from elaswave.script.loop.step import Step
+
+
+class TrainerSteps:
+    """For one training. A batch of the job is a batch of the Trainer's loader.
+
+    Args:
+        workers: that the job has started with.
+
+    Attributes:
+        micro_steps: calls of `training_step` for a batch.
+    """
+
+    def __init__(self, trainer: Any, workers: int) -> None:
+        self._trainer = trainer
+        self.micro_steps = 1
+        self.batches_per_step = trainer.args.gradient_accumulation_steps * workers
+
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        """The Trainer trains in this context."""
+        yield
+
+    def loader(self, plain: Any) -> Any:
+        """The loader whose batches the job shares out; `plain`: the Trainer's own."""
+        return plain
+
+    def resume(self, saved: Mapping[str, Any]) -> list[int] | None:
+        """`saved`: the `Scales` of the checkpoint that the training goes on from. Returns their new `generation`."""
+        return None
+
+    def save(self, checkpoint: Path) -> None:
+        """Add what later steps need to a checkpoint that is about to be written."""
+
+    def compute(self, model: Any, step: Step) -> float:
+        """Compute this worker's batches of a step; returns the loss of the whole step."""
+        trainer = self._trainer
+        trainer.accelerator.gradient_state._set_sync_gradients(True)
+        tokens_seen = trainer.state.num_input_tokens_seen
+        self._compute_batches(model, step)
+        trainer.state.num_input_tokens_seen = tokens_seen + int(step.total("_tokens"))
+        trainer.current_flos += step.total("_flos")
+        return self._end_step(step)
+
+    def _compute_batches(self, model: Any, step: Step) -> None:
+        self._metrics = StepMetrics(self._trainer, step)
+        for inputs in step:
+            self._compute_batch(model, step, inputs)
+            self._metrics.end_batch()
+
+    def _compute_batch(self, model: Any, step: Step, inputs: Any) -> None:
+        """A batch is weighted by its number of items, so that the step's loss is the mean over all of them."""
+        trainer = self._trainer
+        trainer.current_gradient_accumulation_steps = self.micro_steps
+        items = trainer._get_num_items_in_batch([inputs], trainer.args.device)
+        if items is not None:
+            step.weigh(items)
+            items = items.clamp(min=1)
+        trainer.state.num_input_tokens_seen = 0
+        trainer._track_num_input_tokens(inputs)
+        loss = sum(trainer.training_step(model, inputs, items) for _ in range(self.micro_steps))
+        step.log(_flos=float(trainer.floating_point_ops(inputs)), loss=loss)
+        step.log(_tokens=trainer.state.num_input_tokens_seen)
+
+    def _end_step(self, step: Step) -> float:
+        self._metrics.end_step(other_names=("_tokens", "_flos"))
+        return step["loss"]

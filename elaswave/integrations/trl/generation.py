@@ -1,0 +1,121 @@
+"""Lets the trainers of TRL generate through a pool of servers; importing this replaces TRL's `VLLMGeneration`.
+
+TRL lets only the main process talk to its server. Its code runs here on shallow copies of its objects, to which every
+worker is the main one.
+"""
+
+import copy
+import sys
+from functools import partial
+from typing import Any
+
+from trl.generation import vllm_generation
+
+from elaswave.integrations.trl.pool import ServerPool
+from elaswave.integrations.trl.server import Weights
+from elaswave.launch.import_hooks import replace_everywhere
+
+
+class AlwaysMain:
+    """An Accelerator to which this worker is the main process."""
+
+    is_main_process = True
+
+    def __init__(self, accelerator: Any) -> None:
+        self._accelerator = accelerator
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._accelerator, name)
+
+
+def _as_main(owner: Any, client: Any) -> Any:
+    """A shallow copy of a trainer or a `VLLMGeneration` that talks to this client."""
+    duplicate = copy.copy(owner)
+    duplicate.accelerator = AlwaysMain(owner.accelerator)
+    duplicate.vllm_client = client
+    return duplicate
+
+
+def _end_token(processing_class: Any) -> int:
+    return getattr(processing_class, "tokenizer", processing_class).eos_token_id or 0
+
+
+class Generation(vllm_generation.VLLMGeneration):
+    """See `VLLMGeneration`. Only the server mode differs."""
+
+    vllm_client: Any
+
+    def _init_vllm(self) -> None:
+        if self.mode != "server":
+            super()._init_vllm()
+            return
+        url = self.server_base_url or f"http://{self.server_host}:{self.server_port}"
+        weights = Weights(self.model, self.accelerator.device, self._send_weights)
+        end_token = _end_token(self.processing_class)
+        self.vllm_client = ServerPool(url, self.group_port, self.server_timeout, weights, end_token)
+        if self.accelerator.is_main_process:
+            self.vllm_client.get_server_info()  # waits for a first server
+        self.accelerator.wait_for_everyone()
+
+    def _send_weights(self, client: Any) -> None:
+        duplicate = _as_main(self, client)
+        super(Generation, duplicate).sync_weights()
+        self._weight_metadata = duplicate._weight_metadata
+
+    def sync_weights(self) -> None:
+        if self.mode == "server":
+            self.vllm_client.update()
+        else:
+            super().sync_weights()
+
+    def generate(self, *args: Any, **more: Any) -> Any:
+        if self.mode != "server":
+            return super().generate(*args, **more)
+        duplicate = _as_main(self, self.vllm_client)
+        if self.return_sampling_mask:  # the trainer has asked about that on the main worker only
+            duplicate.return_sampling_mask = self.vllm_client.get_server_info()["model_config"]["return_sampling_mask"]
+        return super(Generation, duplicate).generate(*args, **more)
+
+
+class FirstContact:
+    """Stands for the client that online DPO makes on the main worker: it only waits for a first server."""
+
+    def __init__(self, base_url: str, group_port: int, connection_timeout: float) -> None:
+        ServerPool(base_url, group_port, connection_timeout).get_server_info()
+
+    def init_communicator(self, device: Any) -> None:
+        """Does nothing: a worker connects when it has weights to send."""
+
+
+def before_construction(trainer: Any) -> None:
+    """A trainer is about to look for its server."""
+    for base in type(trainer).__mro__:
+        if base.__module__.startswith("trl.") and "_generate_vllm_server" in vars(base):
+            vars(sys.modules[base.__module__])["VLLMClient"] = FirstContact
+
+
+def pool_of(trainer: Any) -> ServerPool | None:
+    """The servers of a trainer; online DPO, which has no `VLLMGeneration`, gets them at the first call."""
+    owner = getattr(trainer, "vllm_generation", trainer)
+    if hasattr(trainer, "_generate_vllm_server") and not isinstance(trainer.vllm_client, ServerPool):
+        args = trainer.args
+        url = args.vllm_server_base_url or f"http://{args.vllm_server_host}:{args.vllm_server_port}"
+        weights = Weights(trainer.model, trainer.accelerator.device, partial(_send_weights_of, trainer))
+        end_token = _end_token(trainer.processing_class)
+        trainer.vllm_client = ServerPool(url, args.vllm_group_port, args.vllm_server_timeout, weights, end_token)
+        trainer._generate_vllm_server = partial(_generate_for, trainer)
+    client = getattr(owner, "vllm_client", None)
+    return client if isinstance(client, ServerPool) else None
+
+
+def _send_weights_of(trainer: Any, client: Any) -> None:
+    _as_main(trainer, client)._move_model_to_vllm()
+
+
+def _generate_for(trainer: Any, *args: Any, **more: Any) -> Any:
+    duplicate = _as_main(trainer, trainer.vllm_client)
+    duplicate._last_loaded_step = trainer.state.global_step  # the pool sees to the weights
+    return type(trainer)._generate_vllm_server(duplicate, *args, **more)
+
+
+replace_everywhere({id(vllm_generation.VLLMGeneration): Generation})

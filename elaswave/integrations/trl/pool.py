@@ -1,0 +1,259 @@
+"""All generation servers of a script, in the place of TRL's client for one.
+
+Each worker asks for its own batches. Between two optimizer steps all workers have the same weights, so any of them can
+bring a server up to date. Nobody is told that a server comes or goes: each worker finds that out.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from itertools import cycle, pairwise
+from typing import Any
+from urllib.parse import urlsplit
+
+from elaswave.base.clock import Deadline
+from elaswave.config import Elasticity
+from elaswave.core.liveness import UNKNOWN_SHARE
+from elaswave.errors import ConfigError, DeadlineExceeded
+from elaswave.integrations.launched import role
+from elaswave.integrations.trl import calls
+from elaswave.integrations.trl.calls import ServerLost
+from elaswave.integrations.trl.server import Client, OtherWeights, Server, Weights
+from elaswave.job import Job, loop_of
+from elaswave.launch import seal
+from elaswave.run import event_fields
+from elaswave.run.events import StepPart
+
+Question = Callable[[Client], Any]
+ASSUMED_INFO = {"model_config": {"logprobs_mode": "processed_logprobs", "return_sampling_mask": True}}
+"""What a sealed process takes the servers' settings to be."""
+
+
+def urls_in(text: str) -> list[str]:
+    """The servers that `vllm_server_base_url` names, separated by commas."""
+    urls = list(dict.fromkeys(part.strip().rstrip("/") for part in text.split(",")))
+    for url in urls:
+        try:
+            parts = urlsplit(url)
+            is_valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0
+        except ValueError:
+            is_valid = False
+        if not is_valid:
+            raise ConfigError("vllm_server_base_url", text, f"{url!r} is no URL; write http://a:8000,http://b:8000")
+    return urls
+
+
+class ServerPool:
+    """The questions of TRL's client, answered by any server that has the present weights.
+
+    A sealed process repeats code that others have run, with untrained weights. It asks nothing and sends nothing: each
+    of its completions is `end_token` alone.
+
+    Args:
+        group_port: for the weights of the first server; the others get the following ones. 0: any free port.
+        start_timeout_s: how long to wait for a first server outside of a training.
+        weights: None if only `get_server_info` is called.
+    """
+
+    def __init__(
+        self, base_url: str, group_port: int, start_timeout_s: float, weights: Weights | None = None, end_token: int = 0
+    ) -> None:
+        self._servers = [
+            Server(url, group_port and group_port + number) for number, url in enumerate(urls_in(base_url))
+        ]
+        self._start_timeout_s = start_timeout_s
+        self._weights = weights
+        self._end_token = end_token
+        self._job: Job | None = None
+        self._updated_to = ""  # name of the weights that some worker has last offered to all servers
+        self._updating = threading.Lock()  # a script's `rollout_func` may ask from several threads
+        self._has_reported_wait = False
+
+    @contextmanager
+    def serving(self, job: Job) -> Iterator[None]:
+        """In this context the job keeps the answers for its batches, and is told about waits and lost servers."""
+        before = self._job
+        self._job = job
+        for server in self._servers if before is None else ():
+            server.loss = None  # so that the job gets the event
+        try:
+            yield
+        finally:
+            self._job = before
+
+    # -- what TRL asks -----------------------------------------------------------------------------------------
+
+    def generate(self, prompts: Sequence[Any], features: Sequence[Any] | None = None, **options: Any) -> dict[str, Any]:
+        def question(part: slice, client: Any) -> Any:
+            return client.generate(prompts[part], features and features[part], **options)
+
+        return self._complete(prompts, question, options.get("n", 1))
+
+    def chat(self, messages: Sequence[Any], **options: Any) -> dict[str, Any]:
+        return self._complete(
+            messages, lambda part, client: client.chat(messages[part], **options), options.get("n", 1)
+        )
+
+    def image_features(self, images: list[Any], **options: Any) -> list[Any]:
+        if seal.is_sealed():
+            return [None] * len(images)
+        return self._answers([lambda client: client.image_features(images, **options)], None)[0]
+
+    def get_server_info(self) -> dict[str, Any]:
+        return ASSUMED_INFO if seal.is_sealed() else self._answers([Client.get_server_info], None)[0]
+
+    def _complete(self, prompts: Sequence[Any], question: Callable[[slice, Any], Any], count: int) -> dict[str, Any]:
+        """`count` completions for each prompt. Where there are more servers than workers, several get a part."""
+        if seal.is_sealed():
+            return _stand_ins(prompts, count, self._end_token)
+
+        def ask() -> dict[str, Any]:
+            assert self._weights is not None
+            parts = max(1, min(len(prompts), len(self._own_servers())))
+            ends = [len(prompts) * number // parts for number in range(parts + 1)]
+            questions = [partial(question, slice(start, stop)) for start, stop in pairwise(ends)]
+            return _joined(self._answers(questions, self._weights.name()))
+
+        if self._job is not None and (once := loop_of(self._job).once).is_in_batch:
+            return once.get(ask)
+        return ask()
+
+    # -- weights -----------------------------------------------------------------------------------------------
+
+    def update(self) -> tuple[str, dict[str, str]]:
+        """Send the present weights to all servers, once. Returns their name, and why servers are lost."""
+        assert self._weights is not None
+        if seal.is_sealed():
+            return "", {}
+        name = self._weights.name()
+        if name != self._updated_to:
+            for server in filter(Server.is_usable, self._servers):
+                if self._update_server(server, name):
+                    self._take_back(server)
+            self._updated_to = name
+            self._end_wait()
+        return name, {server.url: str(server.loss) for server in self._servers if server.loss is not None}
+
+    def update_for_all(self, job: Job) -> None:
+        """Let the main worker `update`: its connections for the weights last. All call this, outside of a batch."""
+        name, losses = job.on_main(self.update) or ("", {})
+        if seal.is_sealed():
+            return
+        self._updated_to = name
+        for server in self._servers:
+            if server.loss is None and server.url in losses:
+                server.lose(ServerLost(losses[server.url]))
+
+    def _update_server(self, server: Server, name: str) -> bool:
+        assert self._weights is not None
+        try:
+            with self._updating:
+                server.update(self._weights, name, self._patience_s, self._report_wait)
+        except ServerLost as loss:
+            self._lose(server, loss)
+            return False
+        return True
+
+    # -- finding a server --------------------------------------------------------------------------------------
+
+    def _own_servers(self) -> list[Server]:
+        """The usable servers are dealt out to the workers, so that each has at least one."""
+        usable = list(filter(Server.is_usable, self._servers))
+        member = self._job and self._job.member
+        if not usable or member is None or not member.size:
+            return usable
+        return usable[member.index % len(usable) :: member.size]
+
+    def _answers(self, questions: Sequence[Question], weights_name: str | None) -> list[Any]:
+        """Ask until each question has an answer, if need be from a server that is yet to come back."""
+        answers = dict[int, Any]()
+        deadline: Deadline | None = None
+        has_waited = False
+        while numbers := [number for number in range(len(questions)) if number not in answers]:
+            if deadline is not None and deadline.passed():
+                raise DeadlineExceeded(self._outage(deadline.timeout_s))
+            servers = self._own_servers()
+            asked = [
+                (number, server, server.ask(questions[number], weights_name, self._patience_s))
+                for number, server in zip(numbers, cycle(servers))
+            ]
+            for number, server, call in asked:
+                try:
+                    answers[number] = call.result(self._report_wait)
+                    self._take_back(server)
+                except OtherWeights:
+                    self._update_server(server, str(weights_name))
+                except ServerLost as loss:
+                    self._lose(server, loss)
+            deadline = deadline or Deadline(self._start_timeout_s if self._job is None else self._patience_s)
+            if not servers:
+                if not has_waited:
+                    urls = " or ".join(server.url for server in self._servers)
+                    self._announce("awaited", "", f"no generation server is left; waits for {urls}")
+                has_waited = True
+                self._report_wait()
+                time.sleep(calls.LOOK_S)
+        self._end_wait()
+        return [answers[number] for number in range(len(questions))]
+
+    def _outage(self, waited_s: float) -> str:
+        reasons = "; ".join(f"{server.url}: {server.loss or 'it keeps other weights'}" for server in self._servers)
+        setting = "vllm_server_timeout" if self._job is None else "elasticity.collective_timeout_s"
+        return f"no generation server has answered for {waited_s:g} s ({reasons}); start one, or raise {setting}"
+
+    # -- what the job is told ----------------------------------------------------------------------------------
+
+    @property
+    def _patience_s(self) -> float:
+        """The longest wait for a server: the other workers wait a little longer for this one."""
+        settings = Elasticity() if self._job is None else self._job.member.config.elasticity
+        return UNKNOWN_SHARE * settings.collective_timeout_s
+
+    def _report_wait(self) -> None:
+        """Tell the node that this worker doesn't hang."""
+        if self._job is not None and threading.current_thread() is threading.main_thread():
+            self._job.member.liveness.loads(self._job.step)
+            self._has_reported_wait = True
+
+    def _end_wait(self) -> None:
+        if self._job is not None and self._has_reported_wait and threading.current_thread() is threading.main_thread():
+            self._has_reported_wait = False
+            part = StepPart.FORWARD if loop_of(self._job).is_computing else StepPart.SNAPSHOT
+            self._job.member.liveness.reached(self._job.step, part)
+
+    def _lose(self, server: Server, loss: ServerLost) -> None:
+        if server.loss is None:
+            self._announce("lost", server.url, f"generation server {server.url} is lost: {loss}")
+        server.lose(loss)
+
+    def _take_back(self, server: Server) -> None:
+        if server.loss is not None:
+            server.loss = None
+            self._announce("back", server.url, f"generation server {server.url} is back")
+
+    def _announce(self, what: str, url: str, message: str) -> None:
+        if self._job is not None:
+            step = self._job.step + 1
+            self._job.member.recorder.emit(event_fields.Server, step=step, what=what, url=url, message=message)
+        elif role.is_main():
+            seal.print_line(message)
+
+
+def _joined(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """One answer from those for the parts of the prompts; each entry is a list, or None."""
+    first = answers[0]
+    return {key: first[key] and [item for answer in answers for item in answer[key]] for key in first}
+
+
+def _stand_ins(prompts: Sequence[Any], count: int, end_token: int) -> dict[str, Any]:
+    are_tokens = all(isinstance(prompt, list) and isinstance(prompt[0], int) for prompt in prompts)
+    completions = range(len(prompts) * count)
+    return {
+        "prompt_ids": [list(prompt) if are_tokens else [end_token] for prompt in prompts],
+        "completion_ids": [[end_token] for _ in completions],
+        "logprobs": [[[0.0]] for _ in completions],
+        "logprob_token_ids": [[[end_token]] for _ in completions],
+        "sampling_mask": [[[end_token]] for _ in completions],
+    }

@@ -1,0 +1,81 @@
+"""When TRL's trainers generate, and in which steps they learn from it (pure).
+
+Each of TRL's processes generates for `steps_per_generation` micro-batches at once, and goes through these
+`num_iterations` times. Its optimizer steps after `gradient_accumulation_steps` micro-batches, wherever that is. A batch
+of the job is a run of micro-batches of one such process that lies within one step and one generation.
+"""
+
+import math
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from elaswave.errors import ConfigError
+
+
+class Use(NamedTuple):
+    """What a batch computes."""
+
+    generation: int  # in the epoch, counted over all processes
+    micro_step: int  # the first one, in the epoch, as one process counts
+    is_first: bool  # of the batches that use this generation
+    steps_before: int  # earlier steps that have used it
+    steps_after: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Schedule:
+    workers: int  # that the job has started with: TRL's processes
+    accumulation: int
+    parts: int = 1  # micro-batches of a generation
+    iterations: int = 1
+
+    @property
+    def period(self) -> int:
+        """Micro-steps from one generation to the next."""
+        return self.parts * self.iterations
+
+    @property
+    def micro_steps(self) -> int:
+        """Of a batch."""
+        return math.gcd(self.accumulation, self.period)
+
+    @property
+    def repeats(self) -> int:
+        """Batches that use the same generation."""
+        return self.period // self.micro_steps
+
+    @property
+    def batches_per_step(self) -> int:
+        return self.workers * self.accumulation // self.micro_steps
+
+    def use(self, batch: int) -> Use:
+        """`batch`: its number in the epoch. The batches of all processes for the same micro-steps are adjacent."""
+        turn, process = divmod(batch, self.workers)
+        micro_step = turn * self.micro_steps
+        cycle, offset = divmod(micro_step, self.period)
+        step = micro_step // self.accumulation
+        first_step = cycle * self.period // self.accumulation
+        last_step = ((cycle + 1) * self.period - 1) // self.accumulation
+        return Use(cycle * self.workers + process, micro_step, offset == 0, step - first_step, last_step - step)
+
+
+def divide_generation_batch(args: Any, workers: int) -> None:
+    """Adapt a config of TRL before it derives its sizes: they are those of all processes, and it sees only one."""
+    if not all(hasattr(args, name) for name in ("generation_batch_size", "steps_per_generation", "num_generations")):
+        return
+    micro_batch = args.per_device_train_batch_size
+    if args.generation_batch_size and args.generation_batch_size % (micro_batch * workers) == 0:
+        args.generation_batch_size //= workers
+    parts = args.steps_per_generation or args.gradient_accumulation_steps
+    remedy = "raise per_device_train_batch_size or gradient_accumulation_steps"
+    _check_groups(args.generation_batch_size or micro_batch * parts, args.num_generations, workers, remedy)
+    if args.do_eval and args.eval_strategy != "no":
+        group = getattr(args, "num_generations_eval", None) or args.num_generations
+        _check_groups(args.per_device_eval_batch_size, group, workers, "raise per_device_eval_batch_size")
+
+
+def _check_groups(completions: int, group: int | None, workers: int, remedy: str) -> None:
+    """Refuse groups that TRL would spread over several processes; it refuses other sizes itself."""
+    if group and completions % group and not completions * workers % group:
+        why = f"one worker scores all completions of a prompt, and has {completions}; {remedy} to make that a multiple"
+        raise ConfigError("TrainingArguments.num_generations", group, why)

@@ -1,0 +1,297 @@
+"""One generation server of vLLM, as one worker knows it: whether it is lost, and which weights it has.
+
+vLLM stores a name for its weights, and says "default" after a restart. Ours is `elaswave RUN DIGEST SENDER`, with the
+digest of the weights themselves. An answer counts only if the server has had the wanted weights before and after it.
+"""
+
+import atexit
+import copy
+import fcntl
+import os
+import signal
+import socket
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import torch
+from trl.generation.vllm_client import VLLMClient
+
+from elaswave.base.clock import Deadline
+from elaswave.errors import ConfigError
+from elaswave.integrations.trl import calls
+from elaswave.integrations.trl.calls import Call, RequestRefused, ServerLost, ServerStuck, Session, in_background
+from elaswave.launch import seal
+from elaswave.run.run_folder import current_run_folder, of_first_training
+from elaswave.state.numerics.digests import digest_of_all, flat
+
+PREFIX = "elaswave "
+INCOMPLETE = f"{PREFIX}incomplete"  # the name while weights are sent, and after their sender was lost
+LOCKS = "servers"  # in the run folder
+RETURN_LOOK_S = 1.0  # between two looks for a lost server
+RETURN_LOOKS = 30  # of one thread; the next request starts another
+FROZEN_S = 20.0  # a worker that holds a lock for so long without a sign of life is passed
+UNBLOCKED_S = 10.0  # a broadcast to a lost server that has not failed by then never will
+TOO_OLD = (
+    "has no /weight_info, by which a restarted server is told from one with the newest weights; use a newer vLLM, "
+    "and start it with VLLM_SERVER_DEV_MODE=1"
+)
+_OWN_RUN = os.urandom(4).hex()  # names a run that has no folder
+
+
+class OtherWeights(Exception):
+    """A server has not had the wanted weights all through a request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Weights:
+    """What the servers are to generate with; `send` sends it through a client of TRL that is connected."""
+
+    model: torch.nn.Module
+    device: torch.device
+    send: Callable[[VLLMClient], None]
+
+    def name(self) -> str:
+        """The same on all workers. It has the run, as a trainer without elaswave changes weights under their name."""
+        folder = current_run_folder()
+        run = _OWN_RUN if folder is None else of_first_training(folder).name
+        digest = digest_of_all({name: flat(parameter) for name, parameter in self.model.named_parameters()})
+        return f"{PREFIX}{run} {digest:016x}"
+
+
+class Client(VLLMClient):
+    """TRL's client with our session."""
+
+    def __init__(self, url: str, session: Session) -> None:
+        self._first_session = session
+        super().__init__(base_url=url)
+
+    def check_server(self, *_: Any, **__: Any) -> None:
+        """TRL calls this between making its own session and the first request, and would wait without a limit."""
+        self.session: Any = self._first_session
+
+    def _get(self, url: str, **options: Any) -> Any:
+        return _content_of(self.session.get(url, **options), self.base_url)
+
+    def _post(self, url: str, **options: Any) -> Any:
+        return _content_of(self.session.post(url, **options), self.base_url)
+
+    def weights_name(self) -> str:
+        response = self.session.get(f"{self.base_url}/weight_info")
+        if response.status_code == 404:
+            raise ConfigError("generation server", self.base_url, TOO_OLD)
+        return str(_content_of(response, self.base_url)["weight_version"])
+
+    def name_weights(self, name: str) -> None:
+        self._post(f"{self.base_url}/update_weight_version", json={"new_version": name})
+
+    def disconnect(self) -> None:
+        atexit.unregister(self.close_communicator)
+        self.close_communicator()
+
+
+def _content_of(response: Any, url: str) -> Any:
+    if response.status_code != 200:
+        status = response.status_code
+        raise RequestRefused(f"generation server {url} refuses a request: {status}, {calls.text_of(response)}")
+    try:
+        return response.json()
+    except ValueError:
+        raise ServerLost(f"its answer is no JSON: {calls.text_of(response)}") from None
+
+
+def _are_named(name: str, wanted: str) -> bool:
+    """Whether the name that a server tells is that of the wanted weights, whoever has sent them."""
+    return name.rpartition(" ")[0] == wanted
+
+
+class Server:
+    """Attributes:
+    loss: why this worker takes the server for lost; None if it doesn't.
+    """
+
+    def __init__(self, url: str, group_port: int) -> None:
+        self.url = url
+        self.loss: ServerLost | None = None
+        self._group_port = group_port
+        self._return: Future[bool] | None = None
+        self._client: Client | None = None  # for questions; each gets a copy with its own session
+        self._sender: Client | None = None  # is connected to the server for weights
+        self._sent_name = ""
+        self._is_broadcasting = False
+
+    # -- lost and back -----------------------------------------------------------------------------------------
+
+    def lose(self, loss: ServerLost) -> None:
+        self.loss = loss
+        self._client = None  # it may come back with a model of another name
+        self._return = in_background(partial(self._await_return, loss))
+
+    def is_usable(self) -> bool:
+        """Whether it is worth a request; this never waits, so a server that hangs holds up no later step."""
+        if self.loss is None or self._return is None:
+            return True
+        if self._return.done() and not self._return.result():
+            self.lose(self.loss)
+        return self._return.done() and self._return.result()
+
+    def _await_return(self, loss: ServerLost) -> bool:
+        """A stuck server says that it is healthy all the time, so it has to show that it was restarted."""
+        for _ in range(RETURN_LOOKS):
+            time.sleep(RETURN_LOOK_S)
+            with suppress(ServerLost):
+                if isinstance(loss, ServerStuck):
+                    if PREFIX not in calls.probe(f"{self.url}/weight_info").text:
+                        return True
+                elif calls.probe(f"{self.url}/health").ok:
+                    return True
+        return False
+
+    # -- questions ---------------------------------------------------------------------------------------------
+
+    def ask(self, question: Callable[[Client], Any], weights_name: str | None, timeout_s: float) -> Call:
+        """Begin a request. If it needs weights of some name, its result may raise OtherWeights."""
+
+        def work(session: Session) -> Any:
+            client = self._client = copy.copy(self._client) if self._client else Client(self.url, session)
+            client.session = session
+            if weights_name is None:
+                return question(client)
+            if not _are_named(name := client.weights_name(), weights_name):
+                raise OtherWeights
+            answer = question(client)
+            if client.weights_name() != name:
+                raise OtherWeights
+            return answer
+
+        return Call(self.url, work, timeout_s)
+
+    # -- weights -----------------------------------------------------------------------------------------------
+
+    def update(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
+        """See to it that the server has the weights, whose name is `wanted`. Raises ServerLost."""
+        with _sending_alone(self.url, timeout_s, on_wait) as on_own_wait:
+            try:
+                self._try_update(weights, wanted, timeout_s, on_own_wait)
+            except (ServerLost, ConfigError):
+                raise
+            except Exception:  # the connection has broken, perhaps as the server was restarted
+                try:
+                    self._try_update(weights, wanted, timeout_s, on_own_wait)
+                except Exception:
+                    calls.probe(f"{self.url}/health")  # only a server that is well makes it an error of the script
+                    raise
+
+    def _try_update(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
+        call = Call(self.url, partial(self._send, weights, wanted), timeout_s)
+        try:
+            call.result(on_wait)
+        except Exception:
+            if self._is_broadcasting and weights.device.type != "cpu" and not call.ends_within(UNBLOCKED_S):
+                _end_worker(self.url)
+            self._is_broadcasting = False
+            self._disconnect()
+            raise
+
+    def _send(self, weights: Weights, wanted: str, session: Session) -> None:
+        client = self._sender or Client(self.url, session)
+        client.session = session
+        present = client.weights_name()
+        if _are_named(present, wanted):
+            return
+        client.name_weights(INCOMPLETE)
+        if present == INCOMPLETE:
+            with suppress(ServerLost, RequestRefused):  # the lost sender may not have begun its update
+                client._finish_weight_update()  # the server refuses another one before
+        with torch.cuda.device(weights.device) if weights.device.type == "cuda" else nullcontext():
+            if client is not self._sender or present != self._sent_name:  # restarted, or connected to another worker
+                self._disconnect()
+                self._sender = client
+                client.group_port = _free_port(self._group_port)
+                client.init_communicator(weights.device)
+            self._is_broadcasting = True
+            weights.send(client)
+        name = f"{wanted} {os.urandom(4).hex()}"
+        client.name_weights(name)
+        self._is_broadcasting = False
+        self._sent_name = name
+
+    def _disconnect(self) -> None:
+        if self._sender is not None:
+            self._sender.disconnect()
+            self._sender = None
+
+
+def _free_port(preferred: int) -> int:
+    """The port that the script has chosen, unless another worker of this host listens there."""
+    try:
+        listener = socket.create_server(("", preferred))
+    except OSError:
+        listener = socket.create_server(("", 0))
+    with listener:
+        return listener.getsockname()[1]
+
+
+def _end_worker(url: str) -> None:
+    """A broadcast that waits for a dead server blocks the device for good. The others finish the step at once."""
+    seal.print_line(
+        f"generation server {url} was lost while it got weights, which blocks this worker's device; it ends"
+    )
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@contextmanager
+def _sending_alone(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Iterator[Callable[[], None]]:
+    """Let one worker at a time send to a server; yields what it has to call while it waits for that server.
+
+    The kernel frees the lock of a worker that dies. One that is frozen keeps it, but no longer changes the file.
+    Without the lock nothing is wrong but slow: workers that disturb each other send the same weights again.
+    """
+    try:
+        descriptor = _open_lock(url)
+    except OSError:
+        yield on_wait
+        return
+
+    def on_own_wait() -> None:
+        with suppress(OSError):
+            os.pwrite(descriptor, os.urandom(8), 0)
+        on_wait()
+
+    try:
+        with suppress(OSError):  # the file system has no locks
+            _await_lock(descriptor, url, Deadline(timeout_s), on_wait)
+        yield on_own_wait
+    finally:
+        os.close(descriptor)
+
+
+def _open_lock(url: str) -> int:
+    folder = current_run_folder()
+    if folder is None:
+        raise FileNotFoundError("a single process has no run folder")
+    Path(folder, LOCKS).mkdir(exist_ok=True)
+    return os.open(Path(folder, LOCKS, quote(url, safe="")), os.O_RDWR | os.O_CREAT, 0o666)
+
+
+def _await_lock(descriptor: int, url: str, deadline: Deadline, on_wait: Callable[[], None]) -> None:
+    sign_of_life = b""
+    silence = Deadline(FROZEN_S)
+    while not silence.passed():
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            return
+        if deadline.passed():
+            raise ServerLost(f"another worker has been sending it weights for {deadline.timeout_s:g} s")
+        with os.fdopen(_open_lock(url), "rb") as file:  # network storage shows changes to who opens a file anew
+            if (content := file.read(8)) != sign_of_life:
+                sign_of_life = content
+                silence = Deadline(FROZEN_S)
+        on_wait()
+        time.sleep(calls.LOOK_S)

@@ -1,0 +1,169 @@
+"""TRL's generating trainers learn and log in a job what they do by themselves, and generate once for each prompt."""
+
+import json
+import random
+import warnings
+from collections import Counter
+
+import pytest
+import support.fake_vllm  # noqa: F401
+import torch
+from support.generation_servers import StandInServer
+from support.lazy import Lazy, needs
+
+from elaswave.errors import ConfigError
+from elaswave.integrations.trl.schedule import Schedule
+
+pytestmark = needs("dev", "trl", "peft")
+script, door, datasets = Lazy("support.trl_script"), Lazy("elaswave.integrations.transformers"), Lazy("datasets")
+COMPARABLE = {"optim": "sgd", "learning_rate": 0.1, "max_grad_norm": 0, "dropout": 0.0}
+
+
+@pytest.fixture(autouse=True)
+def quiet(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+@pytest.fixture
+def server(tmp_path):
+    with StandInServer(tmp_path / "log", "fixed") as server:
+        yield server
+
+
+def elastic(workers, **arguments):
+    """One process with the steps of so many workers."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("ELASWAVE_WORKERS", str(workers))
+        return script.make_trainer(bases=[door.Trainer], **arguments)
+
+
+def trained(trainer, **options):
+    trainer.train(**options)
+    return trainer
+
+
+def sizes(accumulation, parts=None, iterations=1):
+    return {"gradient_accumulation_steps": accumulation, "steps_per_generation": parts, "num_iterations": iterations}
+
+
+def slow(*values):
+    return pytest.param(*values, marks=pytest.mark.slow)
+
+
+def assert_alike(job, plain, names=None):
+    torch.testing.assert_close(job.model.state_dict(), plain.model.state_dict(), rtol=1e-4, atol=1e-6)
+    assert script.bits_of(job.model) != script.bits_of(script.tiny_model(0))
+    for ours, theirs in zip(script.log_of(job)[:-1], script.log_of(plain)[:-1], strict=True):
+        assert ours.keys() == theirs.keys()
+        for name in theirs.keys() - {"epoch"}:
+            if names is None or name.startswith(names):
+                assert ours[name] == pytest.approx(theirs[name], abs=2e-4), name
+
+
+@pytest.mark.parametrize(
+    ("kind", "arguments"),
+    [
+        ("grpo", sizes(2, 4, 2)),
+        slow("grpo", sizes(3, 2, 2) | {"loss_type": "grpo"}),
+        slow("rloo", sizes(2, 2, 2)),
+        slow("grpo", sizes(4, 2, 2) | {"loss_type": "dr_grpo"}),
+        slow("grpo", sizes(1, 2) | {"lora": True, "beta": 0.1}),
+        slow("rloo", sizes(4, 2)),
+        slow("distillation", {}),
+    ],
+)
+def test_any_schedule_of_generations_trains_what_trl_trains(kind, arguments, server, monkeypatch):
+    script.classes_of(kind)
+    monkeypatch.setattr(f"trl.trainer.{kind}_trainer.shuffle_sequence_dict", lambda batch: batch)
+    arguments = COMPARABLE | arguments | {"kind": kind, "servers": server.url, "shuffle_dataset": False, "max_steps": 5}
+    job = trained(elastic(1, **arguments))
+    asked = server.answers()
+    plain = trained(script.make_trainer(**arguments))
+    assert_alike(job, plain)
+    assert [line["prompt"] for line in server.answers()] == 2 * [line["prompt"] for line in asked]
+
+
+@pytest.mark.parametrize("kind", ["grpo", "dpo", slow("rloo")])
+def test_workers_train_and_log_what_one_process_does_with_all_their_batches(kind, server, monkeypatch):
+    monkeypatch.setattr("transformers.trainer.RandomSampler", torch.utils.data.SequentialSampler)
+    arguments = COMPARABLE | {"kind": kind, "servers": server.url, "max_steps": 2}
+    if kind != "dpo":
+        arguments |= {"shuffle_dataset": False, "log_completions": True, "num_completions_to_print": 0}
+    job = trained(elastic(3, **arguments))
+    plain = script.make_trainer(**arguments, per_device_train_batch_size=6)
+    if kind == "dpo":
+        Lazy("elaswave.integrations.trl.generation").pool_of(plain)
+    assert_alike(job, trained(plain), names=None if kind == "dpo" else ("reward", "compl", "num_", "loss", "grad"))
+    if kind != "dpo":
+        assert list(job._logs["completion"]) == list(plain._logs["completion"])
+        assert list(job._logs["rewards"]["variety"]) == list(plain._logs["rewards"]["variety"])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "steps"),
+    [({}, 6), slow({"generation_batch_size": 16, "num_iterations": 2, "gradient_accumulation_steps": 4}, 6)],
+)
+def test_every_prompt_of_an_epoch_is_asked_for_once_and_weights_are_sent_only_for_that(arguments, steps, server):
+    trainer = trained(elastic(2, servers=server.url, prompts=12, max_steps=-1, num_train_epochs=1, **arguments))
+    assert trainer.state.global_step == steps
+    assert list(Counter(str(line["prompt"]) for line in server.answers()).values()) == 12 * [1]
+    assert server.count("/update_weights") == steps // trainer.num_iterations
+
+
+def test_a_run_that_resumes_between_two_uses_of_a_generation_has_the_same_bits(tmp_path, capfd):
+    def noisy(completions, **_):
+        return [random.SystemRandom().random() for _ in completions]
+
+    arguments = sizes(2, 4, 2) | {"save_strategy": "steps", "save_steps": 1, "rewards": [noisy], "output_dir": "out"}
+    whole = trained(elastic(2, **arguments))
+    resumed = trained(elastic(2, **arguments), resume_from_checkpoint="out/checkpoint-1")
+    assert script.bits_of(resumed.model) == script.bits_of(whole.model)
+    assert not (tmp_path / "out/checkpoint-4/rollouts").exists()
+    assert "the checkpoint" not in capfd.readouterr().err
+
+    path = tmp_path / "out/checkpoint-3/trainer_state.json"
+    state = json.loads(path.read_text())
+    del state["stateful_callbacks"]["Scales"]["attributes"]["generation"]
+    path.write_text(json.dumps(state))
+    trained(elastic(2, **arguments), resume_from_checkpoint=str(path.parent))
+    assert "generated several times for each prompt" in capfd.readouterr().err
+
+
+def test_what_is_not_elastic_is_refused_or_told(capfd):
+    with pytest.raises(ConfigError, match="one worker scores all completions of a prompt, and has 2"):
+        elastic(2, gradient_accumulation_steps=1)
+    with pytest.raises(ConfigError, match="use_adaptive_entropy"):
+        elastic(2, use_adaptive_entropy=True, entropy_coef=0.1)
+    trainer = elastic(2, num_iterations=2)
+    trainer.train_dataset = trainer.train_dataset.to_iterable_dataset()
+    with pytest.raises(ConfigError, match="does not tell its length, so later steps"):
+        trainer.train()
+    trained(elastic(2, scale_rewards="batch", max_steps=1))
+    assert "scale_rewards='batch' takes its statistics from one worker's batch" in capfd.readouterr().err
+
+
+@pytest.mark.slow
+def test_a_stream_of_prompts_comes_once(server):
+    trainer = elastic(2, servers=server.url, shuffle_dataset=False)
+    trainer.train_dataset = trainer.train_dataset.to_iterable_dataset()
+    trainer.train()
+    assert list(Counter(str(line["prompt"]) for line in server.answers()).values()) == 8 * [1]
+
+
+def test_batches_cover_each_micro_step_of_each_process_once():
+    for workers in (1, 3):
+        for accumulation, parts, iterations in torch.cartesian_prod(*3 * [torch.arange(1, 5)]).tolist():
+            schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
+            steps_of = {}
+            uses = [schedule.use(batch) for batch in range(schedule.batches_per_step * schedule.period)]
+            for batch, use in enumerate(uses):
+                steps_of.setdefault(use.generation, []).append(batch // schedule.batches_per_step)
+            assert sorted(steps_of) == list(range(workers * accumulation))
+            assert {len(steps) * schedule.micro_steps for steps in steps_of.values()} == {schedule.period}
+            assert sum(use.is_first for use in uses) == len(steps_of)
+            for batch, use in enumerate(uses):
+                step, steps = batch // schedule.batches_per_step, steps_of[use.generation]
+                assert (step - use.steps_before, step + use.steps_after) == (steps[0], steps[-1])
