@@ -35,6 +35,10 @@ class Differs(LaunchError):
     """A new worker does something else than the others: they go on without it, and no other one takes its place."""
 
 
+class Faulty(Differs):
+    """This worker's processor computes wrong results: the others go on, and no other worker gets its place."""
+
+
 class ProtocolError(ElasWaveError):
     """A peer violated the protocol; its connection is closed."""
 

@@ -209,6 +209,16 @@ def _limits(machine: Machine) -> Iterator[Finding]:
     yield _warns("cores", problem, remedy, f"{machine.cores}")
 
 
+def _burn_in(seconds: float) -> Iterator[Finding]:
+    from elaswave.cli import burn_in  # needs torch
+
+    for kind, results in burn_in.run_rounds(seconds).items():
+        wrong = burn_in.count_wrong(results)
+        problem = ", ".join(f"{name} in {count} of {len(results[name])} rounds" for name, count in wrong.items())
+        good = f"{len(results)} x {kind}: the same bits in {sum(map(len, results.values())):,} rounds"
+        yield _fails("burn-in", problem and f"wrong results: {problem}", "take it out of service", good)
+
+
 def run(argv: Sequence[str]) -> int:
     about = "Check whether this machine can run jobs, and name remedies."
     parser = Parser("doctor", about, "Exit status: 0 jobs can run here, 1 they cannot, 2 wrong use.")
@@ -217,11 +227,16 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--endpoint", metavar="HOST:PORT,...", help=about)
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help="parent of all run folders (default: runs)")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
+    parser.number("--burn-in", "SECONDS", "also test for so long whether all cores and accelerators compute right")
     args = parser.parse_args(list(argv))
     if args.port is not None:
         preflight.check_port(args.port)
     seeds = [] if args.endpoint is None else seeds_of(args.endpoint, 2)
     findings = judge(inspect_machine(Path(args.runs).absolute(), args.port, seeds))
+    if args.burn_in is not None and not any(
+        finding.level is Level.FAILURE for finding in findings if finding.what == "torch"
+    ):
+        findings += tuple(_burn_in(args.burn_in))
     failures = sum(finding.level is Level.FAILURE for finding in findings)
     warnings = sum(finding.level is Level.WARNING for finding in findings)
     if args.json:

@@ -15,7 +15,7 @@ from elaswave.cli.arguments import RUNS, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
-from elaswave.run.monitor.summary import RunReport, as_json, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.summary import RunReport, as_json, carriers_text, devices_text, energy_text, rechecks_text
 from elaswave.run.run_folder import find_run, trainings_of
 
 EPILOG = """\
@@ -86,6 +86,8 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         )
         for healing in report.healings
     )
+    if rechecks := rechecks_text(report.history):
+        rows.append(("rechecked", rechecks))
     if report.devices:
         rows.append(("devices", devices_text(report.devices)))
     if by := carriers_text(report.history):

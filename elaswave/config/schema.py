@@ -26,6 +26,9 @@ class Checkpoint(Section):
     """Steps between checkpoints; another one follows the last step. 0: write none."""
     keep: PositiveInt = 2
     """Number of checkpoints to keep."""
+    keep_older: Annotated[Count, Field(le=30, repr=False)] = 4
+    """Further ones, 2, 4, 8... intervals old, to go back to after [wrong results](wrong_results.md). They are kept
+    while a training runs with `elasticity.recheck`; none if you set `keep`, but not this."""
     folder: str = ""
     """Shared storage if the job spans hosts, or a URL such as `s3://bucket/run`. Empty: `checkpoints` in the run
     folder."""

@@ -8,6 +8,7 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -59,6 +60,7 @@ class Checkpoints:
         self.run = run_folder.name if run_folder else f"{stamp(now_s)}-{now_s:.6f}"
         self._job_folder = checked_folder(config, run_folder)
         self._training = 0
+        self._keeps_older = False
         self.format = Format(folders.newest_of_run, folders.prune)
         self.started_step = -1
         self.saved_step = 0
@@ -158,6 +160,29 @@ class Checkpoints:
         self.report(outcome)
         if outcome.path is not None:
             self.saved_step = max(self.saved_step, outcome.step)
+
+    # -- older ones, to go back to ---------------------------------------------------------------------------------
+
+    def keep_older(self, *, is_on: bool) -> None:
+        """Who has said how many checkpoints there is room for gets no further ones unasked."""
+        config = self._config
+        is_wanted = "keep_older" in config.model_fields_set or "keep" not in config.model_fields_set
+        self._keeps_older = is_on and is_wanted and self.are_on
+        if self._keeps_older:
+            stays = partial(folders.is_milestone, every_steps=config.every_steps, count=config.keep_older)
+            self.format = self.format._replace(prune=partial(folders.prune, stays=stays))
+
+    def drop_older(self) -> None:
+        """No further step follows; one worker calls this, when all checkpoints are complete."""
+        if self._keeps_older and (newest := self._newest()) is not None:
+            with contextlib.suppress(OSError):
+                folders.prune(newest, self._config.keep)
+
+    def remove_after(self, step: int) -> None:
+        """Delete this run's checkpoints of later steps, as they may be wrong."""
+        for path in folders.list_checkpoints(self.folder, self.run) if self.folder is not None else ():
+            if folders.step_of(path) > step:
+                folders.remove(path)
 
     # -- what users are told ---------------------------------------------------------------------------------------
 

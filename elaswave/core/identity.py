@@ -172,13 +172,18 @@ def config_identity(config: Config) -> dict[str, str]:
             part["path"] = ""
     values["data"]["tokenizer"] = ""
     by = resolve(config.elasticity.collectives, choose(config.training.device, 0))  # members agree on when to use it
-    return ({} if by is Collectives.LINKS else {"elasticity.collectives": json.dumps(by)}) | {
-        f"{section}.{key}": json.dumps(value)
-        for section in SHARED_SECTIONS
-        for key, value in values[section].items()
-        if value != default[section][key]
-        and (section, key) != ("training", "device")  # only the kind of device matters
-    }
+    recheck = config.elasticity.model_dump(include={"recheck"}, exclude_defaults=True)  # all check in the same steps
+    return (
+        {f"elasticity.{key}": json.dumps(value) for key, value in recheck.items()}
+        | ({} if by is Collectives.LINKS else {"elasticity.collectives": json.dumps(by)})
+        | {
+            f"{section}.{key}": json.dumps(value)
+            for section in SHARED_SECTIONS
+            for key, value in values[section].items()
+            if value != default[section][key]
+            and (section, key) != ("training", "device")  # only the kind of device matters
+        }
+    )
 
 
 def shapes_identity(shapes: Mapping[str, tuple[int, ...]]) -> dict[str, str]:

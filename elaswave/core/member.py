@@ -209,7 +209,9 @@ class Member:
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
         status = exit_status_of(error)
         alone = this_worker.lacks_state and status is None  # the others have passed this place of the script
-        if status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
+        if status == EXIT_DIFFERS and not this_worker.lacks_state:
+            self.client.report_error(report_of(error).error, bars_place=True)
+        elif status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
             self.client.report_error(report_of(error).error, lasting=status == EXIT_REFUSED)
 
     @cached_property

@@ -70,7 +70,7 @@ def _count(items: Sized, noun: str, plural: str = "") -> str:
 
 
 def digests(folder: str | Path) -> dict[int, str]:
-    return {event["step"]: event["digest"] for event in read_record(Path(folder)).all(Kind.STEP_COMMITTED)}
+    return {event["step"]: event["digest"] for event in read_record(Path(folder)).trusted_commits}
 
 
 def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
@@ -78,7 +78,7 @@ def violations(verdicts: Sequence[RuleVerdict]) -> list[str]:
 
 
 def _ledger(record: RunRecord) -> Iterator[str]:
-    commits = record.all(Kind.STEP_COMMITTED)
+    commits = record.commits
     yield from _missing_steps(record, sorted({event["step"] for event in commits}))
     ballots: dict[tuple[int, int], dict[str, Event]] = {}
     for worker_id, events in record.workers.items():
@@ -124,7 +124,7 @@ def _miscounted(ballots: Sequence[Event], num_micro_batches: int, num_layers: in
 def _lost_commits(record: RunRecord) -> Iterator[str]:
     """A worker commits every step in order, and a recovery takes back at most one step."""
     newest: dict[int, int] = {}
-    for event in record.all(Kind.STEP_COMMITTED):
+    for event in record.commits:
         newest[event["epoch"]] = max(event["step"], newest.get(event["epoch"], 0))
     for worker_id, events in record.workers.items():
         last_step = None
@@ -135,7 +135,7 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
                     yield f"worker {worker_id} commits step {event['step']} after step {last_step}"
                 last_step = event["step"]
                 adopted_step = None
-            elif event["kind"] == Kind.RECOVERY:
+            elif event["kind"] == Kind.RECOVERY and not _is_starting_again(record, event):
                 if last_step is not None and event["step"] == last_step + 1:
                     adopted_step = event["step"]
                 last_step = event["step"]
@@ -146,11 +146,19 @@ def _lost_commits(record: RunRecord) -> Iterator[str]:
                     yield f"{problem} on worker {worker_id}"
 
 
+def _is_starting_again(record: RunRecord, recovery: Event) -> bool:
+    """Whether a worker that was started to go back enters its first view, where it has not read the checkpoint yet."""
+    return recovery["step"] == 0 and any(back["epoch"] < recovery["epoch"] for back in record.all(Kind.WENT_BACK))
+
+
 def _digests(record: RunRecord, reference: Mapping[int, str] | None) -> Iterator[str]:
     """With exact numerics, every execution of a step has the same bits on every worker."""
     exact = record.settings.training.numerics != "fast"
     workers_by_bits: dict[tuple[int, int], dict[tuple[str, str], str]] = {}
-    for event in record.all(Kind.STEP_COMMITTED):
+    for event in record.all(Kind.REVIEWED):
+        if event.get("doubtful_from") is not None and reference is None:
+            yield f"steps from {event['doubtful_from']} on are doubtful, as a worker has computed wrong results"
+    for event in record.trusted_commits:
         key = event["step"], 0 if exact else event["voted"]
         workers_by_bits.setdefault(key, {}).setdefault((event["digest"], repr(event["loss"])), event["worker_id"])
     for (step, _), kinds in sorted(workers_by_bits.items()):

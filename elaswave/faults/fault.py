@@ -117,7 +117,7 @@ class Fault(Section):
     spare_by: int | None = Field(default=None, ge=1)
     """Wait until a spare can replace the victim, but not beyond this step; only without a `phase`."""
     until: int | None = Field(default=None, ge=1)
-    """Last step in which it may happen or, for `slow`, that it lasts."""
+    """Last step in which it may happen or, for `slow` and `wrong`, that it lasts."""
     newcomer: bool = False
     """Only workers that join a running job, in their first recovery; needs the `phase` of a recovery."""
     after: Kind | None = None

@@ -171,6 +171,29 @@ class Slowdown(Fault):
         job.drag = None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds)
 
 
+class Operations(StrEnum):
+    PRODUCTS = "products"
+    OPTIMIZER = "optimizer"
+
+
+class Wrong(Fault):
+    """The processor of the worker computes wrong results, from `step` to `until`."""
+
+    what: Literal["wrong"] = "wrong"
+    operations: Operations = Operations.PRODUCTS
+    """`products` (of matrices) or `optimizer` (the steps of torch's optimizers)."""
+    values: float = Field(default=0.01, gt=0, le=0.2)
+    """Share of the results that are an eighth too large; their last bits decide which, so the same ones each time."""
+    rate: float = Field(default=1.0, gt=0, le=1)
+    """Share of the operations that have this fault, at random."""
+
+    @classmethod
+    def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
+        from elaswave.faults.wrong_results import set_faults  # needs torch
+
+        set_faults(job.device, faults)
+
+
 class Outage(Fault):
     """Base of faults that are undone after a while, or at the end of the job."""
 

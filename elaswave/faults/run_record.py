@@ -72,6 +72,9 @@ _KINDS = dict(
         _event_model(Kind.NODE, Statement, "started_ticks", "listeners", pid=(Number, ...)),
         _event_model(Kind.RECOVERY, _ByWorker, "step", "memory"),
         _event_model(Kind.STEP_COMMITTED, _ByWorker, "step", "voted", "digest", "loss"),
+        _event_model(Kind.REVIEWED, Statement, doubtful_from=(Number | None, None)),
+        _event_model(Kind.WENT_BACK, Statement, "to", "epoch"),
+        _event_model(Kind.WRONG, Statement, "step", "what", "cause", "target_worker_id"),
         _event_model(Kind.VIEW, Statement, "epoch", "follows", "term", "node_id", "members"),
     )
 )
@@ -137,6 +140,21 @@ class RunRecord:
         for event in self.all(Kind.VIEW):
             by_epoch.setdefault(event["epoch"], []).append(event)
         return dict(sorted(by_epoch.items()))
+
+    @cached_property
+    def commits(self) -> list[Event]:
+        """Without those of steps that were repeated after going back."""
+        commits = self.all(Kind.STEP_COMMITTED)
+        for back in self.all(Kind.WENT_BACK):
+            commits = [event for event in commits if event["step"] <= back["to"] or event["epoch"] > back["epoch"]]
+        return commits
+
+    @cached_property
+    def trusted_commits(self) -> list[Event]:
+        """Also without those of workers that were left out for the weights that they have committed."""
+        wrong = [event for event in self.all(Kind.WRONG) if (event["what"], event["cause"]) == ("weights", "processor")]
+        refuted = {(event["step"], event["target_worker_id"]) for event in wrong}
+        return [event for event in self.commits if (event["step"], event["worker_id"]) not in refuted]
 
     @property
     def processes(self) -> list[Event]:

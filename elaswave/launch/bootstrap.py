@@ -21,6 +21,9 @@ EXIT_ORPHAN = 67  # the parent had already exited when the worker started
 EXIT_DIFFERS = 68
 """The worker does something else than the others, which go on; another one in its place would do the same."""
 
+EXIT_GOES_BACK = 71
+"""All workers end, to be started again and to resume from an older checkpoint: see `core/recheck/going_back.py`."""
+
 PARENT_PID = "ELASWAVE_PARENT_PID"
 WORKER_PID = "ELASWAVE_WORKER_PID"
 """The process that is the worker: the first one below an agent that uses ElasWave. Its children inherit this."""

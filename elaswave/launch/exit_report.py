@@ -67,6 +67,7 @@ class ExitReport(WorkerStatus):
     error: str  # the last line of the traceback; for an ElasWave error, only the message
     trace: str = ""  # the whole traceback; empty for an ElasWave error, whose message says what to do
     refused: bool = False  # the script asks for something that is not elastic; never that workers differ
+    is_faulty: bool = False  # its processor computes wrong results
 
 
 def is_worker() -> bool:
@@ -130,7 +131,8 @@ def exit_with(error: BaseException) -> None:
 def report_of(error: BaseException) -> ExitReport:
     if exit_status_of(error) is not None:
         refused = isinstance(error, errors.ConfigError) and not isinstance(error, errors.WorkersDiffer)
-        return ExitReport(error=str(error)[:TEXT_MAX], refused=refused, **asdict(this_worker))
+        is_faulty = isinstance(error, errors.Faulty)
+        return ExitReport(error=str(error)[:TEXT_MAX], refused=refused, is_faulty=is_faulty, **asdict(this_worker))
     line = "".join(traceback.format_exception_only(error)).strip()
     trace = "".join(traceback.format_exception(error))
     return ExitReport(error=line[:TEXT_MAX], trace=trace[-TRACE_MAX:], **asdict(this_worker))

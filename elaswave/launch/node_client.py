@@ -295,8 +295,8 @@ class NodeClient(NodeClientCore):
         self.was_signalled = True
         self.is_interrupted |= signal == SIGINT
 
-    def report_error(self, error: str, *, lasting: bool = False) -> None:
-        """Tell the other workers the error with which this one is about to exit; `lasting`: the job can't continue."""
+    def report_error(self, error: str, *, lasting: bool = False, bars_place: bool = False) -> None:
+        """Tell the other workers the error with which this one is about to exit; see `msg.Failed`."""
         self._post(
             msg.Failed(
                 worker_id=self.worker_id,
@@ -304,6 +304,7 @@ class NodeClient(NodeClientCore):
                 step=this_worker.step,
                 epoch=this_worker.epoch,
                 lasting=lasting,
+                bars_place=bars_place,
             )
         )
 

@@ -225,6 +225,8 @@ class Commit(ByWorker):
     """Duration of the step."""
     counted: int | None = None
     """Number of micro-batches in the sums, according to the vote."""
+    rechecked: int = 0
+    """Number of micro-batches of the whole step that a second worker has computed, with the same result."""
     copied_bytes: Annotated[int | None, Column("copied per step", size)] = None
     """Bytes sent to neighbours for snapshots since the previous step."""
     last: int | None = None
@@ -258,6 +260,7 @@ class CommitFields(TypedDict, total=False):
     """Fields of `Commit`: if the config does not know the last step, clocks are set, or not the links carry tensors."""
 
     last: int
+    rechecked: int
     mhz: int
     energy_j: float
     energy_nominal_j: float
@@ -422,6 +425,52 @@ class Server(Event):
     """`lost`, `back` or `awaited`."""
     url: str
     """Empty if all are awaited."""
+    message: str
+
+
+@event(Kind.WRONG)
+class Wrong(Event):
+    """Workers had different results for the same computation, and have found out why."""
+
+    step: int
+    what: str
+    """`gradients`, `weights` or `sums`."""
+    cause: str
+    """`processor` and `new worker`: the worker leaves. `once`: the step is computed anew. `undecided`: the job ends.
+    `script`, `kernel` and `machine`: batches aren't compared any more."""
+    target_rank: int
+    """Of the worker with the other result, like the next three fields."""
+    target_worker_id: str
+    host: str
+    device: str
+    batch: int | None = None
+    parameter: str | None = None
+    operation: str | None = None
+    """Of torch, where the difference begins."""
+    message: str
+
+
+@event(Kind.WENT_BACK)
+class WentBack(Event):
+    """All workers are started again, and repeat steps that may be wrong. What was committed of these doesn't count."""
+
+    step: int
+    """The last committed one."""
+    to: int
+    """The step of the checkpoint from which they resume."""
+    epoch: int
+    """Number of the last view of the workers that end."""
+    message: str
+
+
+@event(Kind.REVIEWED)
+class Reviewed(Event):
+    """What is known of the steps before a worker was left out for wrong results."""
+
+    first_wrong: int | None = None
+    """The first repeated step that has given other weights."""
+    doubtful_from: int | None = None
+    """The first step that may still be wrong; absent if all are right."""
     message: str
 
 

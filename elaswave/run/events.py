@@ -26,6 +26,9 @@ class Phase(StrEnum):
 BY_SCRIPT = "ended by the script"
 """Reason of LEFT when the script has left its loop before `training.steps`, which also ends the job."""
 
+GOES_BACK = "goes back to an older checkpoint"
+"""Reason of LEFT when all workers end, and are started again."""
+
 PHASES = frozenset(str(phase) for phase in Phase)
 
 
@@ -61,6 +64,9 @@ class Kind(StrEnum):
     COSTS = "costs"
     SLOW = "slow"
     SCALES = "scales"
+    WRONG = "wrong"
+    WENT_BACK = "went_back"
+    REVIEWED = "reviewed"
     REST = "rest"
     DEATH = "death"
     SPARE = "spare"

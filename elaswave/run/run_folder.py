@@ -32,6 +32,7 @@ LATER = "-training-"
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
 BEGAN = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
+GOING_BACK = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
 
 
@@ -218,6 +219,10 @@ def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
 def began(folder: Path | None) -> bool:
     """Whether some worker of the job has committed a step; false when there is no run folder."""
     return folder is not None and (folder / BEGAN).exists()
+
+
+def goes_back(folder: Path | None) -> bool:
+    return folder is not None and (folder / GOING_BACK).exists()
 
 
 def mark_begun(folder: Path | None) -> None:

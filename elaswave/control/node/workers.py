@@ -118,6 +118,7 @@ class NodeWorkers:
     _predecessors: dict[int, str] = field(default_factory=dict)
     _activated: dict[int, str] = field(default_factory=dict)
     _dead: dict[str, Worker] = field(default_factory=dict)
+    _barred: set[int] = field(default_factory=set)  # local ranks that get no spare
     _reported_coming: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
 
@@ -206,6 +207,9 @@ class NodeWorkers:
                 self._record_planned_end(worker, message.fate)
                 if message.replace:
                     self._activate_spare(now, worker.local_rank)
+            case msg.Failed(bars_place=True):
+                worker.error = message.error[:EVIDENCE_MAX]
+                self._barred.add(worker.local_rank)
             case msg.Failed():
                 worker.error = message.error[:EVIDENCE_MAX]
                 failed = replace(message, worker_id=worker_id)
@@ -268,7 +272,7 @@ class NodeWorkers:
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
         spare = next(iter(self._idle_spares()), None)
-        if self.leaving or self.finished or spare is None:
+        if self.leaving or self.finished or spare is None or local_rank in self._barred:
             return
         spare.spare = False
         spare.local_rank = local_rank

@@ -318,6 +318,7 @@ class Failed(Message):
     step: int = -1  # the last committed step that it knew; -1 if unknown
     epoch: int = -1  # of its view; -1 if unknown
     lasting: bool = False  # a restarted worker would fail with the same error
+    bars_place: bool = False  # the others go on without it, and no spare may take its local rank
 
 
 TEXT_MAX = 4096

@@ -239,6 +239,7 @@ class ShardedEngine(LoopEngine):
             return
         sums.expect(unit, counts=self.is_live)
         if self.is_live:
+            self.gradients.add_to_batch_digest(rows)
             sums.add(unit, rows)
 
     def batch_weight(self) -> float | None:

@@ -44,6 +44,10 @@ class RoundAssignment(BatchAssignment):
             self.current = own_numbers[number] if self.adds_gradients else own_numbers[-1] if own_numbers else 0
             yield number + 1 == rounds
 
+    def repeat(self, number: int) -> None:
+        super().repeat(number)
+        self.adds_gradients = False
+
     def _number(self) -> int:
         return self._workers.ids.index(self._workers.own_id)
 

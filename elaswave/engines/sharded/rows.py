@@ -5,6 +5,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -261,13 +262,18 @@ class CommittedRows:
         grid = torch_fsdp.grid_of(self._engine.kept.units)
         unsharded, tensors, leaves = split_state(state_of(self._loop), grid.partners)
         own_part = grid.part(dist.get_rank())
+        shards = {own_part: packed(tensors)}
+        if self._loop.rechecks.referee.going_back.request is not None:
+            # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
+            sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
+            shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards
         return Snapshot(
             step=self._member.step,
             cut=-grid.size,  # workers of several agents may have been told different numbers of workers
             layout=layout(leaves, grid),
             own_part=own_part,
             unsharded=unsharded,
-            shards={own_part: packed(tensors)},
+            shards=shards,
         )
 
     def _candidates(self) -> dict[tuple[int, int], Snapshot]:

@@ -12,18 +12,21 @@ from torch.distributed.elastic.multiprocessing.api import RunProcsResult, Subpro
 from elaswave.base.clock import SYSTEM, Deadline
 from elaswave.control.protocol.messages import Failed
 from elaswave.launch import exit_report
-from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_ORPHAN, EXIT_REFUSED
+from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_GOES_BACK, EXIT_ORPHAN, EXIT_REFUSED
 from elaswave.launch.exit_report import ExitReport
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
 from elaswave.launch.launcher.output import WaitNotice
 from elaswave.launch.launcher.round_runner import RoundRunner
 from elaswave.launch.launcher.spares import Spares
-from elaswave.launch.launcher.worker_process import Program
+from elaswave.launch.launcher.worker_process import Program, empty_journal
 from elaswave.launch.restarts import FAILURES_MAX, Action, WorkerEnd, decide, describe_exit
 from elaswave.launch.unedited import marks
+from elaswave.run.run_folder import current_run_folder, goes_back
 
 if TYPE_CHECKING:
     from elaswave.control.service.node import NodeService
+
+GO_BACK_S = 20.0  # how long the other workers may take to end, once one has ended to go back
 
 log = logging.getLogger("elaswave.launch")
 
@@ -57,8 +60,9 @@ class LocalWorkers:
 
     def poll(self) -> RunProcsResult | None:
         """Handle processes that have ended; returns a result once no local rank is running or will be restarted."""
-        for rank in self.ranks.active:
-            self._check(rank)
+        for rank in self.ranks:
+            if rank in self.ranks.active:  # the check of an earlier one may have retired it
+                self._check(rank)
         if not self.ranks.active:
             result = self.ranks.close(has_job_failed=self._has_job_failed or self._has_failed_after_loop)
             self.rounds.tell_peers_of_finish()  # they wait for that, also if the job has ended in this very call
@@ -99,7 +103,9 @@ class LocalWorkers:
                 rank.process.kill()  # it may be far from the line at which it would learn that it comes too late
                 self.ranks.retire(rank)
                 return
-        if (exit_code := rank.process.poll()) is not None:
+        if rank.process.poll() == EXIT_GOES_BACK and goes_back(current_run_folder()):
+            self._go_back()
+        elif (exit_code := rank.process.exit_code) is not None:
             self.ranks.service.forget(rank.process.worker_id)
             if not self.rounds.ends_with(rank):
                 self._handle_exit(rank, exit_code)
@@ -162,7 +168,8 @@ class LocalWorkers:
         elif exit_code == EXIT_REFUSED and rank.is_replacement and not rank.has_joined and service.error is None:
             log.warning("elaswave: %s is not replaced any more: %s", _describe(rank), report.error)
         elif exit_code == EXIT_DIFFERS:
-            log.warning("elaswave: %s is not replaced any more, as the new worker %s", _describe(rank), report.error)
+            who = "its processor" if report.is_faulty else "the new worker"
+            log.warning("elaswave: %s is not replaced any more, as %s %s", _describe(rank), who, report.error)
 
     def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
         """Only failures count that could happen to the members as well."""
@@ -188,6 +195,21 @@ class LocalWorkers:
         self.first_failure = self.first_failure or (message if report is None else report.error)
 
     # -- all ranks ---------------------------------------------------------------------------------------------
+
+    def _go_back(self) -> None:
+        """All workers end, to resume from an older checkpoint. No spare has the script's state of that step."""
+        self.spares.kill_all()
+        self.kill_newcomers()
+        deadline = Deadline(GO_BACK_S)
+        for rank in self.ranks.active:
+            exit_code = rank.process.wait(deadline)
+            rank.process.kill()
+            self.ranks.service.forget(rank.process.worker_id)
+            if exit_code == EXIT_DIFFERS:
+                self._handle_exit(rank, exit_code)
+            else:
+                rank.restart_at_s = SYSTEM.monotonic()
+        empty_journal()
 
     def restart_all(self, service: "NodeService") -> None:
         """This node was fenced, and has joined the job anew with this service."""

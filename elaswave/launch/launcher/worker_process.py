@@ -124,6 +124,11 @@ class WorkerProcess(SubprocessHandler):
                 file.close()
 
 
+def empty_journal() -> None:
+    """No process of this node may be left that has read it."""
+    os.truncate(_journal_path(), 0)
+
+
 @cache
 def _journal_path() -> str:
     """Where the processes of this node find their journal: a file without a name, which ends with this agent."""

@@ -34,6 +34,7 @@ STATE_STYLES = {
     RunStatus.LOST: "red",
 }
 INDENT = 12  # width of the time at the beginning of a line
+PRINTED_BY_WORKERS = (Kind.WRONG, Kind.WENT_BACK, Kind.REVIEWED)  # also where no progress is shown
 GAP = 2  # between two columns
 
 
@@ -52,7 +53,7 @@ class PlainProgress:
         try:
             speaks = self._speaker.speaks(event)
             line = self._run.observe(event) or self._recovery(event)
-            if line is not None and speaks:
+            if line is not None and speaks and event.get("kind") not in PRINTED_BY_WORKERS:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
             self._broken = True

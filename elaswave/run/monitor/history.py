@@ -6,13 +6,13 @@ Invalid events are counted and left out, so that a report is possible for every 
 import json
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import accumulate
 from typing import Any
 
 from elaswave.run import event_fields
-from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange
+from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange, WentBack, Wrong
 from elaswave.run.event_reading import Raw, integer, is_time, mapping, read, time_of
 from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
@@ -67,12 +67,14 @@ class History:
     ended_t: float = 0.0
     members: tuple[Membership, ...] = ()
     views: tuple[ViewChange, ...] = ()
-    commits: tuple[Commit, ...] = ()
+    commits: tuple[Commit, ...] = ()  # without those that were repeated after going back
     recovered: tuple[Recovered, ...] = ()
     clocks: tuple[ClocksApplied, ...] = ()
     faults: tuple[RecordedFault, ...] = ()
     deaths: tuple[Death, ...] = ()
     spans: tuple[Span, ...] = ()
+    wrong: tuple[Wrong, ...] = ()
+    went_back: tuple[WentBack, ...] = ()
     notes: tuple[Note, ...] = ()
     skipped: int = 0  # number of invalid events
 
@@ -85,7 +87,7 @@ class History:
 
 def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
     """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
-    kinds = (Commit, ClocksApplied, ViewChange, Recovered, RecordedFault, Death, Span, Note)
+    kinds = (Commit, ClocksApplied, ViewChange, Recovered, RecordedFault, Death, Span, Note, Wrong, WentBack)
     facts: dict[type, list[Any]] = {kind: [] for kind in kinds}
     joins_and_leaves: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
     run_event = {}
@@ -111,6 +113,8 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
                 skipped += 1
             else:
                 facts[type(fact)].append(fact)
+                if isinstance(fact, Wrong | WentBack):
+                    facts[Note].append(Note(t=fact.t, kind="wrong result", rank=None, text=fact.message))
     by_epoch: dict[int, ViewChange] = {}
     for view in facts[ViewChange]:
         by_epoch.setdefault(view.epoch, view)
@@ -126,15 +130,34 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
         ended_t=ended_t,
         members=_memberships(joins_and_leaves, views, facts[Commit], facts[Death], last_step),
         views=tuple(views),
-        commits=tuple(facts[Commit]),
+        commits=_valid_commits(facts[Commit], facts[Wrong], facts[WentBack]),
         recovered=tuple(facts[Recovered]),
         clocks=tuple(facts[ClocksApplied]),
         faults=tuple(facts[RecordedFault]),
         deaths=tuple(facts[Death]),
         spans=tuple(sorted(facts[Span], key=lambda span: span.t0)),
+        wrong=tuple(facts[Wrong]),
+        went_back=tuple(facts[WentBack]),
         notes=tuple(facts[Note]),
         skipped=skipped,
     )
+
+
+def _valid_commits(
+    commits: Sequence[Commit], wrong: Sequence[Wrong], went_back: Sequence[WentBack]
+) -> tuple[Commit, ...]:
+    """A worker that was left out for wrong weights has had its share in the step: only its digest doesn't count."""
+    for event in went_back:
+        commits = [commit for commit in commits if commit.step <= event.to or commit.epoch > event.epoch]
+    for event in (event for event in wrong if event.what == "weights" and event.cause == "processor"):
+        of_step = [commit for commit in commits if commit.step == event.step]
+        right = next((commit.digest for commit in of_step if commit.worker_id != event.target_worker_id), None)
+        refuted = event.step, event.target_worker_id
+        commits = [
+            replace(commit, digest=right) if (commit.step, commit.worker_id) == refuted else commit
+            for commit in commits
+        ]
+    return tuple(commits)
 
 
 JoinsAndLeaves = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and left
@@ -239,6 +262,8 @@ def _note(event: Raw) -> Note:
         case Kind.SLOW:
             e = read(event_fields.Slow, event)
             return Note(t=t, kind="slow", rank=e.target_rank, text=e.message)
+        case Kind.REVIEWED:
+            return Note(t=t, kind="wrong result", rank=None, text=read(event_fields.Reviewed, event).message)
         case Kind.REST:
             e = read(event_fields.Rest, event)
             return Note(t=t, kind="rest", rank=None, text=f"node {e.node_id}: {e.message}")
@@ -261,7 +286,11 @@ _READERS: dict[str, Callable[[Raw], object]] = {
     Kind.FAULT: _fault,
     Kind.DEATH: partial(read, Death),
     Kind.SPAN: partial(read, Span),
-    **dict.fromkeys((Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.CHECKPOINT), _note),
+    Kind.WRONG: partial(read, Wrong),
+    Kind.WENT_BACK: partial(read, WentBack),
+    **dict.fromkeys(
+        (Kind.ERROR, Kind.SLOW, Kind.REST, Kind.SCALES, Kind.SERVER, Kind.REVIEWED, Kind.CHECKPOINT), _note
+    ),
 }
 
 

@@ -13,7 +13,7 @@ from elaswave.run.monitor.markup import MOST_ROWS, Markup, collapsible, document
 from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery
 from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import rate_around
-from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text
+from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text, rechecks_text
 from elaswave.run.monitor.timeline import rank_plans, windows
 
 MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
@@ -266,6 +266,7 @@ def _totals(report: RunReport) -> list[list[str]]:
         [f"{unit} confirmed only by the vote of their step", f"{ledger.unconfirmed_samples:,}"],
         ["Steps repeated after a fault during a commit", f"{sum(step.attempts > 1 for step in ledger.steps):,}"],
         ["Steps with different results between ranks", ", ".join(map(str, ledger.disagreements[:10])) or "none"],
+        ["Computed by a second worker", rechecks_text(report.history) or "nothing"],
     ]
     if report.devices:
         rows.append(["Devices", devices_text(report.devices)])

@@ -25,9 +25,10 @@ def metrics_text(run: LiveRun, name: str) -> bytes:
                     family = GaugeMetricFamily(f"elaswave_{gauge}", about, labels=["run"])
                     family.add_metric([name], value)
                     yield family
-            steps = CounterMetricFamily("elaswave_steps", "Steps committed.", labels=["run"])
-            steps.add_metric([name], run.step)
-            yield steps
+            for counter, about, value in _counters(run):
+                counts = CounterMetricFamily(f"elaswave_{counter}", about, labels=["run"])
+                counts.add_metric([name], value)
+                yield counts
             about = "From a fault to the slowest survivor's next committed step."
             mttr = HistogramMetricFamily("elaswave_mttr_seconds", about, labels=["run"])
             mttr.add_metric([name], _buckets(run.mttrs_s), sum(run.mttrs_s))
@@ -36,6 +37,14 @@ def metrics_text(run: LiveRun, name: str) -> bytes:
     registry = CollectorRegistry()
     registry.register(Collector())
     return generate_latest(registry)
+
+
+def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
+    return [
+        ("steps", "Steps committed.", run.step),
+        ("rechecked_batches", "Batches that a second worker has computed, with the same result.", run.rechecked),
+        ("wrong_results", "Results that have differed between workers.", run.wrong_results),
+    ]
 
 
 def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:

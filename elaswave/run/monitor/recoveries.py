@@ -290,6 +290,7 @@ def _faults(
     return [
         fault
         for fault in history.faults
+        if fault.what != "wrong"  # which costs no worker until it is found
         if fault.t <= until and fault.rank in lost_ranks and (not pids or fault.pid is None or fault.pid in pids)
     ]
 

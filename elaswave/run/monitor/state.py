@@ -10,7 +10,7 @@ from statistics import median
 
 from elaswave.config import ENDLESS
 from elaswave.run.event_reading import Raw, is_time, mapping
-from elaswave.run.events import BY_SCRIPT, PHASES, Kind
+from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
 STOPPED_BY_SIGNAL = 128  # higher exit statuses mean that a signal stopped the job
@@ -94,6 +94,7 @@ class RankState:
     device_total: int = 0  # memory of the accelerator; 0 if not reported
     device_busy: int | None = None  # utilization of the accelerator in percent; None if not reported
     slowdown: float = 1.0  # its time relative to its peers; 1 unless it is a straggler
+    is_faulty: bool = False  # its worker was left out for wrong results
     phase: str = ""  # of the current recovery; empty if there is none
     remark: str = ""  # the last message about the rank
 
@@ -122,6 +123,13 @@ class RunState:
     lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
     losses: list[tuple[float, float]] = field(default_factory=list)  # by step; a limited number of points
     rates: list[tuple[float, float]] = field(default_factory=list)  # the same, in tokens per second
+    rechecked: int = 0  # batches that a second worker has computed, with the same result
+    wrong_results: int = 0  # that were found, whatever their cause
+    left_out: list[str] = field(default_factory=list)  # workers whose processors are faulty: rank, host and device
+    first_wrong_step: int | None = None  # that going back has found
+    doubtful_from: int | None = None  # the first step that may be wrong
+    _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
+    _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
     _ended: bool = False
     _status: int | None = None
     _num_members: int | None = None
@@ -317,11 +325,14 @@ class RunState:
     def _on_step_committed(self, event: Raw) -> tuple[str, Tone] | None:
         step = int(event["step"])
         t = float(event["t"])
+        if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
+            return None
         self.error = ""  # it was that of a node which others have gone on without
         self._ended = False
         is_new = step > self.step
         if is_new:
             self.step = step
+            self.rechecked += int(event.get("rechecked") or 0)
             self.total_steps = int(event.get("last") or self.total_steps)
             self.loss = None if event.get("loss") is None else float(event["loss"])
             self._tokens.append((t, int(event.get("tokens") or 0)))
@@ -378,6 +389,8 @@ class RunState:
         return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
 
     def _on_left(self, event: Raw) -> tuple[str, Tone] | None:
+        if event.get("reason") == GOES_BACK:
+            return None
         self._leave_reasons.add(str(event.get("reason", "")))
         self.step = max(self.step, int(event.get("step", 0)))  # a run that resumes after its last step commits none
         if self.finished:
@@ -391,7 +404,7 @@ class RunState:
         self.spares.discard(event.get("pid", 0))
         rank = event.get("rank")
         evidence = event.get("evidence", "")
-        if rank is not None:
+        if rank is not None and not self._slot(rank).is_faulty:
             self._slot(rank).remark = f"lost: {evidence}"
         if event["worker_id"] in self._dead or self.finished:
             return None
@@ -439,6 +452,33 @@ class RunState:
 
     def _on_scales(self, event: Raw) -> tuple[str, Tone]:
         return f"step {event.get('step')}: {event['message']}", Tone.CALM
+
+    def _on_wrong(self, event: Raw) -> tuple[str, Tone]:
+        self.wrong_results += 1
+        if event["cause"] == "processor":
+            slot = self._slot(event["target_rank"])
+            slot.is_faulty = True
+            slot.remark = f"{event['host']} {event['device']} left out: wrong results"
+            self.left_out.append(f"rank {slot.rank}, {event['host']} {event['device']}")
+        return str(event["message"]), Tone.BAD
+
+    def _on_went_back(self, event: Raw) -> tuple[str, Tone]:
+        self.step = self.checkpoint_step = int(event["to"])
+        self._replaced_until_epoch = int(event["epoch"])
+        self._is_reviewing = self._is_reviewing or self.doubtful_from is None
+        if self._is_reviewing:
+            self.doubtful_from = self.step + 1
+        self.losses = [point for point in self.losses if point[0] <= self.step]
+        self.rates = [point for point in self.rates if point[0] <= self.step]
+        return str(event["message"]), Tone.BAD
+
+    def _on_reviewed(self, event: Raw) -> tuple[str, Tone]:
+        doubts = [event.get("doubtful_from"), None if self._is_reviewing else self.doubtful_from]
+        self.doubtful_from = min((int(step) for step in doubts if step is not None), default=None)
+        self._is_reviewing = False
+        if event.get("first_wrong") is not None:
+            self.first_wrong_step = int(event["first_wrong"])
+        return str(event["message"]), Tone.GOOD if self.doubtful_from is None else Tone.BAD
 
     def _on_checkpoint(self, event: Raw) -> tuple[str, Tone]:
         self.checkpoint_step = max(self.checkpoint_step, int(event["step"]))

@@ -114,6 +114,18 @@ def carriers_text(history: History) -> str:
     return f"{', '.join(counts)} of {number} steps, else links" if counts else ""
 
 
+def rechecks_text(history: History) -> str:
+    """Such as `12,400 batches compared, 1 wrong: rank 2, n17 cuda:3`; empty if nothing was compared."""
+    run = history.run
+    if not (run.rechecked or history.wrong):
+        return ""
+    text = f"{run.rechecked:,} batches compared, {len(history.wrong)} wrong"
+    causes = dict.fromkeys(f"cause: {event.cause}" for event in history.wrong if event.cause != "processor")
+    if findings := [*run.left_out, *causes]:
+        text += f": {'; '.join(findings)}"
+    return text + (f"; step {run.first_wrong_step} was the first wrong one" if run.first_wrong_step else "")
+
+
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
     """By worker and field of its commits what has a `Column`; workers and fields without any value are left out."""
     values: dict[str, dict[str, list[float]]] = {}
@@ -176,6 +188,8 @@ class RunReport:
             failures.append(f"{accounts.duplicate_samples} {accounts.unit} were trained twice")
         if accounts.disagreements:
             failures.append(f"ranks disagree about step {accounts.disagreements[0]}")
+        if (doubtful_from := self.history.run.doubtful_from) is not None:
+            failures.append(f"doubtful from step {doubtful_from}")
         if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
             failures.append(f"not equal to the reference: {self.comparison.reason}")
         for recovery in self.recoveries:
@@ -261,6 +275,13 @@ def as_json(report: RunReport) -> dict[str, Any]:
         "recoveries": [recovery_fields(recovery) for recovery in report.recoveries],
         "changes": [fields_of(change) for change in report.changes],
         "healings": [fields_of(healing) for healing in report.healings],
+        "rechecks": {
+            "batches": history.run.rechecked,
+            "wrong": [fields_of(event) for event in history.wrong],
+            "went_back": [fields_of(event, "t", "step", "to") for event in history.went_back],
+            "first_wrong_step": history.run.first_wrong_step,
+            "doubtful_from": history.run.doubtful_from,
+        },
         "members": [
             fields_of(member) | {"figures": report.figures.get(member.worker_id, {})} for member in history.members
         ],

@@ -54,19 +54,22 @@ class Epochs:
         place: BatchPosition,
         missing: Callable[[], Sequence[int]],
         even: Callable[[int], Sequence[int]],
+        rechecked: Callable[[int, int], Sequence[int]] = lambda step, batches: (),
     ) -> Iterator[BatchPosition]:
         """Places of the batches needed after `place`, up to the epoch's end: there the script may change the data.
 
         Args:
             missing: returns the numbers of its remaining batches in this step.
             even: number of batches -> the worker's share of them, for later steps.
+            rechecked: a step and its number of batches -> those of others that the worker computes behind its own.
         """
         epoch, numbers = self.batches_of(step)
         yield from ((epoch, numbers[index]) for index in missing() if numbers[index] > place[1])
+        yield from ((epoch, numbers[index]) for index in rechecked(step, len(numbers)) if numbers[index] != place[1])
         while step < self.last and numbers.stop != self.size:
             step += 1
             epoch, numbers = self.batches_of(step)
-            yield from ((epoch, numbers[index]) for index in even(len(numbers)))
+            yield from ((epoch, numbers[index]) for index in (*even(len(numbers)), *rechecked(step, len(numbers))))
 
     def ends(self, step: int) -> bool:
         return step == self.last if self.size is None else self.batches_of(step)[1].stop == self.size

@@ -201,6 +201,7 @@ class Admission:
         source = self._source()
         joins = world.rank in joining
         self._pass_state(joining)
+        self._pass_checks(joins=joins, is_late=compares_data)
         if compares_scripts:
             survivors = [world.members.index(worker_id) for worker_id in workers.ids]
             loop.script.compare(world, survivors, joining, self._member.device)
@@ -234,6 +235,18 @@ class Admission:
             agreements = state["agreed"]
         workers.agreements = agreements
         workers.agreements_at_joining = agreements
+
+    def _pass_checks(self, *, joins: bool, is_late: bool) -> None:
+        """Others check the first batches of late workers; so these needn't compute one twice, if they could alone."""
+        loop = self._loop
+        referee = loop.rechecks.referee
+        if is_late and self._workers.has_state:
+            referee.note_newcomers()
+        own_state = referee.state() if self._workers.is_first else None
+        state = states.broadcast(self._member.world(), own_state, self._source())
+        if joins:
+            referee.join(state, is_late=is_late)
+            loop.gradients.proven |= is_late and loop.engine.computes_alone and referee.share > 0
 
 
 def _signal() -> torch.Tensor:

@@ -27,6 +27,7 @@ class BatchAssignment:
 
     def begin(self, batches: int) -> None:
         self.open = range(batches)
+        self.counts = True
         self.done = {}
 
     def end(self) -> None:
@@ -36,7 +37,13 @@ class BatchAssignment:
         """Go through this worker's batches: sets `current`, and yields whether it is the last."""
         while missing := self.missing():
             self.current = missing[0]
+            self.counts = True
             yield len(missing) == 1
+
+    def repeat(self, number: int) -> None:
+        """A batch follows that counts as nothing, as another worker has it."""
+        self.current = number
+        self.counts = False
 
     def missing(self) -> list[int]:
         agreed, planned = self._plan

@@ -51,6 +51,7 @@ class Boundaries:
         is_new_member = member.view is None
         take_rank(member)
         if is_new_member:
+            self._loop.rechecks.referee.going_back.await_others()
             workers.recover("start")
         elif workers.has_state:
             self._loop.set_members(dict.fromkeys(workers.ids))
@@ -92,6 +93,7 @@ class Boundaries:
             return
         workers = self._workers
         engine = self._loop.engine
+        referee = self._loop.rechecks.referee
         has_begun = False
 
         def begin_and_send() -> None:
@@ -100,9 +102,11 @@ class Boundaries:
                 self._start_on_first_worker()
                 begin()
                 has_begun = True  # only now, as a loss in between lets it begin again
-            sent = states.broadcast(workers.group, engine.state_to_send() if workers.is_first else None, 0)
+            own_states = [engine.state_to_send(), referee.state()] if workers.is_first else None
+            sent, checks = states.broadcast(workers.group, own_states, 0)
             if not workers.is_first:
                 engine.adopt_state(sent)
+                referee.join(checks, is_late=False)
 
         workers.together(begin_and_send)
         self._begins_later_training = False

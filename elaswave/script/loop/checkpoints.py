@@ -150,10 +150,10 @@ class StateSaver:
     def _settings(self, script_seed: int) -> dict[str, str]:
         return optimizer_settings(self._member) | ({SEED_SETTING: str(script_seed)} if script_seed < SEEDS else {})
 
-    def resume(self, script_seed: int) -> Mapping[str, Any] | None:
-        """The state that the config tells the run to resume from; `script_seed`: of torch's generator."""
+    def resume(self, script_seed: int, going_back_to: str = "") -> Mapping[str, Any] | None:
+        """The state to go back to, or that the config tells the run to resume from; `script_seed`: of torch."""
         member = self._member
-        wanted = self._member.config.checkpoint.resume
+        wanted = going_back_to or member.config.checkpoint.resume
         if not wanted:
             if self.informs_user:
                 member.checkpoints.warn_of_others()

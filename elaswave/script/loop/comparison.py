@@ -2,17 +2,18 @@
 
 import sys
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
 
 from elaswave.base.device import PendingRead
+from elaswave.core.recheck.verdict import FEW_ELEMENTS, outvoted
 from elaswave.errors import Differs, WorkersDiffer
 from elaswave.script.kept import LOOSE
 from elaswave.script.loop.workers import DIFFERS
 from elaswave.state import states
-from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.digests import Digests, flat
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -29,6 +30,8 @@ class StateComparison:
         self._loop = loop
         self._digests = Digests()
         self._is_watched = False  # a worker has changed buffers alone before
+        self._versions: int | None = None
+        self._num_writes: int | None = None  # to parameters, in the last step
 
     def begin(self) -> None:
         loop = self._loop
@@ -83,14 +86,44 @@ class StateComparison:
             raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
         workers.group.barrier()  # until those that differ are gone
 
+    def find_wrong_update(self, rows: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
+        """The id of the one worker whose optimizer has computed other weights, and the first such parameter.
+
+        None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
+        """
+        workers = self._loop.workers
+        digests = [row["weights"] for row in rows]
+        suspect = outvoted(digests)
+        if suspect is None or len({str(row["others"]) for row in rows}) > 1:
+            return None
+        witness = next(worker for worker, digest in enumerate(digests) if digest not in ("", digests[suspect]))
+        key = self._first_different_key()
+        parameter = self._loop.kept.named().get(key)
+        if parameter is None:
+            return None
+        own_values = flat(parameter)
+        right_values = states.broadcast(workers.group, own_values if workers.group.rank == witness else None, witness)
+        share = float((own_values.cpu() != right_values.cpu()).double().mean())
+        shares, writes = zip(*workers.gather("compares its weights", [share, self._num_writes]), strict=True)
+        if shares[suspect] >= FEW_ELEMENTS or writes[suspect] is None or writes[suspect] != writes[witness]:
+            return None
+        return workers.ids[suspect], _readable(key)
+
     def _first_difference(self) -> str:
+        return _readable(self._first_different_key())
+
+    def _first_different_key(self) -> str:
         workers = self._loop.workers
         own_digests = self._loop.kept.digest_each()
         first = states.broadcast(workers.group, own_digests if workers.is_first else None, 0)
-        name = next((name for name in {**first, **own_digests} if first.get(name) != own_digests.get(name)), "")
-        differing = next(filter(None, workers.gather("looks for a difference", name)), "0.weights")
-        kind, _, short = differing.partition(".")
-        return f"parameter {int(short) + 1} that belongs to no kept model" if kind == LOOSE else short
+        key = next((key for key in {**first, **own_digests} if first.get(key) != own_digests.get(key)), "")
+        return next(filter(None, workers.gather("looks for a difference", key)), "0.weights")
+
+    def count_writes(self) -> None:
+        """A step's code has run; torch counts how often each tensor is changed in place."""
+        versions = sum(parameter._version for parameter in self._loop.kept.parameters())
+        self._num_writes = None if self._versions is None else versions - self._versions
+        self._versions = versions
 
     def commit(self) -> None:
         """After the code of a step, share what a worker may have changed alone, as it may be lost.
@@ -133,3 +166,8 @@ class StateComparison:
                     "value on the main worker now. If that worker is lost just then, the change is lost, too: use the "
                     "model in eval() mode there, or do the same on all workers\n"
                 )
+
+
+def _readable(key: str) -> str:
+    kind, _, name = key.partition(".")
+    return f"parameter {int(name) + 1} that belongs to no kept model" if kind == LOOSE else name

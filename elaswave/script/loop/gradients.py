@@ -1,7 +1,8 @@
 """The gradient sums of the objects that a script keeps, and the proof that a batch repeats its bits."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+import torch
 from torch import nn
 
 from elaswave.base.device import PendingRead
@@ -30,6 +31,8 @@ class Gradients:
         self._scales: dict[int, int] = {}
         self._first: Digests | None = None
         self._second: Digests | None = None
+        self._batch_digests: Digests | None = None
+        self._num_parts = 0
 
     @property
     def exponents(self) -> list[int]:
@@ -57,13 +60,42 @@ class Gradients:
     def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         return make_sums(self._numerics, parameters, exponents)
 
+    # -- digests of a batch, to compare with those of another worker ---------------------------------------------
+
+    def begin_batch(self, *, is_compared: bool) -> None:
+        self._batch_digests = Digests() if is_compared else None
+        self._num_parts = 0
+
+    def add_to_batch_digest(self, gradients: torch.Tensor) -> None:
+        """Gradients that are summed while backward runs, and so are gone at its end; they come in the same order."""
+        if self._batch_digests is not None:
+            self._num_parts += 1
+            self._batch_digests.add("", None, {f"part {self._num_parts}": flat(gradients)})
+
+    def end_batch(self, weight: float) -> Digests | None:
+        """If the batch is compared: its `total` is that of all its gradients, before they are weighted."""
+        digests = self._batch_digests
+        self._batch_digests = None
+        if digests is not None:
+            assert self._sums is not None
+            digests.add("", None, {str(index): gradient for index, gradient in _gradients_of(self._sums.parameters)})
+            digests.note("", hash(weight))
+        return digests
+
+    def discard(self) -> None:
+        """Remove the gradients of a batch that doesn't count."""
+        assert self._sums is not None
+        for parameter in self._sums.parameters:
+            parameter.grad = None
+
+    # -- the proof that a batch repeats its bits -------------------------------------------------------------------
+
     def remember(self) -> None:
         """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
         assert self._sums is not None
         self._first = _digests(self._sums.parameters)
         self._second = None
-        for parameter in self._sums.parameters:
-            parameter.grad = None
+        self.discard()
 
     def prove(self) -> None:
         """Compare with the gradients of the first computation, if there was one; later if they are on a device."""
@@ -97,7 +129,7 @@ class Gradients:
             f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
             "after the loop from step.collected, make generators before job.steps, use step.batch_number, join two "
             "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
-            "FLASH_ATTENTION_DETERMINISTIC=1"
+            "FLASH_ATTENTION_DETERMINISTIC=1; or this processor is faulty, which elaswave doctor --burn-in 600 tests"
         )
         return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
 
@@ -105,8 +137,12 @@ class Gradients:
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:
     """Digest of each parameter's gradient, by index; none if it has no gradient."""
     digests = Digests()
+    for index, gradient in _gradients_of(parameters):
+        digests.add(index, None, {"": gradient})
+    return digests
+
+
+def _gradients_of(parameters: Sequence[nn.Parameter]) -> Iterator[tuple[int, torch.Tensor]]:
     for index, parameter in enumerate(parameters):
         if parameter.grad is not None and not is_sharded(parameter):  # see the sums
-            gradient = flat(parameter.grad)
-            digests.add(index, ((0, gradient.numel()),), {"": gradient})
-    return digests
+            yield index, flat(parameter.grad)

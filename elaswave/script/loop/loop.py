@@ -41,6 +41,7 @@ from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.once import Once
+from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.step import Step
@@ -117,6 +118,7 @@ class Loop:
         self.admission = Admission(self, lasting.ready_signals)
         self.boundaries = Boundaries(self)
         self.comparison = StateComparison(self)
+        self.rechecks = Rechecks(self)
         self.replayed = ReplayedSteps(self)
         self.unused_gradients = UnusedGradients(self)
         self.generators = OwnGenerators()
@@ -278,6 +280,7 @@ class Loop:
             raise ConfigError("job.steps", f"step {step.number}", why)
         self.member.liveness.reached(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
+        self.comparison.count_writes()
         self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
         self.weight_digests.begin()
         self.kept.check()
@@ -293,7 +296,8 @@ class Loop:
         self._closed_step = None
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
-        self.reports.commit(step, self.weight_digests, result.seconds)
+        self.reports.commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
+        self.rechecks.referee.going_back.note_commit()
         self.replay.tell(Kind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
@@ -402,6 +406,8 @@ class Loop:
             self.engine.load_checkpoint(self.checkpoint_state)
         elif is_new_loop:
             self._begin_new_loop(position)
+        if self.is_founder:
+            self.rechecks.referee.begin_training()
         self.engine.enter_loop(is_first_step=is_new_loop or self.checkpoint_state is not None)
 
     def _begin_new_loop(self, position: Position | None) -> None:
@@ -542,7 +548,9 @@ class Loop:
         """Those that this worker will need after one, if members stay the same."""
         if self.replay.is_on:
             return iter(())
-        return self.epochs.ahead(self.member.step + 1, position, self.assignment.missing, self.assignment.even_share)
+        assignment = self.assignment
+        step = self.member.step + 1
+        return self.epochs.ahead(step, position, assignment.missing, assignment.even_share, self.rechecks.batches_in)
 
     def _before_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Check that an optimizer is kept, and used at the right place."""

@@ -52,6 +52,7 @@ class Once:
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
         self.store = OnceStore(loop.member.run_folder)
+        self.is_used = False
         self._computation: Computation | None = None
         self._new_samples: Samples = {}  # that the journal lacks
         self._sampled_batch = 0  # the first one that they are of
@@ -90,6 +91,7 @@ class Once:
         """A result that the batches of several steps may use; see `OnceStore.get`, and `reseed`."""
         computation = self._computation
         assert computation is not None
+        self.is_used = True
         computation.is_in_work = True
         try:
             return self.store.get(name, span, computation.place[0], work, self._loop.member.device, saved)

@@ -55,7 +55,7 @@ class Reports:
             Ballot, step=step.number, epoch=self._voted, losses=own_batches, gradients=places, **fields
         )
 
-    def commit(self, step: "Step", weighed: Digests, step_s: float) -> None:
+    def commit(self, step: "Step", weighed: Digests, step_s: float, num_rechecked: int) -> None:
         """Record a committed step, and what the script has logged; later if a device still weighs the weights."""
         member = self._member
         exact = member.config.training.numerics is not Numerics.FAST
@@ -69,7 +69,7 @@ class Reports:
             micro_batches=self._own_batches,
             step_s=step_s,
             **self._size(step),
-            **self._end(),
+            **self._end() | ({"rechecked": num_rechecked} if num_rechecked else {}),
             **member.device_usage(),
             **member.carrier.event_fields(),
         )

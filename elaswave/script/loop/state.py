@@ -87,7 +87,8 @@ def start_training(loop: "Loop") -> int:
     """
     training = loop.member.config.training
     loop.saver.informs_user = loop.workers.is_first
-    loop.checkpoint_state = loop.saver.resume(loop.script_seed)
+    request = loop.rechecks.referee.going_back.request
+    loop.checkpoint_state = loop.saver.resume(loop.script_seed, request.checkpoint if request else "")
     loop.is_founder = True
     if "seed" not in training.model_fields_set and loop.script_seed < SEEDS:
         loop.seed = key_of(training.seed, loop.script_seed)
@@ -113,6 +114,8 @@ def save_last(loop: "Loop") -> None:
     if loop.saver.is_unsaved(loop.workers.group):
         _save(loop, loop.saver.save)
         loop.member.checkpoints.saved_step = loop.member.step
+    if loop.workers.is_first:
+        loop.member.checkpoints.drop_older()
 
 
 def _save(loop: "Loop", write: Callable[[], None]) -> None:

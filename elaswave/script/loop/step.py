@@ -4,13 +4,14 @@ import copy
 import math
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.utils._pytree import tree_leaves
 
 from elaswave.base.device import finish_reads
+from elaswave.core.recheck.referee import Ruling
 from elaswave.errors import PeerLost
 from elaswave.run.events import StepPart
 from elaswave.script.data.seeds import AFTER_BATCHES
@@ -27,13 +28,14 @@ from elaswave.script.replay.stand_ins import forms_in
 from elaswave.script.variables import openings
 from elaswave.state import states
 from elaswave.state.numerics.collectives import Collectives
-from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
+from elaswave.state.numerics.sums import SumDigests, Sums, largest_of_workers, magnitudes_as_json
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
 STALE = -1.0  # in place of a divisor: a script has changed gradients after their reduction began
 Report = dict[str, Any]  # what a worker tells the others when it has computed its batches
+Watcher = AbstractContextManager[Any] | None  # sees the operations of a batch
 
 
 class SideReport(NamedTuple):
@@ -142,6 +144,7 @@ class Step(SharedBatches):
         loop.buffers.begin()
         loop.comparison.begin()
         sums.begin(len(self.batches))
+        loop.rechecks.begin_pass(self.number, len(self.batches), is_first=self.passes == 1)
         self._sparse = SparseGradients(sums.parameters)
         return sums
 
@@ -150,6 +153,7 @@ class Step(SharedBatches):
         while True:
             try:
                 yield from self._compute_own_batches(sums)
+                yield from self._compute_batches_of_others()
                 if self._finish_batches(sums):
                     return
             except PeerLost:
@@ -163,6 +167,7 @@ class Step(SharedBatches):
         self._loop.buffers.forget()
         self._loop.assignment.done = {}
         self._loop.script.repeat_pass()
+        self._loop.rechecks.begin_anew(self.number, len(self.batches))
 
     # -- computing ---------------------------------------------------------------------------------------------
 
@@ -179,9 +184,10 @@ class Step(SharedBatches):
             if is_proof or is_hidden:
                 loop.script.note()
             self._begin_batch()
-            if is_last and loop.engine.computes_alone:
+            if is_last and loop.engine.computes_alone and not loop.rechecks.pending:
                 sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
-            yield from self._hand_out(number, batch)
+            is_compared = loop.assignment.counts and loop.rechecks.is_compared(number)
+            yield from self._compute(number, batch, is_compared=is_compared)
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_proof:
                 loop.gradients.carried = loop.script.carried()
@@ -192,6 +198,33 @@ class Step(SharedBatches):
                 sums.accumulate(self._weight, is_last=is_last)
                 loop.assignment.done[number] = self._end_batch()
 
+    def _compute_batches_of_others(self) -> Iterator[Any]:
+        """Only the digests of their gradients stay. They follow this worker's own, and the script is put back."""
+        loop = self._loop
+        takes_part = bool(loop.assignment.done) or not loop.engine.computes_alone
+        while loop.rechecks.pending and takes_part:
+            number, log = loop.rechecks.pending[0]
+            batch = self._load(number)
+            loop.assignment.repeat(number)
+            loop.script.note()
+            self._begin_batch()
+            try:
+                yield from self._compute(number, batch, is_compared=True, watcher=log and log.recording())
+            except PeerLost:
+                loop.script.put_back()
+                raise
+            loop.gradients.discard()
+            loop.buffers.end_batch(None)
+            loop.script.put_back()
+            del loop.rechecks.pending[0]
+
+    def _compute(self, number: int, batch: Any, *, is_compared: bool, watcher: Watcher = None) -> Iterator[Any]:
+        loop = self._loop
+        loop.gradients.begin_batch(is_compared=is_compared)
+        yield from self._hand_out(number, batch, watcher)
+        if (digests := loop.gradients.end_batch(self._weight)) is not None:
+            loop.rechecks.add_result(number, digests)
+
     def _load(self, number: int) -> Any:
         """Before each batch: write what a device has finished, and hear of lost members."""
         loop = self._loop
@@ -201,17 +234,20 @@ class Step(SharedBatches):
         member.mesh.poll()
         member.keep_pace()
         member.liveness.loads(self.number - 1)
-        return loop.batches.get((self.epoch, self.batches[number]))
+        batch = loop.batches.get((self.epoch, self.batches[number]))
+        is_kept = loop.batches.stream is not None  # and the script may change it in place
+        return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
 
     def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
         """The first of two computations of a batch; only the digests of its gradients stay."""
         loop = self._loop
-        yield from self._hand_out(number, batch, is_watched=loop.engine.computes_alone and has_process_group())
+        may_communicate = not (loop.engine.computes_alone and has_process_group())
+        yield from self._hand_out(number, batch, None if may_communicate else NoCommunication())
         loop.gradients.remember()
         loop.buffers.end_batch(None)
 
-    def _hand_out(self, number: int, batch: Any, *, is_watched: bool = False) -> Iterator[Any]:
-        """Let the script compute a batch; if it `is_watched`, it may not communicate."""
+    def _hand_out(self, number: int, batch: Any, watcher: Watcher) -> Iterator[Any]:
+        """Let the script compute a batch."""
         loop = self._loop
         loop.seed_generators(self.number, self.passes, number)
         loop.member.liveness.begins(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
@@ -220,7 +256,7 @@ class Step(SharedBatches):
             loop.member.part(StepPart.FORWARD, micro_batch=number),
             loop.generators.seeded(loop.seed, self.number, self.passes, number),
             loop.once.computing(self.number, self.passes, number, batch),
-            NoCommunication() if is_watched else nullcontext(),
+            watcher or nullcontext(),
         ):
             yield batch
         loop.engine.after_batch()
@@ -241,7 +277,10 @@ class Step(SharedBatches):
         if self._must_recompute(sums, reports, largest):
             return False
         results = merge_results(reports)
-        self._reduce_gradients(sums, reports, total_weight=sum(result["weight"] for result in results.values()) or 1.0)
+        total_weight = sum(result["weight"] for result in results.values()) or 1.0
+        sum_digests = self._reduce_gradients(sums, reports, total_weight)
+        if self._is_overruled(sums, loop.rechecks.review_sums(sum_digests)):
+            return False
         sparse_rows = self._sparse.exchange(loop.workers.group, [report["sparse"] for report in reports])
         statistics, of_first_batch = self._reduce_buffers(reports)
         collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
@@ -256,6 +295,7 @@ class Step(SharedBatches):
         self.has_finite_gradients = math.inf not in largest
         sums.rescale(largest)
         loop.buffers.commit(statistics, len(results), of_first_batch)
+        loop.rechecks.note_agreed([report["rechecks"] for report in reports])
         self._average(results)
         self.collected = collected
         return True
@@ -271,6 +311,7 @@ class Step(SharedBatches):
             *loop.buffers.pending_reads(),
             *loop.gradients.pending_reads(),
             *loop.comparison.pending_reads(),
+            *loop.rechecks.pending_reads(),
         ]
         finish_reads(pending_reads, loop.member.mesh.read)  # the step's one wait for the device
         loop.engine.confirm_results()
@@ -284,6 +325,7 @@ class Step(SharedBatches):
             "statistics_moved": loop.buffers.moved,
             "of_first_batch": sorted(loop.buffers.first),
             "state": loop.comparison.report(),
+            "rechecks": loop.rechecks.report(),
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
             "side": [side_report.make() for side_report in side_reports],
@@ -297,11 +339,16 @@ class Step(SharedBatches):
         return reports
 
     def _must_recompute(self, sums: Sums, reports: Sequence[Report], largest: Sequence[float]) -> bool:
-        """If buffers differed, scales did not fit, or the script changed gradients unseen: mend it, start over."""
+        """If results differed, scales did not fit, or the script changed gradients unseen: mend it, start over."""
         loop = self._loop
-        if not loop.comparison.check([report["state"] for report in reports]):
+        states_of_workers = [report["state"] for report in reports]
+        if self._is_overruled(sums, loop.rechecks.review_weights(states_of_workers)):
+            return True
+        if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
             self._begin_anew(sums)
+            return True
+        if self._is_overruled(sums, loop.rechecks.review_batches([report["rechecks"] for report in reports])):
             return True
         is_stale = any(report["overlapped_divisor"] == STALE for report in reports)
         if not (is_stale or sums.needs_rescaling(largest)):
@@ -312,15 +359,27 @@ class Step(SharedBatches):
             self._begin_anew(sums)
         return True
 
-    def _reduce_gradients(self, sums: Sums, reports: Sequence[Report], *, total_weight: float) -> None:
+    def _is_overruled(self, sums: Sums, ruling: Ruling | None) -> bool:
+        """If a member is lost before all know a ruling, the others come to it again, or to another one."""
+        if ruling is None:
+            return False
+        loop = self._loop
+        if loop.workers.agree():
+            loop.rechecks.referee.enforce(loop.workers, ruling)
+            self._begin_anew(sums)
+        return True
+
+    def _reduce_gradients(self, sums: Sums, reports: Sequence[Report], total_weight: float) -> SumDigests | None:
+        """Returns digests if the sums are checked in this step."""
         if len({report["overlapped_divisor"] for report in reports}) > 1:
             sums.discard_overlapped()  # workers have divided by different weights
         workers = self._loop.workers
         group = workers.group
         if sums.is_reduced:
-            sums.reduce(group, total_weight)
-        else:
-            workers.carrier.carry(group, [group], sums.device, lambda via: sums.reduce(via(group), total_weight))
+            return sums.reduce(group, total_weight)
+        is_audited = self._loop.rechecks.audits_sums([report["rechecks"] for report in reports])
+        reduce = sums.reduce_audited if is_audited else sums.reduce
+        return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
 
     def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, dict[int, Any]]:
         """The sum of all workers' statistics, if any has moved; and the other buffers after the step's first batch."""

@@ -197,6 +197,7 @@ class ActiveWorkers:
             "outlives_loss": engine.state_outlives_loss,
             "agreements": self.agreements,
             "layout": engine.layout(),
+            "checks": self._loop.rechecks.referee.standing(),
             "batches": sorted(self._loop.assignment.done),
         }
         with self._member.phase(Phase.RESTORE, times):
@@ -211,6 +212,7 @@ class ActiveWorkers:
         """Find out which members have the state; if none has, let some begin."""
         member = self._member
         loop = self._loop
+        loop.rechecks.referee.going_back.follow_others()
         with_state = tuple(worker_id for worker_id, report in reports.items() if report["has_state"])
         self.all_begin = not any(reports[worker_id]["outlives_loss"] for worker_id in with_state)
         has_trained = member.began or (member.training and not with_state)
@@ -228,6 +230,8 @@ class ActiveWorkers:
         newest = max(report["agreements"] for report in reports.values())
         if self.has_state:
             self.agreements = newest
+            furthest = max(self.ids, key=lambda worker_id: reports[worker_id]["agreements"])
+            self._loop.rechecks.referee.adopt(reports[furthest]["checks"])
         batches = {
             worker_id: reports[worker_id]["batches"] if reports[worker_id]["agreements"] == newest else None
             for worker_id in self.ids

@@ -451,14 +451,25 @@ def publish(unfinished: Path, final: Path) -> bool:
     return False
 
 
-def prune(written: Path, keep: int) -> None:
-    """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones."""
+def is_milestone(step: int, newest: int, every_steps: int, count: int) -> bool:
+    """Whether a checkpoint is one of `count` that stay at doubling distances: 2 to 3 intervals old, 4 to 7..."""
+    number, rest = divmod(step, every_steps)
+    level = min(number & -number, 1 << count)  # the largest power of two that divides its number
+    return not rest and count > 0 and newest // every_steps - number < 2 * level
+
+
+def prune(written: Path, keep: int, stays: Callable[[int, int], bool] = lambda step, newest: False) -> None:
+    """Delete all but the newest `keep` checkpoints, those of other runs first; and older unfinished ones.
+
+    `stays`: spares further ones of the same run.
+    """
     parent = written.parent
     run = run_of(written)
     steps = sorted(list_checkpoints(parent), key=lambda path: (run_of(path) == run, path.name == written.name))
-    for old in steps[:-keep]:
-        remove(old)
     newest = step_of(written)
+    for old in steps[:-keep]:
+        if run_of(old) != run or not stays(step_of(old), newest):
+            remove(old)
     if is_remote(parent):
         for path in list(parent.iterdir()):
             match = _COMPLETE.fullmatch(path.name)

@@ -6,6 +6,7 @@ Exact sums have the same bits, whichever worker computes which batch; see `numer
 import math
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -15,7 +16,7 @@ from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics
 from elaswave.state.numerics.collectives import Collectives, can_overlap, equal_shares
-from elaswave.state.numerics.digests import flat
+from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.numerics.flat_sums import (
     MagnitudeReader,
     Magnitudes,
@@ -32,6 +33,13 @@ from elaswave.state.numerics.scales import Scaled
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
 FlatGradients = Mapping[int, torch.Tensor]  # by index of the parameter
+
+
+class SumDigests(NamedTuple):
+    """Digests are linear, so those of all workers' parts of a share add up to that of its total."""
+
+    parts: list[int]  # of what this worker has added to the share of each worker
+    total: int  # of its own share, which it has summed
 
 
 class Sums(Scaled):
@@ -245,6 +253,18 @@ class Sums(Scaled):
         self._has_unit_weights = weight == self._num_batches
 
     @torch.no_grad()
+    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+        """As `reduce`, for exact sums of several workers, in a way that shows what each has added."""
+        self.discard_overlapped()
+        self._means = []
+        total = self._complete_total()
+        parts = [digest_of_all({"": total[start:stop].long()}) for start, stop in equal_shares(len(total), workers)]
+        own_sums = self._sum_own_share(workers, total)
+        self._means = self._share_means(workers, weight, self._indices, len(total), own_sums)
+        self._has_unit_weights = weight == self._num_batches
+        return SumDigests(parts, digest_of_all({"": own_sums.long()}))
+
+    @torch.no_grad()
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean as every parameter's gradient; None if no batch of any worker had one."""
         self._last_gradients = {}
@@ -261,11 +281,14 @@ class Sums(Scaled):
         means = self._reduce_in_place(workers, weight, self._indices, self._last_gradients)
         if means is not None:
             return means
+        return self._reduce_packed(workers, weight, self._indices, self._complete_total())
+
+    def _complete_total(self) -> torch.Tensor:
         self._add_last_to_total()
         for index in self._indices:
             if not self._is_in_total[index]:
                 self._total[slice(*self._bounds[index])].zero_()
-        return self._reduce_packed(workers, weight, self._indices, self._total)
+        return self._total
 
     def _reduce_bucket(
         self, workers: Collectives, weight: float, bucket: range, gradients: FlatGradients
@@ -304,20 +327,30 @@ class Sums(Scaled):
         self, workers: Collectives, weight: float, bucket: range, packed: torch.Tensor
     ) -> list[torch.Tensor]:
         """Each worker gets the sums of its share, turns them into means, and gives these to the others."""
+        return self._share_means(workers, weight, bucket, len(packed), self._sum_own_share(workers, packed))
+
+    def _sum_own_share(self, workers: Collectives, packed: torch.Tensor) -> torch.Tensor:
+        if workers.size == 1:
+            return packed
+        shares = equal_shares(len(packed), workers)
+        start, stop = shares[workers.rank]
+        packed = packed.int() if self._is_compact else packed
+        own_sums = packed.new_empty(stop - start)
+        workers.reduce_scatter(packed, own_sums, [(share,) for share in shares])
+        return own_sums
+
+    def _share_means(
+        self, workers: Collectives, weight: float, bucket: range, size: int, own_sums: torch.Tensor
+    ) -> list[torch.Tensor]:
         first = self._bounds[bucket.start][0] if bucket else 0
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
-        shares = equal_shares(len(packed), workers)
+        shares = equal_shares(size, workers)
         spans = [(share,) for share in shares]
         start, stop = shares[workers.rank]
         # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
         offset = first % ALIGNED
-        means = torch.empty(offset + len(packed), dtype=torch.float32, device=self.device)[offset:]
+        means = torch.empty(offset + size, dtype=torch.float32, device=self.device)[offset:]
         own_means = means[start:stop]
-        own_sums = packed
-        if workers.size > 1:
-            packed = packed.int() if self._is_compact else packed
-            own_sums = packed.new_empty(stop - start)
-            workers.reduce_scatter(packed, own_sums, spans)
         if self._is_exact:
             scales = [(*bound, self._kernel_exponent(index)) for bound, index in zip(bounds, bucket, strict=True)]
             padding = (bounds[-1][1] if bounds else 0, len(means), 0)
@@ -390,6 +423,9 @@ class WideSums(Sums):
             pairs = torch.stack([high, low], 1).long()
             total = self._pairs[slice(*self._bounds[index])]
             total.copy_(total + pairs if self.touched[index] else pairs)
+
+    def reduce_audited(self, workers: Collectives, weight: float) -> None:
+        self.reduce(workers, weight)
 
     def reduce(self, workers: Collectives, weight: float) -> None:
         for (start, stop), touched in zip(self._bounds, self.touched, strict=True):

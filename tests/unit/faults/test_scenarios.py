@@ -16,7 +16,6 @@ from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Limits
 from elaswave.faults.injector import Injector
-from elaswave.faults.kinds import Slowdown
 from elaswave.faults.nemesis import Nemesis, choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, send_order
 from elaswave.faults.scenario import Fault, Scenario, Victim, What, check_limits, limits_of, load
@@ -309,7 +308,7 @@ def test_one_operation_is_meant(tmp_path: Path) -> None:
 def test_a_kind_is_complete(kind: type[Fault]) -> None:
     """It has a name, a sentence on itself, and one way to happen at least; a scenario finds it by its name."""
     assert kind.__doc__
-    assert (
-        any(getattr(kind, name) != getattr(Fault, name) for name in ("in_worker", "from_outside")) or kind is Slowdown
-    )
+    assert any(
+        getattr(kind, name) != getattr(Fault, name) for name in ("in_worker", "from_outside")
+    ) or "in_steps" in vars(kind)
     assert type(Fault(what=kind.model_fields["what"].default)) is kind

@@ -1,0 +1,75 @@
+"""`elaswave doctor --burn-in`: rounds of a training's operations, which must always give the same bits.
+
+There are no stored digests, as they depend on torch and on the kind of device.
+"""
+
+import os
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import torch
+from torch.nn import functional
+
+from elaswave.base import device
+from elaswave.base.clock import Deadline
+from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.state.numerics.threads import pin_threads
+
+SIZE_ON_CPU = 256
+SIZE_ON_DEVICE = 4096
+OPERANDS = 8  # sets of them, in turn: some faults show only for certain values
+
+Results = Mapping[str, Sequence[tuple[int, int]]]  # by core or device, each round's number of operands and its digest
+
+
+def run_rounds(seconds: float) -> dict[str, Results]:
+    """Keep all cores busy at once, and then all accelerators, as some faults need heat; returns results by kind."""
+    pin_threads(1)
+    accelerators = [device.choose(device.AUTO, number) for number in range(len(device.kinds_and_sizes()))]
+    places = {device.CPU.type: {f"core {core}": (device.CPU, core) for core in sorted(os.sched_getaffinity(0))}}
+    for accelerator in accelerators:
+        places.setdefault(device.kind(accelerator), {})[str(accelerator)] = accelerator, -1
+    results = dict[str, Results]()
+    for kind, of_kind in places.items():
+        with ThreadPoolExecutor(len(of_kind)) as threads:
+            rounds = threads.map(partial(_rounds_on, Deadline(seconds / len(places))), of_kind.values())
+            results[kind] = dict(zip(of_kind, rounds, strict=True))
+    return results
+
+
+def count_wrong(results: Results) -> dict[str, int]:
+    """By core or device, its rounds with another digest than most; all count where no digest has a majority."""
+    votes = Counter(result for rounds in results.values() for result in rounds)
+    totals = Counter(operands for rounds in results.values() for operands, _ in rounds)
+    wrong = {name: sum(2 * votes[result] <= totals[result[0]] for result in rounds) for name, rounds in results.items()}
+    return {name: count for name, count in wrong.items() if count}
+
+
+def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tuple[int, int]]:
+    own_device, core = place
+    if own_device == device.CPU:
+        os.sched_setaffinity(0, {core})  # of this thread
+    device.enter(own_device)
+    rounds = list[tuple[int, int]]()
+    while len(rounds) < 2 or not deadline.passed():
+        operands = len(rounds) // 2 % OPERANDS
+        rounds.append((operands, one_round(own_device, operands)))
+    return rounds
+
+
+def one_round(own_device: torch.device, seed: int) -> int:
+    generator = torch.Generator(own_device).manual_seed(seed)
+    draw = partial(torch.randn, generator=generator, device=own_device)
+    size = SIZE_ON_CPU if own_device == device.CPU else SIZE_ON_DEVICE
+    inputs = draw(size, size)
+    weights = draw(size, size).requires_grad_()
+    kernels = draw(16, 16, 3, 3).requires_grad_()
+    hidden = functional.gelu(functional.layer_norm(inputs @ weights, (size,)))
+    images = functional.conv2d(hidden.view(-1, 16, 32, 32), kernels)
+    loss = images.flatten(1).log_softmax(1).mean() + hidden.tanh().exp().mean()
+    loss.backward()
+    torch.optim.AdamW([weights, kernels]).step()
+    results = [hidden, images, weights, kernels, inputs.bfloat16() @ inputs.bfloat16(), (inputs * 2**30).long().sum(0)]
+    return digest_of_all({str(number): flat(result) for number, result in enumerate(results)})

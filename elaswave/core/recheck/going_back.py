@@ -1,0 +1,208 @@
+"""Repeats the steps in which a faulty worker may have spoiled the weights, and compares them with the old ones.
+
+The script's own state must go back, too: its counters, schedulers and hooks. A resumed run has that right, as it lives
+through the journal of its checkpoint. So all workers end, their agents start them again, and these resume. A file in
+the run folder tells them from where, until they have committed a step.
+"""
+
+import base64
+import json
+import sys
+from array import array
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import NoReturn
+
+from elaswave.base.clock import Deadline
+from elaswave.base.files import write_file
+from elaswave.base.topology import View
+from elaswave.core.ending import note_departure
+from elaswave.core.member import Member
+from elaswave.core.recheck.messages import tell_user
+from elaswave.core.recheck.search import Search
+from elaswave.errors import DeadlineExceeded
+from elaswave.launch.bootstrap import EXIT_GOES_BACK
+from elaswave.run.event_fields import Reviewed, WentBack
+from elaswave.run.events import GOES_BACK
+from elaswave.run.run_folder import GOING_BACK
+from elaswave.state.checkpoint import folders
+from elaswave.state.checkpoint.damage import report_damage
+
+UNKNOWN = 0
+
+
+class StepDigests:
+    """The digest of the weights after each step, in 8 bytes."""
+
+    def __init__(self, first_step: int = 0, encoded: str = "") -> None:
+        self._first_step = first_step
+        self._digests = array("Q", base64.b64decode(encoded))
+
+    def as_json(self) -> tuple[int, str]:
+        return self._first_step, base64.b64encode(self._digests).decode()
+
+    def get(self, step: int) -> int:
+        index = step - self._first_step
+        return self._digests[index] if 0 <= index < len(self._digests) else UNKNOWN
+
+    def put(self, step: int, digest: int) -> None:
+        if not self._digests:
+            self._first_step = step
+        index = step - self._first_step
+        if index >= 0:
+            self._digests.extend([UNKNOWN] * (index + 1 - len(self._digests)))
+            self._digests[index] = digest
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """What the workers that end tell those that are started in their place."""
+
+    search: Search
+    checkpoint: str
+    old_workers: Sequence[str]  # the ids of those that end
+    num_workers: int  # that are started
+    expelled_in: int  # the step in which the faulty worker was found
+    digests: tuple[int, str]
+
+    def has_all_workers(self, view: View) -> bool:
+        return len({*view.worker_ids()} - {*self.old_workers}) >= self.num_workers
+
+
+class GoingBack:
+    """One worker's part; all members with the state call its methods alike.
+
+    Attributes:
+        request: the one for which this process was started, until it has committed a step.
+        search: while steps are repeated.
+        digests: the old ones stay until the search is over, as it may go further back.
+    """
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._path = member.run_folder / GOING_BACK if member.run_folder and not member.training else None
+        self.request = self._read_request()
+        self.search = self.request.search if self.request else None
+        self.digests = StepDigests(*self.request.digests) if self.request else StepDigests()
+
+    # -- while the training runs -------------------------------------------------------------------------------
+
+    def differs(self, step: int, digest: int) -> bool:
+        """Whether a repeated step has given other weights than before."""
+        return self.digests.get(step) not in (UNKNOWN, digest)
+
+    def record(self, step: int, digest: int) -> None:
+        if self._member.checkpoints.are_on:
+            self.digests.put(step, digest)
+
+    def older_checkpoint(self, search: Search, distance: int = 0) -> str:
+        """The path of the undamaged checkpoint for the next try; empty if there is none. One worker asks for all."""
+        checkpoints = self._member.checkpoints
+        if self._path is None or checkpoints.folder is None or self._member.client.fileno() is None:
+            return ""
+        paths = [*folders.list_checkpoints(checkpoints.folder, checkpoints.run)]
+        if checkpoints.origin is not None and (checkpoints.origin / folders.MANIFEST_FILE).is_file():
+            paths.append(checkpoints.origin)
+        by_step = {_step_of(path): path for path in paths if folders.run_of(path) is not None}
+        while (step := search.next_origin(by_step, distance)) is not None:
+            path = by_step.pop(step)
+            if not report_damage(path):
+                return str(path)
+        return ""
+
+    def conclude(self, search: Search, first_wrong: int | None, *, speaks: bool) -> None:
+        """No further try follows."""
+        self.search = None
+        if not speaks:
+            return
+        is_proved = search.proves_origin(first_wrong)
+        doubtful_from = None if is_proved else search.joined + 1
+        if search.origin == search.last:
+            outcome = "the steps before can't be computed again"
+        elif first_wrong is None:
+            outcome = f"steps {search.origin + 1} to {search.last} were right"
+        else:
+            outcome = f"step {first_wrong} was the first wrong one"
+        if is_proved:
+            message = f"{outcome}; all steps are right now"
+        else:
+            message = (
+                f"{outcome}; steps {doubtful_from} to {search.origin} are doubtful, as there is no older checkpoint to "
+                "go back to. To be sure of them, repeat the run, and compare both with `elaswave verify`"
+            )
+        self._member.recorder.emit(Reviewed, message=message, first_wrong=first_wrong, doubtful_from=doubtful_from)
+        tell_user(message)
+
+    # -- the workers that end ----------------------------------------------------------------------------------
+
+    def ask(self, search: Search, checkpoint: str, num_workers: int, expelled_in: int, *, speaks: bool) -> None:
+        """Write the request for the next try; each worker does, as any may be lost."""
+        member = self._member
+        assert self._path is not None
+        origin = _step_of(folders.parse_path(checkpoint))
+        self.search = replace(search, origin=origin)
+        request = Request(
+            search=self.search,
+            checkpoint=checkpoint,
+            old_workers=[*member.world().members],
+            num_workers=num_workers,
+            expelled_in=expelled_in,
+            digests=self.digests.as_json(),
+        )
+        write_file(self._path, json.dumps(asdict(request)))
+        if speaks:
+            message = (
+                f"starts all workers again, and repeats steps {origin + 1} to {search.last} to find the wrong ones"
+            )
+            member.recorder.emit(WentBack, message=message, step=member.step, to=origin, epoch=member.entered_epoch)
+            tell_user(message)
+
+    def leave(self, *, removes_newer: bool) -> NoReturn:
+        """Newer checkpoints go, so that no run resumes from one of them; they will be written again."""
+        if removes_newer and self.search is not None:
+            self._member.checkpoints.remove_after(self.search.origin)
+        self._end_process()
+
+    def follow_others(self) -> None:
+        """In a recovery: end, if the others have gone back while this worker was interrupted, or had no state yet."""
+        if self._read_request() not in (None, self.request):
+            self._end_process()
+
+    def _end_process(self) -> NoReturn:
+        self._member.client.depart()
+        note_departure(self._member, GOES_BACK)
+        sys.exit(EXIT_GOES_BACK)
+
+    # -- the workers that are started for them -----------------------------------------------------------------
+
+    def _read_request(self) -> Request | None:
+        if self._path is None:
+            return None
+        try:
+            values = json.loads(self._path.read_text())
+        except FileNotFoundError:
+            return None
+        return Request(**values | {"search": Search(**values["search"]), "digests": tuple(values["digests"])})
+
+    def await_others(self) -> None:
+        """This worker has a rank. All begin together, as in a new job: a model may be too large for the first few."""
+        if self.request is None:
+            return
+        member = self._member
+        member.began = False
+        deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
+        with suppress(DeadlineExceeded):
+            while not any(map(self.request.has_all_workers, member.seen)):
+                member.client.wait_view(member.newest_epoch(), deadline)
+        member.course.chosen = next(filter(self.request.has_all_workers, member.seen), member.client.newest)
+
+    def note_commit(self) -> None:
+        if self.request is not None and self._path is not None:
+            self.request = None
+            self._path.unlink(missing_ok=True)
+
+
+def _step_of(checkpoint: Path) -> int:
+    return folders.read_manifest(checkpoint).step  # the one that the run has resumed from may have any name

@@ -1,0 +1,118 @@
+"""What users are told about a wrong result: where it was, its cause, and the remedy."""
+
+import os
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from elaswave.core.recheck.verdict import Cause, Verdict
+from elaswave.launch.launch_settings import FOLLOWED
+
+BURN_IN = "elaswave doctor --burn-in 600"
+NOT_COMPARED = "Nobody leaves, and batches aren't compared any more"
+
+
+class Subject(StrEnum):
+    GRADIENTS = "gradients"
+    WEIGHTS = "weights"
+    SUMS = "sums"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Finding:
+    """A verdict, and the result that it is about; `operation` and `place` are where the difference begins."""
+
+    verdict: Verdict
+    subject: Subject
+    step: int
+    batch: int | None = None
+    parameter: str = ""
+    operation: str = ""
+    place: str = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Profile:
+    """A worker, for people; `joined`: the last step that was committed without it."""
+
+    rank: int
+    host: str
+    device: str
+    machine: str
+    joined: int
+
+    def __str__(self) -> str:
+        return f"rank {self.rank} (host {self.host}, {self.device})"
+
+
+def describe(finding: Finding, suspects: Sequence[Profile], others: Sequence[Profile]) -> str:
+    who = ", ".join(map(str, suspects))
+    what = _result_of(finding)
+    where = f", first in {finding.operation}" if finding.operation else ""
+    where += f" at {finding.place}" if finding.place else ""
+    match finding.verdict.cause:
+        case Cause.PROCESSOR:
+            return (
+                f"{who} has computed wrong {what}{where}; {len(others)} others agree. It leaves the job, and no other "
+                f"worker gets this device. Take it out of service, or test it: {BURN_IN}"
+            )
+        case Cause.ONCE:
+            return (
+                f"{who} has computed wrong {what}, which doesn't repeat; the step is computed anew. If that keeps "
+                "happening to this worker alone, its processor is faulty"
+            )
+        case Cause.UNDECIDED:
+            return (
+                f"a processor computes wrong {what}{where}, and too few workers agree to go on without it. Test "
+                f"{who} with `{BURN_IN}`; earlier steps may be wrong, too"
+            )
+        case Cause.NEW_WORKER:
+            return (
+                f"the new worker of {who} has other {what} than the older ones{where}. It doesn't join, and the others "
+                "go on. Its script lacks something that theirs has got in the steps before: give that to job.keep. "
+                f"Otherwise test its processor: {BURN_IN}"
+            )
+        case Cause.SCRIPT:
+            return (
+                f"{who} has other {what}, as the script does something else there{where}. So results depend on which "
+                "worker computes what. Do the same on every worker in the loop over batches: no `if job.is_main:` "
+                f"around what the loss depends on, no pool or generator of a single worker. {NOT_COMPARED}"
+            )
+        case Cause.KERNEL:
+            return (
+                f"a kernel is not deterministic: workers get varying {what}{where}. So a lost worker, or another run, "
+                "changes the last digits. Choose a deterministic kernel, as with FLASH_ATTENTION_DETERMINISTIC=1 for "
+                f"flash-attn, or set elasticity.recheck = 0. {NOT_COMPARED}"
+            )
+        case Cause.MACHINE:
+            usual = next((other.machine for other in others if other.machine != suspects[0].machine), "")
+            return (
+                f"{who} has other {what}, as it computes with {suspects[0].machine}, and others with {usual}. For the "
+                f"same bits, give all workers the same. {NOT_COMPARED}"
+            )
+
+
+def describe_second_fault(finding: Finding, suspect: Profile, first_step: int) -> str:
+    return (
+        f"{suspect} has computed wrong {_result_of(finding)}, and another worker had to leave in step {first_step}. So "
+        "the cause is rather a library, or a script that does something else on one worker, than a processor; "
+        "elasticity.recheck = 0 turns these checks off"
+    )
+
+
+def _result_of(finding: Finding) -> str:
+    match finding.subject:
+        case Subject.GRADIENTS:
+            return f"gradients for batch {finding.batch} of step {finding.step}"
+        case Subject.WEIGHTS:
+            return f"weights for {finding.parameter} in the optimizer's step {finding.step}"
+        case Subject.SUMS:
+            return f"sums of the gradients of step {finding.step}"
+
+
+def tell_user(message: str) -> None:
+    """Print the message of an event, unless the launcher prints the run's events."""
+    if os.environ.get(FOLLOWED) != "1":
+        sys.stderr.write(f"elaswave: {message}\n")
+        sys.stderr.flush()

@@ -1,0 +1,360 @@
+"""One worker's part in the checks, with any engine: what is checked, the inquiry, and what is done about a verdict.
+
+An engine computes the batches and compares their digests. A ruling is prepared by all workers together, and enforced
+once they have agreed that none was lost meanwhile.
+"""
+
+import socket
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from typing import Any, Protocol
+
+from elaswave.base import device
+from elaswave.core.member import Member
+from elaswave.core.recheck import schedule
+from elaswave.core.recheck.going_back import GoingBack, StepDigests
+from elaswave.core.recheck.machine import describe_machine
+from elaswave.core.recheck.messages import Finding, Profile, Subject, describe, describe_second_fault, tell_user
+from elaswave.core.recheck.operations import OperationLog
+from elaswave.core.recheck.search import Search, first_distance
+from elaswave.core.recheck.verdict import Cause, Divergence, Strikes, Testimony, judge, reference_of
+from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
+from elaswave.links.group import Group
+from elaswave.run.event_fields import Wrong
+from elaswave.state import states
+
+FIRST_CHECK_AFTER = 3  # steps of a training; in the first two, each worker proves that its own results repeat
+NEW_STEPS = 2  # of a new worker, which are always checked
+FAULTS_APART = 1000  # steps; two faulty processors within fewer are less likely than a faulty library
+LEAVING = (Cause.PROCESSOR, Cause.NEW_WORKER)
+
+
+class Workers(Protocol):
+    """The members with the state."""
+
+    @property
+    def ids(self) -> tuple[str, ...]: ...
+
+    @property
+    def group(self) -> Group: ...
+
+    def gather(self, activity: str, value: Any) -> list[Any]: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Docket:
+    """What all members know alike of the checks so far.
+
+    Attributes:
+        forced_steps: are checked whatever is drawn.
+        inquiry: the number of the batch of the present pass about which workers differ.
+        expelled_in: the step in which the last faulty worker was found; 0 if none was.
+    """
+
+    forced_steps: Sequence[int] = ()
+    inquiry: int | None = None
+    strikes: Strikes = field(default_factory=dict)
+    is_stopped: bool = False
+    expelled_in: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evidence:
+    """What this worker has computed of the batch of an inquiry; see `Testimony`. `logged`: the digest in its `log`."""
+
+    earlier: Sequence[int]
+    repeated: Sequence[int]
+    log: OperationLog
+    logged: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Ruling:
+    """What is to be done, the same on all workers.
+
+    Attributes:
+        epoch: of the view in which it was prepared.
+        docket: from then on.
+        speaker: the id of the worker that tells the user.
+        message: about the finding; `ends_job`: as an error.
+        search: for wrong steps, if there may be any; `first_wrong`: the one that it has found.
+        checkpoint: to go back to; empty if the search ends here.
+    """
+
+    epoch: int
+    docket: Docket
+    speaker: str
+    finding: Finding | None = None
+    suspect: Profile | None = None
+    message: str = ""
+    ends_job: bool = False
+    search: Search | None = None
+    first_wrong: int | None = None
+    checkpoint: str = ""
+
+
+class Referee:
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self.going_back = GoingBack(member)
+        request = self.going_back.request
+        self.docket = Docket(expelled_in=request.expelled_in if request else 0)
+        self._joined = 0  # the last step that was committed without this worker
+        self._is_late = False
+
+    # -- what is checked ---------------------------------------------------------------------------------------
+
+    @property
+    def _is_asked_for(self) -> bool:
+        return "recheck" in self._member.config.elasticity.model_fields_set
+
+    @property
+    def share(self) -> float:
+        """Of the batches that are computed twice; the default holds where all is known to repeat its bits."""
+        member = self._member
+        is_on = self._is_asked_for or (member.is_exact and member.device == device.CPU)
+        return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
+
+    def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
+        """A worker that computes alone checks itself only if asked: its script may carry anything between batches."""
+        share = self.share
+        if not share or not num_batches or (min(num_batches, num_workers) == 1 and not self._is_asked_for):
+            return schedule.NO_CHECKS
+        is_forced = step in self.docket.forced_steps
+        return schedule.checks_of(seed, step, num_batches, num_workers, share, is_forced=is_forced)
+
+    def begin_training(self) -> None:
+        """This worker begins with the state, and so may others."""
+        self.docket = replace(self.docket, forced_steps=[self._member.step + FIRST_CHECK_AFTER])
+        self._note_own_start(is_late=False)
+
+    def note_newcomers(self) -> None:
+        first_step = self._member.step + 1
+        forced_steps = [step for step in self.docket.forced_steps if step >= first_step + NEW_STEPS]
+        self.docket = replace(self.docket, forced_steps=[*range(first_step, first_step + NEW_STEPS), *forced_steps])
+
+    def standing(self) -> list[Any]:
+        """What rulings have changed, for workers that a loss has interrupted before they could enforce one."""
+        search = self.going_back.search
+        return [asdict(self.docket), search and asdict(search)]
+
+    def adopt(self, standing: Sequence[Any]) -> None:
+        docket, search = standing
+        self.docket = Docket(**docket)
+        self.going_back.search = search and Search(**search)
+
+    def state(self) -> list[Any]:
+        """For a new worker."""
+        return [self.standing(), self.going_back.digests.as_json()]
+
+    def join(self, state: Sequence[Any], *, is_late: bool) -> None:
+        """This worker has got the state; `is_late`: the others have trained without it."""
+        standing, digests = state
+        self.adopt(standing)
+        self.going_back.digests = StepDigests(*digests)
+        self._note_own_start(is_late=is_late)
+
+    def _note_own_start(self, *, is_late: bool) -> None:
+        self._is_late = is_late
+        self._member.checkpoints.keep_older(is_on=self.share > 0 and self._member.client.fileno() is not None)
+        search = self.going_back.search
+        self._joined = search.joined if search and not is_late else self._member.step  # the devices were there before
+
+    # -- an inquiry --------------------------------------------------------------------------------------------
+
+    def hold_inquiry(self, workers: Workers, evidence: Evidence | None, *, is_main: bool) -> Finding | None:
+        """Find out why results differ; None if they don't any more. A worker without batches has no evidence."""
+        member = self._member
+        own = None if evidence is None else asdict(self._testify(evidence, is_main=is_main))
+        testimonies = [Testimony(**row) for row in workers.gather("testifies", own) if row is not None]
+        if not testimonies:
+            return None
+        source = workers.ids.index(reference_of(testimonies).worker_id)
+        own_log = [evidence.log.results(), evidence.logged] if evidence and workers.group.rank == source else None
+        results, logged = states.broadcast(workers.group, own_log, source)
+        divergence, operation = Divergence.NONE, None
+        if evidence is not None:
+            divergence, operation = evidence.log.compare(results, has_same_gradients=evidence.logged == logged)
+        rows = workers.gather("compares its operations", [divergence, *(operation or ("", ""))[:2]])
+        by_worker = dict(zip(workers.ids, rows, strict=True))
+        testimonies = [replace(known, divergence=Divergence(by_worker[known.worker_id][0])) for known in testimonies]
+        verdict = judge(testimonies, self.docket.strikes)
+        if verdict is None:
+            return None
+        name, place = next(
+            (row[1:] for row in (*map(by_worker.get, verdict.suspects), *rows) if row and row[1]), ("", "")
+        )
+        return Finding(
+            verdict=verdict,
+            subject=Subject.GRADIENTS,
+            step=member.step + 1,
+            batch=self.docket.inquiry,
+            operation=name,
+            place=place,
+        )
+
+    def _testify(self, evidence: Evidence, *, is_main: bool) -> Testimony:
+        member = self._member
+        return Testimony(
+            worker_id=member.client.worker_id,
+            is_main=is_main,
+            seniority=self._joined + 1 if self._is_late else 0,
+            is_new=self._is_late and member.step < self._joined + NEW_STEPS,
+            machine=describe_machine(member.device),
+            earlier=evidence.earlier,
+            repeated=evidence.repeated,
+        )
+
+    # -- rulings: all workers prepare one together, which changes nothing yet ------------------------------------
+
+    def set_inquiry(self, workers: Workers, batch: int | None) -> Ruling:
+        return Ruling(
+            epoch=self._member.entered_epoch, docket=replace(self.docket, inquiry=batch), speaker=workers.ids[0]
+        )
+
+    def rule_on(self, workers: Workers, finding: Finding, chance_of_check: float, *, steps_repeat: bool) -> Ruling:
+        """`steps_repeat`: they would have the same bits a second time, as far as this worker knows."""
+        ruling = self._describe(workers, finding)
+        assert ruling.suspect is not None
+        cause = finding.verdict.cause
+        last = self._member.step
+        has_spoiled_steps = finding.subject is not Subject.WEIGHTS and ruling.suspect.joined < last
+        if ruling.ends_job or cause not in LEAVING or not has_spoiled_steps:
+            return ruling
+        search = Search(joined=ruling.suspect.joined, last=last, origin=last)
+        if cause is Cause.NEW_WORKER or not all(workers.gather("may go back", steps_repeat)):
+            return replace(ruling, search=search)
+        first_strike = min(self.docket.strikes.get(finding.verdict.suspects[0], ()), default=finding.step)
+        distance = first_distance(chance_of_check, finding.step - first_strike)
+        checkpoint = self._agree_on_checkpoint(workers, ruling.speaker, search, distance)
+        return replace(ruling, search=search, checkpoint=checkpoint)
+
+    def _describe(self, workers: Workers, finding: Finding) -> Ruling:
+        verdict = finding.verdict
+        rows = workers.gather("has found a wrong result", asdict(self._own_profile()))
+        others = {worker_id: Profile(**row) for worker_id, row in zip(workers.ids, rows, strict=True)}
+        suspects = [others.pop(worker_id) for worker_id in verdict.suspects]
+        expelled_in = self.docket.expelled_in
+        is_second = verdict.cause is Cause.PROCESSOR and expelled_in > 0 and finding.step < expelled_in + FAULTS_APART
+        if is_second:
+            message = describe_second_fault(finding, suspects[0], expelled_in)
+        else:
+            message = describe(finding, suspects, [*others.values()])
+        return Ruling(
+            epoch=self._member.entered_epoch,
+            docket=_after(self.docket, finding),
+            speaker=next(iter(others), workers.ids[0]),
+            finding=finding,
+            suspect=suspects[0],
+            message=message,
+            ends_job=is_second or verdict.cause is Cause.UNDECIDED,
+        )
+
+    def rule_on_weights(self, workers: Workers, digest: int) -> Ruling | None:
+        """All workers have this digest after the last step; returns a ruling if a try of the search ends there."""
+        step = self._member.step
+        search = self.going_back.search
+        if search is None:
+            self.going_back.record(step, digest)
+            return None
+        first_wrong = step if self.going_back.differs(step, digest) else None
+        if step <= search.origin or (first_wrong is None and step < search.last):
+            return None
+        ruling = self.set_inquiry(workers, None)
+        is_over = search.proves_origin(first_wrong)
+        checkpoint = "" if is_over else self._agree_on_checkpoint(workers, ruling.speaker, search)
+        return replace(ruling, search=search, first_wrong=first_wrong, checkpoint=checkpoint)
+
+    def _agree_on_checkpoint(self, workers: Workers, speaker: str, search: Search, distance: int = 0) -> str:
+        speaks = speaker == self._member.client.worker_id
+        own_choice = self.going_back.older_checkpoint(search, distance) if speaks else ""
+        return workers.gather("looks for an older checkpoint", own_choice)[workers.ids.index(speaker)]
+
+    def _own_profile(self) -> Profile:
+        member = self._member
+        return Profile(
+            rank=member.rank,
+            host=socket.gethostname(),
+            device=", ".join(filter(None, (str(member.device), device.serial(member.device)))),
+            machine=describe_machine(member.device),
+            joined=self._joined,
+        )
+
+    # -- and enforce it ----------------------------------------------------------------------------------------
+
+    def enforce(self, workers: Workers, ruling: Ruling) -> None:
+        """Returns where the training goes on here, with the present pass computed anew.
+
+        Raises Differs or Faulty in workers that leave, CorruptState if the job can't go on, SystemExit to go back.
+        """
+        member = self._member
+        speaks = ruling.speaker == member.client.worker_id
+        finding = ruling.finding
+        leaving = finding.verdict.suspects if finding and finding.verdict.cause in LEAVING else ()
+        self.docket = ruling.docket
+        if speaks:
+            self._record(ruling)
+        if ruling.ends_job:
+            raise CorruptState(f"{ruling.message}. {member.checkpoints.advice()}")
+        if ruling.search is not None and ruling.checkpoint:
+            num_staying = len(workers.ids) - len(leaving)
+            self.going_back.ask(ruling.search, ruling.checkpoint, num_staying, ruling.docket.expelled_in, speaks=speaks)
+        elif ruling.search is not None:
+            self.going_back.conclude(ruling.search, ruling.first_wrong, speaks=speaks)
+        if leaving or ruling.checkpoint:
+            self._wait_for_all(workers, ruling)
+        if finding is not None and member.client.worker_id in leaving:
+            if finding.verdict.cause is Cause.PROCESSOR:
+                raise Faulty(f"has computed wrong {finding.subject} in step {finding.step}")
+            raise Differs(f"has other {finding.subject} than the others in step {finding.step}")
+        if finding is not None and finding.subject is Subject.WEIGHTS and speaks and workers.ids[0] in leaving:
+            member.checkpoints.remove_after(finding.step - 1)  # the first worker has written its wrong weights
+        if ruling.checkpoint:
+            self.going_back.leave(removes_newer=speaks)
+
+    def _wait_for_all(self, workers: Workers, ruling: Ruling) -> None:
+        """Nobody leaves before all have enforced the ruling, and have written their checkpoints."""
+        member = self._member
+        member.engine.wait_saved(member.config.elasticity.leave_timeout_s / 2)
+        if member.entered_epoch == ruling.epoch:  # otherwise a loss has ended the wait of the others
+            with suppress(PeerLost):  # the next wait raises it again
+                workers.group.barrier()
+
+    def _record(self, ruling: Ruling) -> None:
+        finding = ruling.finding
+        if finding is None or ruling.suspect is None:
+            return
+        self._member.recorder.emit(
+            Wrong,
+            message=ruling.message,
+            cause=str(Cause.UNDECIDED if ruling.ends_job else finding.verdict.cause),
+            what=str(finding.subject),
+            step=finding.step,
+            batch=finding.batch,
+            parameter=finding.parameter or None,
+            operation=finding.operation or None,
+            target_rank=ruling.suspect.rank,
+            target_worker_id=finding.verdict.suspects[0],
+            host=ruling.suspect.host,
+            device=ruling.suspect.device,
+        )
+        if not ruling.ends_job:
+            tell_user(ruling.message)
+
+
+def _after(docket: Docket, finding: Finding) -> Docket:
+    suspect = finding.verdict.suspects[0]
+    strikes = {
+        worker_id: steps for worker_id, steps in docket.strikes.items() if worker_id not in finding.verdict.suspects
+    }
+    docket = replace(docket, inquiry=None)
+    match finding.verdict.cause:
+        case Cause.ONCE:
+            return replace(docket, strikes=strikes | {suspect: [*docket.strikes.get(suspect, ()), finding.step]})
+        case Cause.PROCESSOR:
+            return replace(docket, strikes=strikes, expelled_in=finding.step)
+        case Cause.NEW_WORKER:
+            return replace(docket, strikes=strikes)
+        case _:
+            return replace(docket, is_stopped=True)

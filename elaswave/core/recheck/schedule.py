@@ -1,0 +1,57 @@
+"""Who computes which batch of another worker again (pure).
+
+All members draw the same, so no message is needed. They all check in the same steps, so nobody waits for one.
+"""
+
+from dataclasses import dataclass
+
+from elaswave.base.splitmix import mix
+
+STREAM = 0x7EC4EC  # sets these draws apart from all others with the same seed
+DRAWS = 1 << 64
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Checks:
+    """The checks of one step, in which batch `b` belongs to the worker whose turn is `b % workers`.
+
+    Attributes:
+        batches: by turn, the batch that a worker computes again; empty if the step isn't checked.
+        audits_sums: the reduction of the gradients is checked, too.
+    """
+
+    batches: tuple[int, ...] = ()
+    audits_sums: bool = False
+
+
+NO_CHECKS = Checks()
+
+
+def chance_of_check(share: float, num_batches: int, num_workers: int) -> float:
+    """That a step is checked, if this `share` of all batches is to be computed twice."""
+    return min(1.0, share * num_batches / min(num_workers, num_batches))
+
+
+def checks_of(seed: int, step: int, num_batches: int, num_workers: int, share: float, *, is_forced: bool) -> Checks:
+    """Every pair of workers comes up sooner or later; only a worker that computes all batches checks itself.
+
+    In a step that `is_forced` each worker checks the next one. So an old worker checks some new one in any case.
+    """
+    draw = _draw(seed, step) / DRAWS
+    if not is_forced and draw >= chance_of_check(share, num_batches, num_workers):
+        return NO_CHECKS
+    num_owners = min(num_workers, num_batches)
+    distance = 1 if is_forced else 1 + _draw(seed, step, 0) % max(1, num_owners - 1)
+    batches = []
+    for turn in range(num_workers):
+        owner = (turn + distance) % num_owners
+        owned = range(owner, num_batches, num_workers)
+        batches.append(owned[_draw(seed, step, 1, owner) % len(owned)])
+    return Checks(batches=tuple(batches), audits_sums=draw < share)
+
+
+def _draw(seed: int, *place: int) -> int:
+    key = mix(seed ^ STREAM)
+    for part in place:
+        key = mix(key ^ part)
+    return key

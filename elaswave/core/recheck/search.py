@@ -1,0 +1,45 @@
+"""How far to go back when a faulty worker was found, and what the repeated steps prove (pure).
+
+Training repeats bit for bit. So the first repeated step with another digest is the first wrong one behind the
+checkpoint, and from there on the run is right, if that checkpoint is.
+"""
+
+import math
+from collections.abc import Collection
+from dataclasses import dataclass
+
+CHECKS_UNTIL_FOUND = 1.5  # checked steps after which nearly every fault is found that spoils each batch
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Search:
+    """Attributes:
+    joined: the last step without any result of the faulty worker.
+    last: the last step that was committed before it was found.
+    origin: the step of the checkpoint behind which the steps are repeated; `last` before the first try.
+    """
+
+    joined: int
+    last: int
+    origin: int
+
+    def next_origin(self, checkpoints: Collection[int], distance: int = 0) -> int | None:
+        """The checkpoint for the next try: `distance` steps back, or twice as far as before; None if none is older."""
+        older = [step for step in checkpoints if step < self.origin]
+        wanted = max(self.joined, self.last - max(distance, 2 * (self.last - self.origin)))
+        return max((step for step in older if step <= wanted), default=min(older, default=None))
+
+    def proves_origin(self, first_wrong: int | None) -> bool:
+        """Whether the checkpoint counts as right, given the first repeated step that differs.
+
+        An older fault with n wrong results has all of them in the second half with the probability 2**-n. If no step
+        differs, the fault is rarer than these steps, and nothing is known of earlier ones.
+        """
+        if self.origin <= self.joined:
+            return True
+        return first_wrong is not None and 2 * first_wrong > self.origin + self.last + 1
+
+
+def first_distance(chance_of_check: float, steps_since_first_strike: int) -> int:
+    """Twice the likely age of the fault, so that its first wrong step falls into the second half."""
+    return 2 * (math.ceil(CHECKS_UNTIL_FOUND / chance_of_check) + steps_since_first_strike)

@@ -1,0 +1,184 @@
+"""Why two workers had different gradients for one batch (pure).
+
+In an inquiry, all workers compute that batch twice, and a third time while their operations are recorded. The
+repetitions show whose results stand. The records show where a difference begins: an operation that gives another
+result for the same arguments proves a faulty processor, and other operations or arguments are the script's doing.
+
+Whatever isn't proved costs no worker at once: a false alarm is worse than a fault that is found later.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+FALSE_ALARM = 0.01  # the chance that noise on all workers hits one of them so often that it counts as faulty
+STRIKES_ALONE = 3
+FEW_ELEMENTS = 0.25  # a script that updates a parameter in another way on one worker changes a larger share of it
+
+Strikes = Mapping[str, Sequence[int]]  # by worker id, the steps in which it had a wrong result that didn't come again
+
+
+class Cause(StrEnum):
+    PROCESSOR = "processor"  # the suspect leaves, and its device gets no other worker
+    ONCE = "once"  # the suspect stays, and the step is computed anew
+    UNDECIDED = "undecided"  # some processor is faulty, and no majority tells which: the job ends
+    NEW_WORKER = "new worker"  # the suspects have joined later, and leave again
+    SCRIPT = "script"  # for this cause and the next two nobody leaves, and batches aren't compared any more
+    KERNEL = "kernel"
+    MACHINE = "machine"
+
+
+class Divergence(StrEnum):
+    """How a worker's recorded operations differ from those of the reference."""
+
+    NONE = "none"
+    RESULT = "result"
+    OPERATIONS = "operations"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Testimony:
+    """What one worker has found for the batch of an inquiry.
+
+    Attributes:
+        seniority: equal for workers that have joined together, and higher for later ones.
+        is_new: it has just joined.
+        machine: all that gives other bits without any fault, such as the kind of processor.
+        earlier: digests of its gradients in the check that has led to the inquiry; none if it had no part in that.
+        repeated: those in the inquiry.
+    """
+
+    worker_id: str
+    is_main: bool = False
+    seniority: int = 0
+    is_new: bool = False
+    machine: str = ""
+    earlier: Sequence[int] = ()
+    repeated: Sequence[int]
+    divergence: Divergence = Divergence.NONE
+
+    @property
+    def is_steady(self) -> bool:
+        return len(set(self.repeated)) == 1
+
+    def agrees_with(self, other: "Testimony") -> bool:
+        return {*self.earlier, *self.repeated} == {other.repeated[0]}
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    cause: Cause
+    suspects: tuple[str, ...] = ()
+
+
+def disputed_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> int | None:
+    """The first batch with two different digests; `results`: of each worker, by the number of the batch."""
+    return min((number for number, digests in _by_batch(results).items() if len(set(digests)) > 1), default=None)
+
+
+def count_compared(results: Sequence[Mapping[str, Sequence[int]]]) -> int:
+    return sum(len(digests) > 1 for digests in _by_batch(results).values())
+
+
+def _by_batch(results: Sequence[Mapping[str, Sequence[int]]]) -> dict[int, list[int]]:
+    merged = dict[int, list[int]]()
+    for of_worker in results:
+        for number, digests in of_worker.items():
+            merged.setdefault(int(number), []).extend(digests)
+    return merged
+
+
+def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
+    """The oldest of the workers that repeat the most common result."""
+    steady = [testimony for testimony in testimonies if testimony.is_steady] or testimonies
+    votes = Counter(testimony.repeated[0] for testimony in steady)
+    return min(steady, key=lambda testimony: (-votes[testimony.repeated[0]], testimony.seniority))
+
+
+def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
+    """None if all agree, as the worker with the other result has been lost since."""
+    reference = reference_of(testimonies)
+    dissenters = [testimony for testimony in testimonies if not testimony.agrees_with(reference)]
+    if not dissenters:
+        return None
+    if not reference.is_steady:
+        return Verdict(Cause.KERNEL, _ids(dissenters))
+    if all(dissenter.machine != reference.machine for dissenter in dissenters):
+        return Verdict(Cause.MACHINE, _ids(dissenters))
+    if all(reference.repeated[0] not in dissenter.repeated for dissenter in dissenters):
+        if any(dissenter.divergence is Divergence.OPERATIONS for dissenter in dissenters):
+            return _judge_scripts(testimonies, dissenters)
+        if all(dissenter.divergence is Divergence.RESULT for dissenter in dissenters):
+            return _judge_processors(testimonies, dissenters, strikes)
+        if any(dissenter.is_steady for dissenter in dissenters):  # only where nothing is recorded, as in compiled code
+            return Verdict(Cause.KERNEL, _ids(dissenters))
+    verdict = judge_unproved(_ids(dissenters), strikes, len(testimonies))
+    if verdict.cause is Cause.PROCESSOR and dissenters[0].is_main:
+        return Verdict(Cause.SCRIPT, verdict.suspects)  # scripts do more on this worker, perhaps only now and then
+    return verdict
+
+
+def _judge_scripts(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony]) -> Verdict:
+    """Workers that have been there longest have the right state of the script, however few they are."""
+    seniority = min(testimony.seniority for testimony in testimonies)
+    oldest = [testimony for testimony in testimonies if testimony.seniority == seniority]
+    if not all(testimony.agrees_with(oldest[0]) for testimony in oldest):
+        return Verdict(Cause.SCRIPT, _ids(dissenters))
+    stale = [testimony for testimony in testimonies if not testimony.agrees_with(oldest[0])]
+    is_new = all(testimony.is_new for testimony in stale)
+    return Verdict(Cause.NEW_WORKER, _ids(stale)) if is_new else Verdict(Cause.SCRIPT, _ids(dissenters))
+
+
+def _judge_processors(testimonies: Sequence[Testimony], dissenters: Sequence[Testimony], strikes: Strikes) -> Verdict:
+    """Some operation has given other results for the same arguments."""
+    suspects = _ids(dissenters)
+    if strikes.keys() - set(suspects):
+        return Verdict(Cause.KERNEL, suspects)
+    if len(dissenters) == 1 and len(testimonies) > 2:
+        return Verdict(Cause.PROCESSOR, suspects)
+    if all(dissenter.is_new for dissenter in dissenters):
+        return Verdict(Cause.NEW_WORKER, suspects)
+    if all(dissenter.is_steady for dissenter in dissenters):
+        return Verdict(Cause.UNDECIDED, _ids(testimonies))
+    return judge_unproved(suspects, strikes, len(testimonies))
+
+
+def judge_unproved(suspects: Collection[str], strikes: Strikes, num_workers: int) -> Verdict:
+    """Wrong results that come and go are a processor's if they keep hitting one worker, and never another."""
+    if len({*suspects, *strikes}) > 1:
+        return Verdict(Cause.KERNEL, tuple(suspects))
+    (suspect,) = suspects
+    if len(strikes.get(suspect, ())) + 1 < strikes_until_faulty(num_workers):
+        return Verdict(Cause.ONCE, (suspect,))
+    return Verdict(Cause.PROCESSOR if num_workers > 1 else Cause.UNDECIDED, (suspect,))
+
+
+def strikes_until_faulty(num_workers: int) -> int:
+    if num_workers == 1:
+        return STRIKES_ALONE
+    return 1 + math.ceil(round(math.log(1 / FALSE_ALARM, num_workers), 9))
+
+
+def outvoted(digests: Sequence[str]) -> int | None:
+    """The one worker whose digest differs from that of two or more others; a digest that isn't known is empty."""
+    votes = Counter(filter(None, digests)).most_common()
+    if len(votes) != 2 or votes[0][1] < 2 or votes[1][1] != 1:
+        return None
+    return digests.index(votes[1][0])
+
+
+def wrong_shares(parts: Sequence[Sequence[int]], totals: Sequence[int]) -> list[int]:
+    """The workers whose share of the sums isn't the sum of its parts; digests are linear modulo 2**64.
+
+    Args:
+        parts: of each worker, the digests of what it has added to each share.
+        totals: of each worker, the digest of the share that it has summed.
+    """
+    expected = [sum(column) % (1 << 64) for column in zip(*parts, strict=True)]
+    return [worker for worker, total in enumerate(totals) if total != expected[worker]]
+
+
+def _ids(testimonies: Sequence[Testimony]) -> tuple[str, ...]:
+    return tuple(testimony.worker_id for testimony in testimonies)

@@ -1,0 +1,63 @@
+"""A faulty processor, simulated: torch's kernels for matrix products are replaced, so that nothing above can tell."""
+
+import random
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+if TYPE_CHECKING:
+    from elaswave.faults.kinds import Wrong
+
+PRODUCTS = ("mm", "addmm", "bmm")
+FACTOR = 1.125
+INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by bytes
+
+_faults: list["Wrong"] = []
+_installed = ExitStack()
+
+
+def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
+    """These faults act from now on, and no others."""
+    if [*faults] == _faults:
+        return
+    _installed.close()
+    _faults[:] = faults
+    for fault in faults:
+        spoil = partial(_spoil, fault, random.Random(fault.seed))
+        if fault.operations == "optimizer":
+            _installed.callback(register_optimizer_step_post_hook(partial(_after_optimizer, spoil)).remove)
+        else:
+            _replace_products(device, spoil)
+
+
+def _replace_products(device: torch.device, spoil: Callable[[torch.Tensor], None]) -> None:
+    def product(name: str, *arguments: Any, **options: Any) -> torch.Tensor:
+        result = getattr(torch, name)(*arguments, **options, out=arguments[-1].new_empty(0))  # another kernel
+        spoil(result)
+        return result
+
+    library = torch.library.Library("aten", "IMPL")
+    _installed.callback(library._destroy)
+    with warnings.catch_warnings(action="ignore"):  # that a kernel is overridden
+        for name in PRODUCTS:
+            library.impl(name, partial(product, name), torch._C._dispatch_key_for_device(device.type))
+
+
+def _after_optimizer(spoil: Callable[[torch.Tensor], None], optimizer: torch.optim.Optimizer, *_: object) -> None:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            spoil(parameter.data)
+
+
+def _spoil(fault: "Wrong", chance: random.Random, results: torch.Tensor) -> None:
+    if not results.is_floating_point() or chance.random() >= fault.rate:
+        return
+    period = round(1 / fault.values) | 1  # odd, as the last bits of rounded values are zero
+    pattern = 1 if fault.rate == 1 else chance.randrange(period)
+    is_hit = results.view(INTEGERS[results.itemsize]).long() % period == pattern
+    results.copy_(torch.where(is_hit, results * FACTOR, results))

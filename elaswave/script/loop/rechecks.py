@@ -1,0 +1,192 @@
+"""The checks for wrong results in a loop of the script's own; `core.recheck` has the rules.
+
+A worker computes the batch of another one behind its own, and the script sees no trace of that. The digests travel
+with the reports of the pass, so nothing of a step counts before they have been compared.
+"""
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from elaswave.base.device import PendingRead
+from elaswave.core.recheck.messages import Finding, Subject
+from elaswave.core.recheck.operations import OperationLog
+from elaswave.core.recheck.referee import Evidence, Referee, Ruling
+from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check
+from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, judge_unproved, wrong_shares
+from elaswave.script.data.streams import Lanes
+from elaswave.script.variables.objects import is_of_script
+from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.sums import SumDigests
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+
+class Recheck(NamedTuple):
+    """A computation that doesn't count: the number of its batch, and where to record its operations."""
+
+    number: int
+    log: OperationLog | None = None
+
+
+class Rechecks:
+    """Attributes:
+    pending: what this worker has still to compute behind its own batches.
+    num_compared: batches of the present step whose results were compared.
+    """
+
+    def __init__(self, loop: "Loop") -> None:
+        self._loop = loop
+        self.referee = Referee(loop.member)
+        self.pending: list[Recheck] = []
+        self.num_compared = 0
+        self._checks = NO_CHECKS
+        self._results: dict[int, list[Digests]] = {}  # by batch
+        self._log = OperationLog()
+        self._disputed_results: Sequence[int] = ()  # of this worker, in the check that has led to the inquiry
+        self._disputing_ids = tuple[
+            str, ...
+        ]()  # the workers at that time: the digests of sharded gradients depend on them
+
+    # -- what is checked ---------------------------------------------------------------------------------------
+
+    @property
+    def _can_swap_batches(self) -> bool:
+        """A worker has only its own lanes of a stream, and only its part of a tensor-parallel model."""
+        loop = self._loop
+        has_partners = loop.assignment.even_share(0).step < len(loop.workers.ids)
+        return not has_partners and not isinstance(loop.batches.stream, Lanes)
+
+    @property
+    def checks_batches(self) -> bool:
+        return self.referee.share > 0 and self._can_swap_batches
+
+    def _checks_of(self, step: int, num_batches: int) -> Checks:
+        loop = self._loop
+        checks = self.referee.checks_of(loop.seed, step, num_batches, len(loop.workers.ids))
+        return checks if checks is NO_CHECKS or self._can_swap_batches else replace(checks, batches=())
+
+    def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
+        """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
+        turn = self._loop.assignment.even_share(num_batches).start
+        return self._checks_of(step, num_batches).batches[turn : turn + 1]
+
+    def begin_pass(self, step: int, num_batches: int, *, is_first: bool) -> None:
+        if is_first:
+            self.num_compared = 0
+        if self.referee.docket.inquiry is not None:  # of a step that was abandoned
+            self.referee.docket = replace(self.referee.docket, inquiry=None)
+        self.begin_anew(step, num_batches)
+
+    def begin_anew(self, step: int, num_batches: int) -> None:
+        self._results = {}
+        self._checks = self._checks_of(step, num_batches)
+        if (disputed := self.referee.docket.inquiry) is not None:
+            self._checks = NO_CHECKS
+            self._log = OperationLog(_place_in_script)
+            self.pending = [Recheck(disputed), Recheck(disputed), Recheck(disputed, self._log)]
+        else:
+            self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
+
+    @property
+    def is_checked(self) -> bool:
+        return bool(self._checks.batches) or self.referee.docket.inquiry is not None
+
+    def is_compared(self, number: int) -> bool:
+        """Whether another worker computes this batch, too."""
+        return number in self._checks.batches
+
+    # -- this worker's results ---------------------------------------------------------------------------------
+
+    def add_result(self, number: int, digests: Digests) -> None:
+        self._results.setdefault(number, []).append(digests)
+
+    def pending_reads(self) -> list[PendingRead]:
+        return [read for results in self._results.values() for digests in results for read in digests.pending_reads()]
+
+    def _totals_of(self, number: int) -> list[int]:
+        return [digests.total for digests in self._results.get(number, ())]
+
+    def report(self) -> dict[str, Any]:
+        """Empty in most steps."""
+        if self._checks is NO_CHECKS:
+            return {}
+        results = {str(number): self._totals_of(number) for number in self._results}
+        return {"results": results, "audits_sums": self._checks.audits_sums}
+
+    # -- the results of all workers: each method returns a ruling if the pass can't go on as it is ---------------
+
+    def review_weights(self, states: Sequence[Mapping[str, Any]]) -> Ruling | None:
+        """`states`: the reports of `StateComparison`, which are about the last step."""
+        loop = self._loop
+        digests = {state["weights"] for state in states} - {""}
+        if len(digests) == 1:
+            return self.referee.rule_on_weights(loop.workers, int(digests.pop(), 16))
+        if not digests or not self.referee.share or (wrong := loop.comparison.find_wrong_update(states)) is None:
+            return None
+        worker_id, parameter = wrong
+        verdict = Verdict(Cause.PROCESSOR, (worker_id,))
+        return self._rule_on(
+            Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
+        )
+
+    def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
+        loop = self._loop
+        referee = self.referee
+        if referee.docket.inquiry is not None:
+            finding = referee.hold_inquiry(loop.workers, self._evidence(referee.docket.inquiry), is_main=loop.is_main)
+            return referee.set_inquiry(loop.workers, None) if finding is None else self._rule_on(finding)
+        disputed = disputed_batch([report["results"] for report in reports if report])
+        if disputed is None:
+            return None
+        self._disputed_results = self._totals_of(disputed)
+        self._disputing_ids = loop.workers.ids
+        return referee.set_inquiry(loop.workers, disputed)
+
+    def _evidence(self, number: int) -> Evidence | None:
+        if self.pending:
+            return None
+        *repeated, logged = self._totals_of(number)
+        earlier = self._disputed_results if self._disputing_ids == self._loop.workers.ids else ()
+        return Evidence(earlier=earlier, repeated=repeated, log=self._log, logged=logged)
+
+    def audits_sums(self, reports: Sequence[Mapping[str, Any]]) -> bool:
+        loop = self._loop
+        can_audit = loop.engine.computes_alone and loop.member.is_exact and len(reports) > 1
+        return can_audit and all(report.get("audits_sums") for report in reports)
+
+    def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
+        if own_digests is None:
+            return None
+        workers = self._loop.workers
+        parts, totals = zip(*workers.gather("compares its sums", own_digests), strict=True)
+        suspects = [workers.ids[worker] for worker in wrong_shares(parts, totals)]
+        if not suspects:
+            return None
+        verdict = judge_unproved(suspects, self.referee.docket.strikes, len(workers.ids))
+        return self._rule_on(Finding(verdict=verdict, subject=Subject.SUMS, step=self._loop.member.step + 1))
+
+    def _rule_on(self, finding: Finding) -> Ruling:
+        loop = self._loop
+        num_batches = len(loop.assignment.open)
+        share = self.referee.share
+        chance = (
+            share if finding.subject is Subject.SUMS else chance_of_check(share, num_batches, len(loop.workers.ids))
+        )
+        steps_repeat = loop.member.is_exact and not loop.once.is_used  # its results of past steps are gone
+        return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
+
+    def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
+        """The pass counts."""
+        self.num_compared += count_compared([report["results"] for report in reports if report])
+
+
+def _place_in_script() -> str:
+    for frame, line in walk_stack(sys._getframe()):
+        if is_of_script(frame.f_globals.get("__name__", "")):
+            return f"{Path(frame.f_code.co_filename).name}:{line}"
+    return ""

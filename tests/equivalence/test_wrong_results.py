@@ -1,0 +1,166 @@
+"""A worker that computes wrong results is found and left out, and the job ends with the bits of one process."""
+
+import json
+import re
+from functools import cache
+
+import pytest
+from support import warm
+from support.torchrun_job import ROOT, TrainJob
+
+from elaswave.faults.checker import check, violations
+from elaswave.run.monitor.summary import build_report, rechecks_text
+from elaswave.state.checkpoint import folders
+
+SCRIPT = str(ROOT / "tests/support/wrong_script.py")
+EACH_STEP = "--elasticity.recheck=1"
+slow = pytest.mark.slow
+
+
+def bits(shown: str) -> list[str]:
+    return re.findall(r"bits \w+ of \d+ losses", shown)
+
+
+@cache
+def expected_bits() -> list[str]:
+    done = warm.run([SCRIPT], timeout_s=120)
+    assert done.returncode == 0, done.stderr
+    return bits(done.stdout)
+
+
+def wrong(rank: int, step: int, **more: object) -> dict[str, object]:
+    return {"what": "wrong", "ranks": [rank], "step": step, **more}
+
+
+def start(job: TrainJob, faults: list[dict[str, object]], *settings: str, workers: int = 3, **environment: str):
+    entries = ["".join(f"{key} = {json.dumps(value)}\n" for key, value in fault.items()) for fault in faults]
+    scenario = job.folder / "faults.toml"
+    scenario.write_text("".join(f"[[fault]]\n{entry}" for entry in entries))
+    environment = {"ELASWAVE_SPARES": "1", **environment, **({"ELASWAVE_FAULTS": str(scenario)} if faults else {})}
+    return job.torchrun(workers, command=[SCRIPT, *settings], environment=environment)
+
+
+def train(job: TrainJob, faults: list[dict[str, object]], *settings: str, status: int = 0, **options) -> str:
+    agent = start(job, faults, *settings, **options)
+    assert job.ended(agent, timeout_s=90) == status, job.story()
+    return job.output(agent)
+
+
+def findings(job: TrainJob) -> list[tuple[str, str, int]]:
+    return [(event.cause, event.what, event.target_rank) for event in job.history().wrong]
+
+
+def check_healed(job: TrainJob, shown: str, workers_left: int = 2) -> None:
+    history = job.history()
+    assert bits(shown) == expected_bits(), job.story()
+    assert violations(check(job.run_folder)) == []
+    assert build_report(history).failures == ()
+    assert len({commit.worker_id for commit in history.commits if commit.step == 24}) == workers_left
+
+
+@pytest.mark.parametrize(
+    "more", [{}, pytest.param({"SHARDED": "1"}, marks=slow), pytest.param({"LOADERS": "1"}, marks=slow)]
+)
+def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job: TrainJob):
+    """The script decides by its losses, and keeps neither these nor the best one."""
+    shown = train(job, [wrong(0, 15)], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", **more)
+    check_healed(job, shown)
+    history = job.history()
+    assert findings(job) == [("processor", "gradients", 0)]
+    assert history.wrong[0].step == 17
+    assert re.search(r"first in aten\.(add)?mm\.default at wrong_script\.py:\d+", shown)
+    assert "step 15 was the first wrong one; all steps are right now" in shown
+    assert re.match(r"\d+ batches compared, 1 wrong: rank 0, \S+ cpu; step 15 was", rechecks_text(history))
+    assert [folders.step_of(path) for path in folders.list_checkpoints(job.run_folder / "checkpoints")] == [22, 24]
+
+
+def test_a_wrong_step_of_the_optimizer_never_counts(job: TrainJob):
+    shown = train(job, [wrong(1, 10, operations="optimizer")])
+    check_healed(job, shown)
+    assert findings(job) == [("processor", "weights", 1)]
+    assert not job.history().went_back
+
+
+@slow
+def test_without_a_checkpoint_the_steps_before_are_doubtful(job: TrainJob):
+    shown = train(job, [wrong(2, 10)], EACH_STEP)
+    assert bits(shown) == expected_bits()  # but nobody can know that
+    assert build_report(job.history()).failures == ("doubtful from step 1",)
+
+
+@slow
+def test_a_fault_that_comes_and_goes_is_pardoned_at_first(job: TrainJob):
+    shown = train(job, [wrong(1, 17, rate=0.05, values=0.1)], EACH_STEP, "--checkpoint.every_steps=2")
+    assert findings(job)[0] == ("once", "gradients", 1)
+    assert {rank for *_, rank in findings(job)} == {1}
+    assert "doesn't repeat" in shown
+
+
+@slow
+@pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
+@pytest.mark.parametrize(("phase", "nth"), [("forward", 7), ("reduce", 2), ("forward", 5)])
+def test_another_worker_is_killed_during_the_inquiry(phase, nth, more, job: TrainJob):
+    kill = {"ranks": [3], "step": 17, "phase": phase, "nth": nth}
+    train(job, [wrong(1, 17), kill], EACH_STEP, workers=4, **more)
+    assert len(job.history().faults) == 2
+    assert findings(job) == [("processor", "gradients", 1)]
+    assert bits(job.output(job.agents[0])) == expected_bits()
+
+
+@slow
+def test_a_worker_is_killed_while_the_job_goes_back(job: TrainJob):
+    kill = {"ranks": [1], "phase": "migrate", "step": 9}  # it has just read the checkpoint, and passes the state on
+    shown = train(job, [wrong(0, 15), kill], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", workers=4)
+    assert len(job.history().faults) == 2
+    assert "step 15 was the first wrong one" in shown
+    assert bits(shown) == expected_bits()
+    assert violations(check(job.run_folder)) == []
+
+
+@slow
+def test_of_two_workers_nobody_knows_which_is_wrong(job: TrainJob):
+    shown = train(job, [wrong(1, 10)], EACH_STEP, "--checkpoint.every_steps=2", workers=2, status=1)
+    assert "too few workers agree" in shown
+    assert "--checkpoint.resume=" in shown
+
+
+@slow
+def test_a_worker_whose_sums_are_wrong_leaves(job: TrainJob):
+    shown = train(job, [], EACH_STEP, HABIT="sums")
+    assert findings(job) == [("once", "sums", 1)] * 5 + [("processor", "sums", 1)]
+    check_healed(job, shown)
+
+
+@pytest.mark.parametrize(
+    ("habit", "cause", "text"),
+    [
+        ("main", "script", "does something else there, first in aten.mul.Tensor at wrong_script.py"),
+        pytest.param("noisy", "kernel", "not deterministic", marks=slow),
+    ],
+)
+def test_nobody_leaves_for_what_the_script_does(habit, cause, text, job: TrainJob):
+    shown = train(job, [], HABIT=habit)
+    assert [found for found, *_ in findings(job)] == [cause]
+    assert text in shown
+    assert len([commit for commit in job.history().commits if commit.step == 24]) == 3
+
+
+@slow
+def test_a_script_that_writes_to_a_weight_on_one_worker_is_no_faulty_processor(job: TrainJob):
+    shown = train(job, [], HABIT="writes", status=1)
+    assert "differs between the workers after step 5" in shown
+    assert findings(job) == []
+
+
+@slow
+def test_a_new_worker_whose_script_is_stale_does_not_join(job: TrainJob):
+    hurry = job.folder / "no-more-waiting"
+    kill = {"ranks": [1], "step": 5, "phase": "forward"}
+    options = {"HABIT": "stale", "STEPS": "400", "SLOW_UNTIL": str(hurry), "workers": 2}
+    agent = start(job, [kill], "--elasticity.script_state=off", **options)
+    found = job.wait("wrong")
+    hurry.touch()
+    assert job.ended(agent) == 0, job.story()
+    assert findings(job) == [("new worker", "gradients", 1)]
+    assert not [commit for commit in job.history().commits if commit.worker_id == found["target_worker_id"]]
+    assert build_report(job.history()).failures == ()

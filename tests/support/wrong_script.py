@@ -1,0 +1,70 @@
+"""A loop whose script has state of its own; HABIT makes one worker compute something else than the others."""
+
+import hashlib
+import os
+import random
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.utils.data import DataLoader, TensorDataset
+
+import elaswave as ew
+
+HABIT = os.environ.get("HABIT", "")
+STEPS = int(os.environ.get("STEPS", "24"))
+SLOW_UNTIL = os.environ.get("SLOW_UNTIL")  # a file; so long steps wait for new workers
+IS_SHARDED = "SHARDED" in os.environ
+
+if IS_SHARDED:
+    from torch.distributed.fsdp import fully_shard
+
+if HABIT == "sums" and os.environ.get("LOCAL_RANK") == "1":
+    from elaswave.state.numerics.sums import Sums
+
+    summed = Sums._sum_own_share
+    Sums._sum_own_share = lambda *arguments: summed(*arguments) ^ 1 << 40
+
+torch.manual_seed(0)
+inputs = torch.randn(512, 16)
+data = TensorDataset(inputs, (inputs @ torch.randn(16, 4)).argmax(1))
+loader = DataLoader(data, batch_size=8, shuffle=True, num_workers=int(os.environ.get("LOADERS", "0")))
+model = nn.Sequential(nn.Linear(16, 48), nn.ReLU(), nn.Dropout(0.1), nn.Linear(48, 48), nn.ReLU(), nn.Linear(48, 4))
+losses = []
+best = float("inf")
+scale = 1.0
+
+with ew.join(ew.load_config(None, sys.argv[1:])) as job:
+    if IS_SHARDED:
+        for part in (model[0], model[3], model):
+            fully_shard(part)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+    job.keep(model, optimizer)
+    for step in job.steps(loader, batches_per_step=6, steps=STEPS):
+        for x, y in step:
+            loss = F.cross_entropy(model(x), y) * scale
+            if HABIT == "main" and job.is_main:
+                loss = loss * 1.01
+            if HABIT == "noisy" and step.number == 3:
+                loss = loss * (1 + random.SystemRandom().random())
+            loss.backward()
+            step.log(loss=loss)
+        optimizer.step()
+        optimizer.zero_grad()
+        losses.append(step["loss"])
+        if step["loss"] < best:  # nobody keeps this, nor the list
+            best = step["loss"]
+        else:
+            optimizer.param_groups[0]["lr"] *= 0.9
+        if HABIT == "stale":
+            scale *= 0.999
+        if HABIT == "writes" and job.is_main and step.number == 5:
+            with torch.no_grad():
+                model[0].weight[0, 0] = 0.0
+        if SLOW_UNTIL and not Path(SLOW_UNTIL).exists():
+            time.sleep(0.05)
+    if job.is_main:
+        sys.stdout.write(f"bits {hashlib.sha256(repr(losses).encode()).hexdigest()[:16]} of {len(losses)} losses\n")
