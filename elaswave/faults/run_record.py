@@ -15,8 +15,6 @@ from elaswave.errors import ConfigError
 from elaswave.run.event_fields import FIELDS
 from elaswave.run.events import Kind
 
-# -- the fields of events and settings that the checker needs, with their types, so that errors can name wrong ones -
-
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
 Layer = Annotated[int, Field(ge=0, le=1 << 14)]  # bounded, as the checker goes through layers one by one
 GradientPart = Annotated[

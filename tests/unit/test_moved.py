@@ -2,6 +2,7 @@
 
 import importlib
 import pickle
+import re
 import subprocess
 import sys
 
@@ -47,3 +48,11 @@ def test_a_pickle_of_an_earlier_release_opens():
 def test_an_old_name_can_be_run():
     words = [sys.executable, "-m", "elaswave.bench.train", "tied", "this"]
     subprocess.run(words, check=True, timeout=60)
+
+
+def test_a_pickled_config_of_an_earlier_release_opens():
+    """All of its types were defined in `schema`."""
+    config = elaswave.load_config(None, ['--data.switches=[{step = 2, source = "stdlib"}]'])
+    stored, count = re.subn(rb"elaswave\.config\.\w+", b"elaswave.config.schema", pickle.dumps(config, protocol=0))
+    assert count > 20
+    assert pickle.loads(stored) == config
