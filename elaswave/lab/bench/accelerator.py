@@ -13,11 +13,13 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.base.clock import Deadline
-from elaswave.config import Collectives
+from elaswave.config import Collectives, Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.scenario import FAULTS
-from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, UNALIGNED
+from elaswave.lab.bench.accelerator_parts import CONTENDERS, HIDDEN, ON_HOST_TOLD, PLAIN, SMALL, STEP_TOLD, UNALIGNED
+from elaswave.lab.bench.accelerator_strain import STRAINS
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_json, at_least, at_most, holds, machine, spread
+from elaswave.lab.playback import setup
 from elaswave.launch.arrival import ON_HOST
 from elaswave.launch.launch_settings import free_port
 from elaswave.run.monitor.comparison import Verdict, compare
@@ -25,6 +27,7 @@ from elaswave.run.monitor.history import History
 from elaswave.run.monitor.runs import read_history
 
 MODULE = "elaswave.lab.bench.accelerator_parts"
+TORCHRUN = ("-m", "torch.distributed.run")
 ALL_S = 570.0  # timeout of the whole bench
 PART_S = 150.0  # timeout of each process that it starts
 FAULT = '[[fault]]\nwhat = "kill"\nranks = [1]\nphase = "reduce"\nstep = {step}\n'
@@ -38,7 +41,27 @@ JOBS: Mapping[str, tuple[str, tuple[int, ...]]] = {
     "layers": ("layers", (12,)),
 }
 """What a job trains, and the steps in which its second worker is killed."""
-PARTS = ("bits", "copies", "step", "learning", *JOBS)
+PARTS = (
+    "bits",
+    "loop",
+    "backward",
+    "sharded",
+    "fsdp",
+    "sleep",
+    "frozen",
+    "layers",
+    "trainer",
+    "script",
+    "understudy",
+    "step",
+    "copies",
+    "learning",
+)
+"""By how much they tell, as the last ones are left out if the time is over."""
+SAME_BITS_AS = {"understudy": "loop", "sleep": "backward"}  # kinds of jobs that train what another one does
+EXAMPLE = Path(__file__).parents[3] / "examples" / "sharded.py"
+EXAMPLE_STEPS = 400  # enough for NCCL to form before half of them
+SMALL_EXAMPLE_STEPS = 8
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -65,7 +88,10 @@ class Checks:
     def __init__(self, folder: Path, workers: int) -> None:
         self._folder = folder
         self._deadline = Deadline(ALL_S)
-        kinds: list[str] = self._part("devices")["found"]  # this process must not use any itself
+        output = self._part("devices")  # this process must not use any itself
+        kinds: list[str] = output["found"]
+        self._size = SMALL if output.get("small") else "large"
+        self._references = dict[str, History]()
         if not kinds:
             raise ConfigError("accelerator", "none", "torch finds none on this machine; see `elaswave doctor`")
         self._device = kinds[0]
@@ -84,10 +110,22 @@ class Checks:
             self.result.notes.append(f"left out: {part}, as the time is over")
             return
         try:
-            self._job(part) if part in JOBS else self._alone(part)
+            self._check(part)
         except BenchError as error:
             PROGRESS.tell(str(error))
             self._tell(f"{part}: ends well", False, str(error).strip().rpartition("\n")[2])
+
+    def _check(self, part: str) -> None:
+        if part in JOBS:
+            self._job(part)
+        elif part in STRAINS:
+            self._strained_job(part)
+        elif part == "sharded":
+            self._sharded_example()
+        elif part == "fsdp":
+            self._beside_fsdp()
+        else:
+            self._alone(part)
 
     def _tell(self, name: str, is_true: bool, why: str = "") -> None:
         self.result.targets.append(holds(name, is_true))
@@ -112,6 +150,12 @@ class Checks:
             contenders["copies"] = _metrics(results)
             if not output["small"]:
                 targets.append(at_least("sums leave the device behind their reduction", results[HIDDEN], HALF))
+        elif part == "frozen":
+            contenders["frozen weights"] = _metrics(results)
+            share = results["transient_mib"] / results["frozen_mib"]
+            targets.append(
+                at_most("memory that a step needs beside frozen bfloat16 weights, by their size", share, HALF)
+            )
         elif part == "learning":
             exact, compact = (sum(losses[-LAST:]) for losses in results.values())
             targets.append(at_most("loss with compact sums of gradients, beside exact ones", compact / exact, 1.01))
@@ -150,11 +194,11 @@ class Checks:
         if kind == "trainer" and importlib.util.find_spec("transformers") is None:
             self.result.notes.append(f"left out: {name}, as transformers is not installed")
             return
-        alone, _ = self._train(kind, 1, (), Collectives.LINKS)
+        alone = self._reference(kind)
         workers = min(self._workers, 4) if kind == "trainer" else self._workers
         hurt, shown = self._train(kind, workers, kills, self._by)
         equal = compare(alone, hurt)
-        errors = "; ".join(dict.fromkeys(note.text for note in hurt.notes if note.kind == "error"))
+        errors = _errors(hurt)
         why = equal.reason if len(hurt.faults) == len(kills) else f"{len(hurt.faults)} of {len(kills)} were killed"
         is_equal = equal.verdict is Verdict.EQUAL and len(hurt.faults) == len(kills)
         self._tell(f"{name}: has the bits of one worker", is_equal, "; ".join(filter(None, (why, errors))))
@@ -173,16 +217,90 @@ class Checks:
         if kind != "script" and all(int(count) for _, count in used):  # that one uses a GPU before it has a place
             self._tell(f"{kind}: no other process uses it", max(int(count) for _, count in used) == 1)
 
+    def _strained_job(self, kind: str) -> None:
+        alone = self._reference(kind)
+        strained, _ = self._train(kind, self._workers, (), self._by)
+        for strain in STRAINS[kind]:
+            has_happened = (self._folder / f"{kind}-{self._workers}" / strain).exists()
+            self._tell(f"{strain}: the job goes on", has_happened, f"{self._by} never carried sums of all workers")
+        losses = len({recovery.epoch for recovery in strained.recovered if recovery.lost})
+        expected = 0 if kind == "sleep" else len(STRAINS[kind])
+        self._tell(f"{kind}: no other worker is lost", losses == expected, f"{losses} losses, not {expected}")
+        self._tell_bits(kind, alone, strained)
+        if kind == "sleep" and self._by is Collectives.NCCL:  # gloo gives up after 30 s
+            self._tell(f"{kind}: NCCL waits for it", not _errors(strained), _errors(strained))
+
+    def _sharded_example(self) -> None:
+        if not EXAMPLE.exists():
+            self.result.notes.append("left out: examples/sharded.py, as this is no checkout of the repository")
+            return
+        steps = SMALL_EXAMPLE_STEPS if self._size == SMALL else EXAMPLE_STEPS
+        script = [str(EXAMPLE), f"--steps={steps}"]
+        alone, _ = self._launch("sharded", 1, script)
+        hurt, _ = self._launch("sharded", self._workers, script, kills=[steps // 2])
+        self._tell("examples/sharded.py: a worker is killed", len(hurt.faults) == 1)
+        self._tell_bits("examples/sharded.py", alone, hurt)
+        if self._by is Collectives.NCCL:
+            was_used = any(commit.collectives == self._by and commit.step < steps // 2 for commit in hurt.commits)
+            self._tell("examples/sharded.py: NCCL was in use then", was_used, _errors(hurt))
+
+    def _beside_fsdp(self) -> None:
+        workers = 1 if self._shares else self._workers
+        if self._shares:
+            self.result.notes.append("fsdp: timed with one worker, which exchanges nothing, as there is one device")
+        plain_ms = self._sharded_step_ms(setup.PLAIN, workers)
+        self.result.contenders["plain FSDP2"] = _metrics({"step_ms": plain_ms})
+        for numerics in (Numerics.EXACT, Numerics.FAST):
+            step_ms = self._sharded_step_ms(numerics, workers)
+            self.result.contenders[f"sharded, {numerics}"] = _metrics({"step_ms": step_ms})
+            self.result.ratios[f"sharded, {numerics} / plain FSDP2, step"] = spread(step_ms / plain_ms)
+
+    def _sharded_step_ms(self, contender: str, workers: int) -> float:
+        script = ["-m", MODULE, "fsdp", contender, self._size]
+        if contender == setup.PLAIN:
+            launcher = [*TORCHRUN, "--master-addr=127.0.0.1", f"--master-port={free_port()}"]
+            shown = self._run([*launcher, f"--nproc-per-node={workers}", *script], self._folder)
+        else:
+            _, shown = self._launch(f"fsdp-{contender}", workers, script, ELASWAVE_SPARES="0")
+        times_ms = [*map(float, re.findall(rf"{STEP_TOLD} ([\d.]+)", shown))]
+        if not times_ms:
+            raise BenchError(f"no step of {contender} was carried by NCCL")
+        return max(times_ms)
+
+    def _tell_bits(self, name: str, alone: History, together: History) -> None:
+        comparison = compare(alone, together)
+        why = "; ".join(filter(None, (comparison.reason, _errors(together))))
+        self._tell(f"{name}: has the bits of one worker", comparison.verdict is Verdict.EQUAL, why)
+
+    def _reference(self, kind: str) -> History:
+        """What one worker trains, to whom nothing happens."""
+        kind = SAME_BITS_AS.get(kind, kind)
+        if kind not in self._references:
+            self._references[kind], _ = self._train(kind, 1, (), Collectives.LINKS)
+        return self._references[kind]
+
     def _train(self, kind: str, workers: int, kills: Sequence[int], by: Collectives) -> tuple[History, str]:
-        folder = self._folder / f"{kind}-{workers}"
+        script = ["-m", MODULE, "job", kind, str(workers), by, self._size]
+        return self._launch(kind, workers, script, kills, **{ON_HOST: str(int(kind == "understudy"))})
+
+    def _launch(
+        self, name: str, workers: int, script: Sequence[str], kills: Sequence[int] = (), **variables: str
+    ) -> tuple[History, str]:
+        """Run a job in a folder of its own; returns its history and its output."""
+        folder = self._folder / f"{name}-{workers}"
         folder.mkdir()
-        (folder / "faults.toml").write_text("".join(FAULT.format(step=step) for step in kills))
-        launcher = ["-m", "torch.distributed.run", "--rdzv-backend=elaswave", "--max-restarts=10"]
-        words = [f"--rdzv-endpoint=127.0.0.1:{free_port()}", f"--nproc-per-node={workers}", "-m", MODULE, "job"]
-        variables = {FAULTS: str(folder / "faults.toml")} if kills else {"ELASWAVE_SPARES": "0"}
-        variables[ON_HOST] = str(int(kind == "understudy"))
-        shown = self._run([*launcher, *words, kind, str(workers), by], folder, **variables)
+        if kills:
+            (folder / "faults.toml").write_text("".join(FAULT.format(step=step) for step in kills))
+            variables[FAULTS] = str(folder / "faults.toml")
+        if workers == 1:
+            variables["ELASWAVE_SPARES"] = "0"
+        launcher = [*TORCHRUN, "--rdzv-backend=elaswave", f"--rdzv-endpoint=127.0.0.1:{free_port()}"]
+        shown = self._run([*launcher, "--max-restarts=10", f"--nproc-per-node={workers}", *script], folder, **variables)
         return read_history(folder / "runs" / "latest"), shown
+
+
+def _errors(history: History) -> str:
+    return "; ".join(dict.fromkeys(note.text for note in history.notes if note.kind == "error"))
 
 
 def _metrics(figures: Mapping[str, float | None]) -> Metrics:

@@ -1,7 +1,8 @@
 """What `accelerator` does on the device, each part in a process of its own that prints JSON, or in a job.
 
-python -m elaswave.lab.bench.accelerator_parts bits|copies|devices|learning|step CONTENDER
-python -m elaswave.lab.bench.accelerator_parts job KIND WORKERS COLLECTIVES
+python -m elaswave.lab.bench.accelerator_parts bits|copies|devices|frozen|learning|step CONTENDER
+python -m elaswave.lab.bench.accelerator_parts job KIND WORKERS COLLECTIVES SIZE
+python -m elaswave.lab.bench.accelerator_parts fsdp CONTENDER SIZE
 """
 
 import json
@@ -30,7 +31,8 @@ from elaswave.config import Collectives, Config, Numerics, from_mapping
 from elaswave.engines.layers.build import optimizer_maker
 from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.based import build_model
-from elaswave.job import Job
+from elaswave.job import Job, loop_of
+from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, strained_loop
 from elaswave.lab.bench.workload import Workload
 from elaswave.launch.exit_report import this_worker
 from elaswave.links import device_group
@@ -47,6 +49,8 @@ CONTENDERS = (PLAIN, LOOP, LAYERS)
 HIDDEN = "overlap of copying and reducing, 1 = the shorter is hidden"
 UNALIGNED = "4 bytes further on"
 SHIFTS = {UNALIGNED: 1, "256 bytes further on": 64}  # elements of float32
+SMALL = "small"  # the size for a device that is only pretended
+STEP_TOLD = "step_ms"
 ON_HOST_TOLD = "this worker began on the host"
 
 
@@ -356,7 +360,7 @@ def _trainer(workers: int, after: Callable[[Job], None]) -> None:
     trainer.train()
 
 
-def job(kind: str, workers: int, collectives: str) -> None:
+def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
     """Train, and tell which device this worker has used, and how many processes have."""
 
     def after(job: Job) -> None:
@@ -367,13 +371,19 @@ def job(kind: str, workers: int, collectives: str) -> None:
             return
         while len(client.newest.members) < workers:
             client.wait_view(client.newest.epoch, deadline)
-        if workers > 1 and job.member.carrier.used is Collectives.LINKS:
+        is_short_of_workers = kind in STRAINS and len(loop_of(job).workers.ids) < workers
+        if is_short_of_workers or (workers > 1 and job.member.carrier.used is Collectives.LINKS):
             time.sleep(FORMS_S)
 
     config = config_for(small=True, steps=STEPS, collectives=collectives)
     began_on_host = this_worker.is_on_host
     if kind == "trainer":
         _trainer(workers, after)
+    elif kind in STRAINS:
+        patient = config.elasticity.model_copy(update={"hang_s": 2 * SLEEP_S})  # or the sleeper would be replaced
+        config = config.model_copy(update={"elasticity": patient}) if kind == "sleep" else config
+        for joined in strained_loop(config, STRAINS[kind], workers, small=small):
+            after(joined)
     elif kind == "script":
         for joined in _script(config):
             after(joined)
@@ -391,23 +401,36 @@ def job(kind: str, workers: int, collectives: str) -> None:
     sys.stdout.write(f"{ON_HOST_TOLD}\n" * began_on_host)
 
 
-def main() -> None:
-    part, *rest = sys.argv[1:]
-    if part == "job":
-        kind, workers, collectives = rest
-        job(kind, int(workers), collectives)
-        return
-    if part in ("devices", "learning"):
-        results = learning() if part == "learning" else [kind for kind, _ in devices.kinds_and_sizes()]
-        sys.stdout.write(json.dumps({"found": results}) + "\n")
-        return
-    pin_threads(1)
-    device = devices.choose(devices.AUTO, 0)
-    devices.enter(device)
+def _is_slow(device: torch.device) -> bool:
     matrix = torch.ones(1024, 1024, device=device)
-    small = seconds(lambda: matrix @ matrix) > SLOW_S
-    results = {"bits": bits, "copies": copies, "step": step}[part](device, *rest, small=small)
-    sys.stdout.write(json.dumps({"device": devices.kind(device), "small": small, "found": results}) + "\n")
+    return seconds(lambda: matrix @ matrix) > SLOW_S
+
+
+def _print(**output: Any) -> None:
+    sys.stdout.write(json.dumps(output) + "\n")
+
+
+def main() -> None:
+    match sys.argv[1:]:
+        case ["job", kind, workers, collectives, size]:
+            job(kind, int(workers), collectives, small=size == SMALL)
+        case ["fsdp", contender, size]:
+            step_ms = import_module("elaswave.lab.bench.accelerator_fsdp").sharded_step_ms(
+                contender, small=size == SMALL
+            )
+            sys.stdout.write(f"{STEP_TOLD} {step_ms}\n")
+        case ["devices"]:
+            kinds = [kind for kind, _ in devices.kinds_and_sizes()]
+            _print(found=kinds, small=bool(kinds) and _is_slow(devices.choose(devices.AUTO, 0)))
+        case ["learning"]:
+            _print(found=learning())
+        case [part, *arguments]:
+            pin_threads(1)
+            device = devices.choose(devices.AUTO, 0)
+            devices.enter(device)
+            small = _is_slow(device)
+            measure = {"bits": bits, "copies": copies, "frozen": frozen, "step": step}[part]
+            _print(device=devices.kind(device), small=small, found=measure(device, *arguments, small=small))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,114 @@
+"""Jobs of `accelerator` that strain what only a GPU has: the depth of its streams, its memory, and NCCL's patience."""
+
+import os
+import signal
+import time
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import elaswave as ew
+from elaswave.base import device as devices
+from elaswave.config import Collectives, Config
+from elaswave.job import Job, loop_of
+from elaswave.launch.exit_report import this_worker
+
+STEPS = 30
+WIDTH = 512  # a layer is a bucket of the reduction
+LAYERS = 6
+LAUNCHES = 1500  # in a backward pass; a stream takes about 1,000
+HEAD_START_S = 1.0  # for the others, to come to their last backward pass
+SLEEP_S = 35.0  # more than any timeout of one operation
+USED_SHARE = 0.95  # of the device's memory
+SMALL_BYTES = 16 << 20  # in place of gigabytes, on a device that is only pretended
+KILL = "a worker is killed inside backward, with 1,500 launches in flight"
+KILL_WHEN_FULL = "the same with 95 % of the memory in use"
+SLEEP = "a worker sleeps 35 s in its last batch"
+STRAINS = {"backward": (KILL, KILL_WHEN_FULL), "sleep": (SLEEP,)}
+"""By kind of job: what happens in it, one after the other. Each leaves a file of its name in the present folder."""
+
+
+def strained_loop(config: Config, strains: Iterable[str], workers: int, *, small: bool) -> Iterator[Job]:
+    """Train a step for each item; strains change no bit."""
+    torch.manual_seed(0)
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
+    loader = DataLoader(TensorDataset(torch.randn(64, WIDTH)), 4)
+    with ew.join(config) as job:
+        model.to(job.device)
+        optimizer = torch.optim.AdamW(model.parameters())
+        job.keep(model, optimizer)
+        for step in job.steps(loader, batches_per_step=4, steps=STEPS):
+            _compute_batches(job, model, step, _due(job, strains, workers), small=small)
+            optimizer.step()
+            yield job
+
+
+def _due(job: Job, strains: Iterable[str], workers: int) -> str:
+    """The next strain, if all workers compute, and a process group has carried their last step; else empty."""
+    if this_worker.is_replaying or len(loop_of(job).workers.ids) < workers:
+        return ""
+    if job.member.carrier.used is Collectives.LINKS:
+        return ""
+    return next((strain for strain in strains if not Path(strain).exists()), "")
+
+
+def _compute_batches(job: Job, model: nn.Sequential, step: Any, strain: str, *, small: bool) -> None:
+    ballast = _ballast(job, small=small) if strain == KILL_WHEN_FULL else None
+    is_victim = bool(strain) and loop_of(job).workers.group.rank == 1
+    launches_per_layer = LAUNCHES // LAYERS if strain in (KILL, KILL_WHEN_FULL) else 0
+    for (batch,) in step:
+        x = devices.bring(batch, job.device)
+        for layer in model:
+            x = layer(x).tanh()
+            for _ in range(launches_per_layer):
+                x = x * 1.0
+        if is_victim and (strain != SLEEP or _is_last_batch(job, step)):
+            x.register_hook(lambda _: _strike(strain))
+        x.square().mean().backward()
+    del ballast
+
+
+def _is_last_batch(job: Job, step: Any) -> bool:
+    loop = loop_of(job)
+    return loop.assignment.current == loop.assignment.even_share(len(step.batches))[-1]
+
+
+def _strike(strain: str) -> None:
+    if Path(strain).exists():  # a batch may be computed twice
+        return
+    time.sleep(SLEEP_S if strain == SLEEP else HEAD_START_S)
+    Path(strain).touch()
+    if strain != SLEEP:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def _ballast(job: Job, *, small: bool) -> torch.Tensor:
+    """This worker's share of what fills its device."""
+    free, total = devices.memory(job.device)
+    sharers = -(-job.member.size // torch.accelerator.device_count())
+    size = SMALL_BYTES if small else max(0, int(free - (1 - USED_SHARE) * total)) // sharers
+    return torch.empty(size, dtype=torch.uint8, device=job.device)
+
+
+def frozen(device: torch.device, *, small: bool) -> dict[str, float]:
+    """What steps need beside frozen weights in bfloat16, whose digests must not be made of copies."""
+    width = 256 if small else 4096
+    layers = [nn.Linear(width, width, device=device, dtype=torch.bfloat16).requires_grad_(False) for _ in range(64)]
+    model = nn.Sequential(*layers, nn.Linear(width, 1, device=device, dtype=torch.bfloat16))
+    frozen_bytes = sum(layer.weight.nbytes for layer in layers)
+    with ew.join(ew.load_config(None, ["--run.progress=false"])) as job:
+        optimizer = torch.optim.SGD(model[-1].parameters(), lr=0.1)
+        job.keep(model, optimizer)
+        loader = DataLoader(TensorDataset(torch.ones(8, width, dtype=torch.bfloat16)))
+        for step in job.steps(loader, batches_per_step=2):
+            if step.number == 2:  # the first one makes tables and workspaces, which stay
+                torch.accelerator.reset_peak_memory_stats()
+            for (batch,) in step:
+                model(devices.bring(batch, device)).sum().backward()
+            optimizer.step()
+        transient_bytes = devices.peak_memory(device) - torch.accelerator.memory_allocated(device)
+    return {"frozen_mib": frozen_bytes / 2**20, "transient_mib": transient_bytes / 2**20}
