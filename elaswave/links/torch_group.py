@@ -49,6 +49,7 @@ NCCL_SETTINGS = {
 
 Launch = Callable[[], dist.Work]
 
+NON_BLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
 ALGORITHM = "NCCL_ALGO"
 _ENVIRONMENT_LOCK = threading.Lock()  # several groups form at once, and the environment is one
 OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
@@ -106,7 +107,7 @@ def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
     options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking = 0  # pyrefly: ignore [missing-attribute]
+    options.config.blocking = int(os.environ.get(NON_BLOCKING) == "0")  # pyrefly: ignore [missing-attribute]
     options._timeout = WATCHDOG_TIMEOUT
     with _ENVIRONMENT_LOCK:
         added = GROUP_SETTINGS.keys() - os.environ

@@ -160,6 +160,14 @@ def test_members_connect_beside_the_training_and_by_any_algorithm(group: TorchGr
     assert variable("TORCH_NCCL_ASYNC_ERROR_HANDLING") is None  # groups of the script end the process
 
 
+def test_non_blocking_mode_can_be_turned_off(members: Any, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setenv("TORCH_NCCL_USE_COMM_NONBLOCKING", "0")
+    group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
+    group.thread.join(30)
+    group.end()
+    assert Nccl.made[-1].blocking == 1
+
+
 def test_the_watchdog_of_nccl_lets_other_members_take_their_time(group: TorchGroup):
     assert Nccl.made[-1].timeout >= timedelta(hours=1)
     assert Nccl.made[-1].sleeps_ms == b"0"
