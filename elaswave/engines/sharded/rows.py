@@ -29,6 +29,7 @@ from elaswave.engines.sharded.shards import (
     split_state,
     transfers_of,
 )
+from elaswave.engines.sharded.torch_patches import detaching_by_row
 from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
 from elaswave.script.loop.state import load_state, state_of
 from elaswave.state import states
@@ -82,7 +83,8 @@ class CommittedRows:
         return [tensor for tensor, _ in self._versions]
 
     def present_state(self) -> SplitState:
-        return split_state(state_of(self._loop), self._engine.grid.partners)
+        with detaching_by_row():
+            return split_state(state_of(self._loop), self._engine.grid.partners)
 
     def has_changed(self, state: SplitState) -> bool:
         """Whether the script has changed sharded tensors since they were copied.
@@ -90,7 +92,7 @@ class CommittedRows:
         Versions tell of changes in the rows of others, too, but not of those by `torch._foreach_*` or `.data`.
         """
         snapshot = self.committed()
-        if state.leaves != marked_leaves(snapshot.unsharded):
+        if state.leaves != snapshot.leaves:
             return True
         if any(tensor._version != version for tensor, version in self._versions):
             return True
@@ -155,6 +157,7 @@ class CommittedRows:
             layout=layout(leaves, grid),
             own_part=grid.part(self._loop.workers.group.rank),
             unsharded=unsharded,
+            leaves=leaves,
             shards=shards,
         )
 
@@ -209,11 +212,10 @@ class CommittedRows:
         reports = self._exchange_reports(own_state, is_outside_steps=is_outside_steps)
         decision = self._choose_state(reports)
         weights_digest = self._adopt_decision(decision, reports)
-        unsharded, own_shard = self._fetch(decision, reports)
+        unsharded, leaves, own_shard = self._fetch(decision, reports)
 
         step_before = self._member.step
         self._member.step = decision.version
-        leaves = marked_leaves(unsharded)
         newest_cut = max(cut for report in reports for _, cut, *_ in report["has"])
         try:
             self._hold_on_hosts(unsharded, own_shard, leaves, max(0, newest_cut + 1), weights_digest)
@@ -273,6 +275,7 @@ class CommittedRows:
             layout=layout(leaves, grid),
             own_part=own_part,
             unsharded=unsharded,
+            leaves=leaves,
             shards=shards,
         )
 
@@ -308,8 +311,10 @@ class CommittedRows:
             self._commit(snapshot, weights_digest)  # so that it outlasts a further loss in this recovery
         return weights_digest
 
-    def _fetch(self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]) -> tuple[Any, torch.Tensor]:
-        """The unsharded part of a state, and this worker's shard of it in the present grid."""
+    def _fetch(
+        self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]
+    ) -> tuple[Any, tuple[Leaf, ...], torch.Tensor]:
+        """The unsharded part of a state, its leaves, and this worker's shard of it in the present grid."""
         workers = self._loop.workers
         group = workers.group
         grid = self._engine.grid
@@ -320,7 +325,7 @@ class CommittedRows:
         if not all(have_it) or decision.version == 0:  # all begin with the values of the first worker
             unsharded = states.broadcast(group, unsharded, have_it.index(True))
 
-        leaves = marked_leaves(unsharded)
+        leaves = snapshot.leaves if snapshot and unsharded is snapshot.unsharded else marked_leaves(unsharded)
         old_layout = layout(leaves, Grid(1, len(decision.holders) // grid.partners, grid.partners))
         new_layout = layout(leaves, grid)
         own_part = grid.part(group.rank)
@@ -330,7 +335,7 @@ class CommittedRows:
         sources = {part: Part(ranges=old_layout.ranges(part), tensors={"": data}) for part, data in old_shards.items()}
         target = Part(ranges=new_layout.ranges(own_part), tensors={"": own_shard})
         Remap(group, supply(old_layout, decision.holders, wanted), sources, target).start().finish()
-        return unsharded, own_shard
+        return unsharded, leaves, own_shard
 
     def save_stranded(self) -> LaunchError:
         """The script can't go on from the last step: save that, and return the error; all members call this."""
@@ -352,8 +357,7 @@ class CommittedRows:
         engine = self._engine
         group = self._loop.workers.group
         snapshot = self.committed()
-        leaves = marked_leaves(snapshot.unsharded)
-        aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == leaves else [])
+        aliases = engine.unkept.aliases(old_state.tensors if old_state.leaves == snapshot.leaves else [])
         rows_move = bool(self.cut_for) or (dist.get_rank(), dist.get_world_size()) != (group.rank, group.size)
         torch_fsdp.make_group(JobGroup(engine, group.rank, group.size))
         engine.meshes.renew(engine.grid, group.rank)
@@ -363,7 +367,7 @@ class CommittedRows:
         self._loop.step_is_abandoned = False
         engine.is_lost = False
         engine.gradients.restart(proven=snapshot.step > 0)
-        self._load(unsharded, leaves, snapshot.shards[snapshot.own_part])
+        self._load(unsharded, snapshot.leaves, snapshot.shards[snapshot.own_part])
         new_tensors = self.present_state().tensors
         engine.unkept.renew(aliases, new_tensors, rows_move=rows_move)
         self._versions = [(tensor, tensor._version) for tensor in new_tensors]

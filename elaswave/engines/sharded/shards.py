@@ -152,7 +152,7 @@ class Snapshot:
         cut: number of the layout, which grows whenever the members change.
         layout: of the shards.
         own_part: number of this worker's shard.
-        unsharded: the state with marks.
+        unsharded: the state with marks, which `leaves` describe.
         shards: by number, this worker's shard and copies of others, on the host.
         weights_digest: of all weights; 0 if workers have not compared them after this step.
     """
@@ -162,6 +162,7 @@ class Snapshot:
     layout: Layout
     own_part: int
     unsharded: Any
+    leaves: tuple[Leaf, ...]
     shards: Mapping[int, torch.Tensor]
     weights_digest: int = 0
 

@@ -8,6 +8,7 @@ import gc
 import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
+from functools import lru_cache
 from typing import Any, cast
 
 import torch
@@ -308,10 +309,15 @@ def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
     return {leaf_of(parameter, 1).along: parameter._spec for parameter in every}
 
 
+@lru_cache(maxsize=1 << 10)
+def _contiguous_strides(size: torch.Size) -> tuple[int, ...]:
+    return torch.empty(size, device="meta").stride()
+
+
 def cut_as(rows: torch.Tensor, leaf: Leaf, kinds: Kinds) -> DTensor:
     """This worker's rows of a tensor."""
     size = torch.Size(leaf.shape)
-    meta = TensorMeta(size, torch.empty(size, device="meta").stride(), rows.dtype)
+    meta = TensorMeta(size, _contiguous_strides(size), rows.dtype)
     like = kinds[leaf.along]
     return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
 

@@ -4,8 +4,9 @@ Scripts import public functions before they join a job, so the private ones that
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import partial
 from types import CellType
 from typing import Any, Protocol, TypeVar, cast
@@ -19,7 +20,7 @@ from torch.distributed.tensor import DTensor, Replicate, placement_types
 from torch.nn.utils import clip_grad
 
 from elaswave.base.device import bring
-from elaswave.engines.sharded.torch_fsdp import own_rows, part_of
+from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, with_rows
 
 aten = torch.ops.aten
 Result = TypeVar("Result")
@@ -78,6 +79,16 @@ def _copy(target: Any, source: Any, non_blocking: bool = False) -> Any:
         return NotImplemented
     target._local_tensor.copy_(source._local_tensor, non_blocking)
     return target
+
+
+@contextmanager
+def detaching_by_row() -> Iterator[None]:
+    """For `state_dict()`: on a new mesh, torch would first work out anew how to detach a tensor of each shape."""
+    _handle(aten.detach.default, lambda tensor: with_rows(own_rows(tensor), tensor))
+    try:
+        yield
+    finally:
+        del _handlers[aten.detach.default]
 
 
 def distribute_alone() -> None:
