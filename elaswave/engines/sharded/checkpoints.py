@@ -11,7 +11,7 @@ import torch
 
 from elaswave.core.checkpoints import Content
 from elaswave.engines.sharded.kept import ShardedKept
-from elaswave.engines.sharded.shards import Snapshot
+from elaswave.engines.sharded.shards import ShardVersion
 from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
@@ -51,7 +51,7 @@ class RowSaver(checkpoints.StateSaver):
         self,
         member: "Member",
         kept: ShardedKept,
-        snapshot: Callable[[], Snapshot],
+        snapshot: Callable[[], ShardVersion],
         stored: Callable[[], Mapping[str, Any]],
         digest: Callable[[], str],
     ) -> None:

@@ -16,7 +16,7 @@ from torch import nn
 from elaswave.base import ranges
 from elaswave.base.device import PendingRead, Read
 from elaswave.engines.sharded.pinned_shards import ArrivingShards, PinnedMemory
-from elaswave.engines.sharded.shards import ShardRows, SplitState, Transfer, layout, packed_on_device
+from elaswave.engines.sharded.shards import CopyRoute, ShardRows, SplitState, layout, packed_on_device
 from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of
 from elaswave.engines.sharded.twins import StepDigests, Twins, add_digest, outvoted, trained_parameters
 from elaswave.state.numerics.digests import Digests
@@ -36,10 +36,10 @@ def segments_of(num_bytes: int) -> list[ranges.Range]:
 
 
 def stale_ranges(
-    reports: Sequence[Report], transfers: Sequence[Transfer], sizes: Sequence[int]
-) -> dict[Transfer, ranges.Ranges]:
+    reports: Sequence[Report], transfers: Sequence[CopyRoute], sizes: Sequence[int]
+) -> dict[CopyRoute, ranges.Ranges]:
     """The bytes of each copy that differ from the owner's; `reports` and `sizes` of shards are by rank."""
-    stale = dict[Transfer, ranges.Ranges]()
+    stale = dict[CopyRoute, ranges.Ranges]()
     for transfer in transfers:
         segments = segments_of(sizes[transfer.owner])
         of_owner = reports[transfer.owner]["digests"][str(transfer.owner)]
@@ -72,7 +72,7 @@ class Neighbours:
         self._tensors: Sequence[torch.Tensor] = ()  # so that no other one gets the memory of these
         self._numbers = dict[Hashable, list[int]]()
         self._verified = list[tuple[list[int], Digests]]()  # for each call of an optimizer, the ranks of the owners
-        self._transfers: tuple[Transfer, ...] = ()
+        self._transfers: tuple[CopyRoute, ...] = ()
         self._copies = dict[int, ShardRows]()  # by rank of the owner
         self._are_filled = False
         self._own_shard: torch.Tensor | None = None
@@ -154,7 +154,7 @@ class Neighbours:
 
     # -- when a step ends --------------------------------------------------------------------------------------
 
-    def begin_commit(self, state: SplitState, transfers: tuple[Transfer, ...]) -> ArrivingShards:
+    def begin_commit(self, state: SplitState, transfers: tuple[CopyRoute, ...]) -> ArrivingShards:
         """Returns the shards of this state that this worker has, which are right once no copy is stale."""
         grid = self._engine.grid
         device = state.device

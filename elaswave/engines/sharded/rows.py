@@ -18,10 +18,10 @@ from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.shards import (
+    CopyRoute,
     ShardRows,
-    Snapshot,
+    ShardVersion,
     SplitState,
-    Transfer,
     copy_to_neighbours,
     layout,
     newest,
@@ -66,12 +66,12 @@ class CommittedRows:
         self.is_within_batches = False
         self.is_restored = False
         self.is_stranded = False
-        self._committed: Snapshot | None = None
-        self._arriving: Snapshot | None = None  # complete here, and perhaps on all
+        self._committed: ShardVersion | None = None
+        self._arriving: ShardVersion | None = None  # complete here, and perhaps on all
         self._versions: list[tuple[torch.Tensor, int]] = []  # of the sharded tensors that `_committed` has the rows of
         self._tensor_specs: dict[int | None, Any] = {}
 
-    def committed(self) -> Snapshot:
+    def committed(self) -> ShardVersion:
         assert self._committed is not None
         return self._committed
 
@@ -143,15 +143,15 @@ class CommittedRows:
                 return True
         return False
 
-    def _transfers(self) -> tuple[Transfer, ...]:
+    def _transfers(self) -> tuple[CopyRoute, ...]:
         workers = self._loop.workers
         return transfers_of(workers.domains_of(workers.ids), self.copies, self._engine.grid)
 
     def _snapshot_of(
         self, unsharded: Any, leaves: tuple[Leaf, ...], shards: Mapping[int, torch.Tensor], cut: int
-    ) -> Snapshot:
+    ) -> ShardVersion:
         grid = self._engine.grid
-        return Snapshot(
+        return ShardVersion(
             step=self._member.step,
             cut=cut,
             layout=layout(leaves, grid),
@@ -161,7 +161,7 @@ class CommittedRows:
             shards=shards,
         )
 
-    def _commit(self, snapshot: Snapshot, weights_digest: int) -> None:
+    def _commit(self, snapshot: ShardVersion, weights_digest: int) -> None:
         self._committed = replace(snapshot, weights_digest=weights_digest)
         self._arriving = None
 
@@ -259,7 +259,7 @@ class CommittedRows:
         if member.course.chosen is not None:
             raise PeerLost(member.course.chosen.epoch)
 
-    def _as_script_made_it(self) -> Snapshot:
+    def _as_script_made_it(self) -> ShardVersion:
         """The state with which the job begins, as it is on this worker."""
         grid = torch_fsdp.grid_of(self._engine.kept.units)
         unsharded, tensors, leaves = split_state(state_of(self._loop), grid.partners)
@@ -269,7 +269,7 @@ class CommittedRows:
             # The rows of the worker that was left out are missing, and the checkpoint replaces all in any case.
             sizes = map(layout(leaves, grid).size, range(layout(leaves, grid).num_shards))
             shards = {part: torch.from_numpy(np.zeros(size, np.uint8)) for part, size in enumerate(sizes)} | shards
-        return Snapshot(
+        return ShardVersion(
             step=self._member.step,
             cut=-grid.size,  # workers of several agents may have been told different numbers of workers
             layout=layout(leaves, grid),
@@ -279,7 +279,7 @@ class CommittedRows:
             shards=shards,
         )
 
-    def _candidates(self) -> dict[tuple[int, int], Snapshot]:
+    def _candidates(self) -> dict[tuple[int, int], ShardVersion]:
         return {snapshot.key: snapshot for snapshot in (self._arriving, self._committed) if snapshot is not None}
 
     def _exchange_reports(self, own_state: SplitState, *, is_outside_steps: bool) -> list[dict[str, Any]]:

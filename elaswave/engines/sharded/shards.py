@@ -144,7 +144,7 @@ class ShardRows:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Snapshot:
+class ShardVersion:
     """The state after a step, as one worker holds it.
 
     Attributes:
@@ -208,7 +208,7 @@ def holders(domains: Sequence[str], copies: int, grid: Grid) -> list[tuple[int, 
     ]
 
 
-class Transfer(NamedTuple):
+class CopyRoute(NamedTuple):
     """The ranks of a worker, and of one that keeps a copy of its shard."""
 
     owner: int
@@ -216,20 +216,20 @@ class Transfer(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def transfers_of(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[Transfer, ...]:
+def transfers_of(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[CopyRoute, ...]:
     """All copies, see `holders`; nobody gets a shard that it has already, as that of a replica."""
     present = {(rank, grid.part(rank)) for rank in range(grid.size)}
-    transfers = list[Transfer]()
+    transfers = list[CopyRoute]()
     for owner, its_holders in enumerate(holders(domains, copies, grid)):
         for holder in its_holders:
             if (holder, grid.part(owner)) not in present:
                 present.add((holder, grid.part(owner)))
-                transfers.append(Transfer(owner, holder))
+                transfers.append(CopyRoute(owner, holder))
     return tuple(transfers)
 
 
 def copy_to_neighbours(
-    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, transfers: Sequence[Transfer]
+    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, transfers: Sequence[CopyRoute]
 ) -> dict[int, torch.Tensor]:
     """Exchange copies of shards on the host; returns all that this worker has."""
     owners = [owner for owner, holder in transfers if holder == group.rank]

@@ -18,7 +18,7 @@ from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
 from elaswave.core import joining
 from elaswave.engines.sharded import neighbours
-from elaswave.engines.sharded.shards import Transfer
+from elaswave.engines.sharded.shards import CopyRoute
 from elaswave.errors import BenchError
 from elaswave.lab.playback.kernels import DEVICE, LARGE_BYTES, KernelRecorder, bytes_of
 from elaswave.lab.playback.recorded_device import TRACE, polling, replace
@@ -174,7 +174,7 @@ def _let_each_report_its_batches() -> None:
 def _let_copies_have_their_owners_digests() -> None:
     """All copies are sent until the first worker has its own; from then on they are equal, as in a healthy job."""
 
-    def stale_ranges(reports: Sequence[Any], transfers: Sequence[Transfer], sizes: Sequence[int]) -> Any:
+    def stale_ranges(reports: Sequence[Any], transfers: Sequence[CopyRoute], sizes: Sequence[int]) -> Any:
         has_copies = len(reports[0]["digests"]) > 1
         return {} if has_copies else {transfer: ((0, sizes[transfer.owner]),) for transfer in transfers}
 

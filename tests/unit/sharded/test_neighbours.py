@@ -6,7 +6,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.neighbours import SEGMENTS, segments_of, stale_ranges
-from elaswave.engines.sharded.shards import ShardRows, Transfer, layout, transfers_of
+from elaswave.engines.sharded.shards import CopyRoute, ShardRows, layout, transfers_of
 from elaswave.engines.sharded.twins import StepDigests, outvoted
 from elaswave.state.states import Leaf
 
@@ -32,8 +32,8 @@ def test_segments_cover_a_shard(num_bytes: int):
 def test_only_what_differs_is_sent():
     of_owner = {"digests": {"0": [1, 2, 3, 4]}}
     holders = [{"digests": {"0": [1, 2, 3, 4]}}, {"digests": {"0": [0, 0, 3, 0]}}, {"digests": {}}]
-    stale = stale_ranges([of_owner, *holders], [Transfer(0, holder) for holder in (1, 2, 3)], [2000])
-    assert stale == {Transfer(0, 2): ((0, 1024), (1536, 2000)), Transfer(0, 3): ((0, 2000),)}
+    stale = stale_ranges([of_owner, *holders], [CopyRoute(0, holder) for holder in (1, 2, 3)], [2000])
+    assert stale == {CopyRoute(0, 2): ((0, 1024), (1536, 2000)), CopyRoute(0, 3): ((0, 2000),)}
 
 
 @pytest.mark.parametrize(
