@@ -46,7 +46,8 @@ class Starter:
     def __init__(self, *modules: str, **variables: str) -> None:
         of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
-        self._server = ForkServer(StartedScript(["-m", TRAINER]), [STACKS, *modules], self._environment)
+        trainer = StartedScript(["-m", TRAINER, "--config", os.devnull])  # without any, its parser prints an error
+        self._server = ForkServer(trainer, [STACKS, *modules], self._environment)
 
     def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
         """Run `python WORDS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""
