@@ -467,3 +467,17 @@ def test_an_unfinished_folder_that_no_pointer_names_is_not_damaged(tmp_path: Pat
     (tmp_path / "torn").mkdir()
     assert folders.newest_by_pointer(tmp_path, "latest", lambda _: False, lambda _: "cut short") is None
     assert refusal(folders.newest_by_pointer, "what://x", "latest", bool).key == "checkpoint.resume"
+
+
+def test_a_manifest_tells_a_setting_of_its_run_or_the_default(tmp_path: Path):
+    whole = folders.read_manifest(folders.path_of_step(made(tmp_path, 4, config={"model": {"width": 64}}), 4))
+    assert (whole.setting("model", "width"), replace(whole, config={}).setting("model", "width")) == (64, 128)
+
+
+def test_any_object_that_stands_for_a_path_is_taken(tmp_path: Path):
+    with os.scandir(made(tmp_path, 4)) as entries:
+        assert folders.parse_path(next(entries)) == folders.path_of_step(tmp_path, 4)
+
+
+def test_steps_are_in_the_order_of_their_numbers_beyond_eight_digits(tmp_path: Path):
+    assert steps_in(made(tmp_path, 10**8 - 1, 10**8)) == [10**8 - 1, 10**8]

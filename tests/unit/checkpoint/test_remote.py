@@ -67,5 +67,5 @@ def test_a_url_of_a_file_is_a_path(tmp_path):
 @pytest.mark.parametrize(("name", "told"), [("s3://bucket/run", r"elaswave\[remote\]"), ("what://x", "cannot be used")])
 def test_what_cannot_be_reached_is_refused(name, told, monkeypatch):
     monkeypatch.setitem(__import__("sys").modules, "s3fs", None)
-    with pytest.raises(ConfigError, match=told):
+    with pytest.raises(ConfigError, match=f"{name}.*{told}"):
         folders.parse_path(name)

@@ -6,6 +6,7 @@ from dataclasses import replace
 from support.messages import MEMBER
 
 from elaswave.base.topology import View
+from elaswave.control.primary import failures as rules
 from elaswave.control.primary.failures import ROUNDS_MAX, VIEWS_REMEMBERED_MAX, Failures
 from elaswave.control.protocol.messages import Failed
 
@@ -117,3 +118,11 @@ def test_the_members_of_the_last_views_are_remembered_and_no_more():
     running = view(99, "z")
     assert failures.add(running, failed("0", lasting=True), 1) is None
     assert failures.add(running, failed("1", lasting=True), 1) == ERROR
+
+
+def test_kills_count_towards_the_bound_on_what_is_remembered_of_a_step(monkeypatch):
+    monkeypatch.setattr(rules, "WORKERS_MAX", ROUNDS_MAX - 1)
+    failures = Failures()
+    for life in range(ROUNDS_MAX):
+        failures.published(view(life, [f"{life}"]))
+        assert failures.add(view(life, ()), failed(f"{life}", error=""), 1) is None, "the count has begun anew"
