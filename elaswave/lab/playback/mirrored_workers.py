@@ -38,7 +38,7 @@ AGREEMENTS_MAX = 200  # in a row
 class MirroredGroup(Group):
     def _exchange(self, name: str, tensor: torch.Tensor | None = None) -> bool:
         """Record a round of messages; returns whether the tensor is small enough to have contents."""
-        TRACE.block_host(Kind.AGREEMENT, "agreement")
+        TRACE.block_host(Kind.AGREEMENT, Kind.AGREEMENT)
         kinds = [operation.kind for operation in TRACE.operations[-AGREEMENTS_MAX:]]
         if kinds.count(Kind.AGREEMENT) == AGREEMENTS_MAX:
             raise BenchError("the job waits for an answer that mirrored workers don't give")
