@@ -19,7 +19,7 @@ from support.replaced import await_newcomer, await_spare
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, TrainerCallback, set_seed
 
-os.environ["HF_HUB_DISABLE_TELEMETRY"] = os.environ["TRL_EXPERIMENTAL_SILENCE"] = "1"
+os.environ["TRL_EXPERIMENTAL_SILENCE"] = "1"
 WORDS = ["<end>", *"abcdefghijklmno"]
 PROMPTS = [f"{first} {second}" for first in WORDS[1:9] for second in WORDS[1:9]]
 USUAL = {
@@ -98,7 +98,8 @@ def make_trainer(kind="grpo", servers="", lora=False, dropout=0.1, prompts=32, b
         more["eval_dataset"] = Dataset.from_dict({"prompt": PROMPTS[-2:]})
     asks_for_gpu = mock.patch("torch.accelerator.current_accelerator", return_value=SimpleNamespace(type="cpu"))
     config = config_class(**USUAL | sizes | arguments)
-    with asks_for_gpu if kind == "dpo" and servers else contextlib.nullcontext():
+    without_telemetry = mock.patch.dict(os.environ, CI="1")
+    with without_telemetry, asks_for_gpu if kind == "dpo" and servers else contextlib.nullcontext():
         return (type(trainer_class.__name__, (trainer_class, *bases), {}) if bases else trainer_class)(
             tiny_model(dropout),
             args=config,
