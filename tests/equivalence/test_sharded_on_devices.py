@@ -42,13 +42,12 @@ def steps_told(what: str, output: str) -> set[int]:
 
 
 def test_neighbours_step_to_the_bits_of_the_owner_and_go_on_with_them(job: TrainJob, tmp_path: Path):
-    mishaps = "3:wrong:1 5:backward:3 6:behind-commit:0 6:misses-commit:1"
+    mishaps = "5:backward:3 6:behind-commit:0 6:misses-commit:1"
     saving = ["--checkpoint.every_steps=4", f"--checkpoint.folder={tmp_path / 'saved'}"]
     output = run(job, tmp_path, 4, ["shards", *saving], 7, mishaps, ELASWAVE_SPARES="0")
     assert RESULT.findall(output) == alone(7) != [], job.story()
-    assert steps_told("copies mended", output) <= {3, *CHANGED_BY_HAND}
+    assert steps_told("copies mended", output) <= CHANGED_BY_HAND
     assert steps_told("copies whole", output).isdisjoint({2, 3, 4})
-    assert re.findall(r"^wrong .*", output, re.MULTILINE) == ["wrong 3 1"]
     assert violations(check(job.run_folder)) == []
     resuming = [SCRIPT, "shards", f"--checkpoint.resume={tmp_path}/saved/step-00000004"]
     resumed = warm.run(resuming, timeout_s=150, STEPS="7", **pretended.environment())
@@ -73,7 +72,6 @@ def test_a_loss_at_any_moment_changes_no_bit(grid, settings, mishaps, job: Train
     numerics = [setting for setting in settings if "numerics" in setting]
     assert RESULT.findall(output) == alone(13, *numerics) != [], job.story()
     assert steps_told("copies mended", output) <= CHANGED_BY_HAND
-    assert not steps_told("wrong", output)
     assert violations(check(job.run_folder)) == []
 
 
@@ -83,6 +81,16 @@ def test_tensor_parallel_partners_step_the_rows_of_other_partners(job: TrainJob,
     wounded = run(job, tmp_path, 4, ["partners"], 9, "4:optimizer:1 8:backward:2", WORKERS="4")
     assert RESULT.findall(wounded) == RESULT.findall(healthy) != [], job.story()
     assert steps_told("copies mended", wounded) <= CHANGED_BY_HAND
+
+
+@pytest.mark.slow
+def test_a_wrong_step_of_the_optimizer_is_outvoted_before_it_counts(job: TrainJob, tmp_path: Path):
+    """All steps are checked, also those in which the script changes rows by hand: nobody is blamed for that."""
+    output = run(job, tmp_path, 4, ["shards", "--elasticity.recheck=1"], 7, "4:wrong:1", ELASWAVE_SPARES="0")
+    assert RESULT.findall(output) == alone(7) != [], job.story()
+    assert re.findall(r"rank (\d) .* has computed wrong weights .* step (\d)", output)[:1] == [("1", "4")]
+    job.poll()
+    assert [event["target_rank"] for event in job.events if "target_worker_id" in event] == [1]
 
 
 @pytest.mark.slow

@@ -34,7 +34,7 @@ if os.environ.get("GLOO_FOR_NCCL"):
 
 GRID = sys.argv[1]
 WIDTH = 10
-DECAYED_IN, AVERAGED_IN, VERIFIED_IN = (5, 11), (6, 7, 12), (2,)  # steps in which the script does more
+DECAYED_IN, AVERAGED_IN = (5, 11), (6, 7, 12)  # steps in which the script does more
 
 
 class Model(nn.Module):
@@ -72,8 +72,8 @@ class Renewing(torch.optim.Optimizer):
                 state["count"] = state.get("count", 0) + 1
                 state["sum"] = state.get("sum", 0) + parameter.grad
                 parameter.sub_(state["sum"] * (self.param_groups[0]["lr"] / state["count"]))
-        if self in optimizers and is_due("wrong", once=False):
-            self.param_groups[0]["params"][-1].add_(1)  # a neighbour's rows, so that the run keeps its bits
+        if self in optimizers and is_due("wrong"):
+            self.param_groups[0]["params"][0].add_(1)
 
 
 def sharded_model():
@@ -104,7 +104,6 @@ def make_optimizers():
 
 def train():
     for step in job.steps(loader, batches_per_step=5, steps=int(os.environ["STEPS"])):
-        engine.neighbours.verifies_steps = step.number in VERIFIED_IN or is_planned("wrong")
         if step.number in DECAYED_IN:  # no version counter tells of this, and the rows are on their way to the host
             torch._foreach_mul_([parameter.data for parameter in model.head.parameters()], 0.9)
         for x in step:
@@ -156,17 +155,13 @@ def ranks_at(place):
     return "".join(ranks for step, its_place, ranks in mishaps if (int(step), its_place) == (present_step(), place))
 
 
-def is_planned(place):
-    return bool(ranks_at(place))
-
-
-def is_due(place, *, once=True):
+def is_due(place):
     if engine.loop.replay.is_on or not engine.has_begun or str(job.rank) not in ranks_at(place):
         return False
     mark = Path(os.environ["MARKS"], f"{present_step()}:{place}:{job.rank}")
     is_first_time = not mark.exists()
     mark.touch()
-    return is_first_time or not once
+    return is_first_time
 
 
 def reach(place):
@@ -201,8 +196,8 @@ def meet_mishaps():
 
 
 def tell_of_copies():
-    """Print the steps whose copies were not right without more ado, and who has stepped wrongly."""
-    send_stale, end_commit = neighbours.Neighbours.send_stale, neighbours.Neighbours.end_commit
+    """Print the steps whose copies were not right without more ado."""
+    send_stale = neighbours.Neighbours.send_stale
 
     def sending(self, reports):
         kind = "mended" if self._are_filled else "whole"
@@ -211,12 +206,7 @@ def tell_of_copies():
             sys.stdout.write(f"copies {kind} {job.member.step}\n")
         return is_stale
 
-    def ending(self, *arguments):
-        end_commit(self, *arguments)
-        for worker_id in self.wrong_steppers if job.is_main else ():
-            sys.stdout.write(f"wrong {job.member.step} {job.member.view.rank_of(worker_id)}\n")
-
-    neighbours.Neighbours.send_stale, neighbours.Neighbours.end_commit = sending, ending
+    neighbours.Neighbours.send_stale = sending
 
 
 meet_mishaps()

@@ -59,15 +59,11 @@ class Neighbours:
 
     Attributes:
         are_current: the copies were equal to their owners' rows when the last step ended.
-        verifies_steps: also compare what optimizers are given and what they return, which reads the rows twice more.
-        wrong_steppers: ids of the workers whose optimizers were then outvoted in the last step; the same on all.
     """
 
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self.are_current = False
-        self.verifies_steps = False
-        self.wrong_steppers: tuple[str, ...] = ()
         self._leaves: tuple[Leaf, ...] = ()
         self._tensors: Sequence[torch.Tensor] = ()  # so that no other one gets the memory of these
         self._numbers = dict[Hashable, list[int]]()
@@ -108,7 +104,7 @@ class Neighbours:
         assert self._pinned is not None
         self._pinned.order_device_behind_copy()
         twins = Twins(optimizer, self._numbers, self._copies, gradients)
-        if not self.verifies_steps:
+        if not self._engine.loop.rechecks.checks_updates:
             return twins.remove
         return self._verify(optimizer, {self._rank: dict(enumerate(parameters)), **twins.parameters}, twins.remove)
 
@@ -128,7 +124,7 @@ class Neighbours:
         parameters: Mapping[int, Mapping[int, nn.Parameter]],
         remove_twins: Callable[[], None],
     ) -> Callable[[], None]:
-        """Digest the `parameters` of each owner now, and in the function that is returned."""
+        """Digest the `parameters` of each owner now, and in the function that is returned; see `wrong_steppers`."""
         digests = Digests(self._engine.member.mesh.read)
         self._verified.append(([*parameters], digests))
         for owner, its_parameters in parameters.items():
@@ -207,6 +203,12 @@ class Neighbours:
         }
         return {"digests": digests, "steps": self._step_digests()}
 
+    def wrong_steppers(self, reports: Sequence[Report]) -> tuple[str, ...]:
+        """In a step that is checked: ids of the workers whose optimizers have been outvoted."""
+        self._verified = []
+        ranks = outvoted([[StepDigests(*row) for row in report["steps"]] for report in reports])
+        return tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))
+
     def send_stale(self, reports: Sequence[Report]) -> bool:
         """Queue the sending of all that differs in any copy; false if nothing does."""
         grid = self._engine.grid
@@ -224,7 +226,7 @@ class Neighbours:
         self._are_filled = True
         return True
 
-    def end_commit(self, shards: ArrivingShards, reports: Sequence[Report]) -> None:
+    def end_commit(self, shards: ArrivingShards) -> None:
         """The step counts: copy its shards to the host while the next one is computed."""
         grid = self._engine.grid
         checkpoints = self._engine.member.checkpoints
@@ -232,9 +234,6 @@ class Neighbours:
         if checkpoints.is_writing:
             self._pinned.set_aside(grid.part(self._rank), checkpoints.started_step)
         self._pinned.start_copy(shards, {grid.part(owner): len(shard) for owner, shard in self._shards().items()})
-        ranks = outvoted([[StepDigests(*row) for row in report["steps"]] for report in reports])
-        self.wrong_steppers = tuple(self._engine.loop.workers.ids[rank] for rank in sorted(ranks))
-        self._verified = []
         self._own_shard = None
         self._are_filled = True
         self.are_current = True

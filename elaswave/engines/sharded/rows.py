@@ -137,9 +137,11 @@ class CommittedRows:
             finish_reads([*neighbours.start_digests(read), *weights.pending_reads()], read)
             engine.confirm_results()
             reports = self._loop.workers.gather(activity, {**neighbours.report(), "weights": weights.total})
+            if suspects := neighbours.wrong_steppers(reports):
+                self._loop.rechecks.refuse_update(suspects, self._member.step)
             if not neighbours.send_stale(reports):
                 self._commit(self._arriving, combine(report["weights"] for report in reports))
-                neighbours.end_commit(shards, reports)
+                neighbours.end_commit(shards)
                 return True
         return False
 

@@ -184,6 +184,25 @@ class Rechecks:
         """The pass counts."""
         self.num_compared += count_compared([report["results"] for report in reports if report])
 
+    # -- rows of a sharded model that several workers step -------------------------------------------------------
+
+    @property
+    def checks_updates(self) -> bool:
+        return self._checks is not NO_CHECKS
+
+    def refuse_update(self, suspects: tuple[str, ...], step: int) -> None:
+        """The optimizers of these workers are outvoted in a step that doesn't count yet; all workers call this.
+
+        One suspect leaves, and the others raise PeerLost. With several there is no majority, and the job ends.
+        """
+        workers = self._loop.workers
+        verdict = Verdict(Cause.PROCESSOR if len(suspects) == 1 else Cause.UNDECIDED, suspects)
+        finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="a shard")
+        ruling = self.referee.rule_on(workers, finding, self.referee.share, steps_repeat=False)
+        workers.agree()
+        self.referee.enforce(workers, ruling)
+        workers.group.barrier()  # until the suspect is gone
+
 
 def _place_in_script() -> str:
     for frame, line in walk_stack(sys._getframe()):
