@@ -197,6 +197,8 @@ class Step(SharedBatches):
             if loop.assignment.counts:
                 sums.accumulate(self._weight, is_last=is_last)
                 loop.assignment.done[number] = self._end_batch()
+            else:
+                loop.gradients.discard()  # they would become part of the next batch's
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
         """Only the digests of their gradients stay. They follow this worker's own, and the script is put back."""
