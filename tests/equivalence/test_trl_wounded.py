@@ -104,7 +104,8 @@ def test_an_understudy_asks_no_server_and_takes_over(job: TrainJob, warm, tmp_pa
             "DIE": "loss 4",
             "MARKS": str(run.marks),
         }
-        agent = job.torchrun(2, command=run.words("wounded"), environment=variables)
+        options = ["--rdzv-conf=recheck=0"]  # see `WoundedRun`
+        agent = job.torchrun(2, options=options, command=run.words("wounded"), environment=variables)
         assert job.ended(agent, timeout_s=250) == 0, job.story()
         run.output = job.output(agent)
         assert "spare activated" in str(job.history().run.lines), job.story()
@@ -117,7 +118,7 @@ def test_without_a_server_the_job_ends_and_names_it(job: TrainJob, warm, tmp_pat
     with WoundedRun(warm, tmp_path, servers=1) as run:
         run.stop_restarting()
         run.servers[0].fail(COMPLETIONS, [*4 * [None], "die"])
-        options = ["--rdzv-conf=collective_timeout_s=12,spares=0"]
+        options = ["--rdzv-conf=collective_timeout_s=12,spares=0,recheck=0"]
         agent = job.torchrun(2, options=options, command=run.words("wounded"), environment={"PYTHONPATH": PATHS})
         assert job.ended(agent, timeout_s=250) == 1, job.story()
         assert f"no generation server has answered for 9 s ({run.servers[0].url}: it is gone)" in job.output(agent)

@@ -47,6 +47,8 @@ class WoundedRun(ExitStack):
         return [str(ROOT / "tests/support/trl_script.py"), json.dumps(arguments)]
 
     def _job(self, name, workers, servers, faults="", **variables):
+        # A worker that checks a batch may ask for it, too, and the log doesn't tell whose answer was kept.
+        variables["ELASWAVE_ELASTICITY"] = json.dumps({"recheck": 0})
         variables["ELASWAVE_WORKERS"] = str(self._workers)
         script = self.words(name, servers)
         started = StartedScript(script)  # as an agent does, so that the unedited script becomes elastic
