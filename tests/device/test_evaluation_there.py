@@ -36,5 +36,5 @@ def test_results_stay_on_the_host_until_they_are_handed_out():
 
         torch.accelerator.reset_peak_memory_stats()
         before = pretend.counts().bytes_now
-        assert evaluate(trainer, job, loader, plain_loop) == [("pretend", number) for number in range(BATCHES)]
+        assert evaluate(trainer, job, loader, plain_loop, None) == [("pretend", number) for number in range(BATCHES)]
         assert pretend.counts().bytes_most - before < 4 * 4 * LOGITS
