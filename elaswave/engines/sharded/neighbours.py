@@ -36,19 +36,19 @@ def segments_of(num_bytes: int) -> list[ranges.Range]:
 
 
 def stale_ranges(
-    reports: Sequence[Report], transfers: Sequence[CopyRoute], sizes: Sequence[int]
+    reports: Sequence[Report], routes: Sequence[CopyRoute], sizes: Sequence[int]
 ) -> dict[CopyRoute, ranges.Ranges]:
     """The bytes of each copy that differ from the owner's; `reports` and `sizes` of shards are by rank."""
     stale = dict[CopyRoute, ranges.Ranges]()
-    for transfer in transfers:
-        segments = segments_of(sizes[transfer.owner])
-        of_owner = reports[transfer.owner]["digests"][str(transfer.owner)]
-        of_holder = reports[transfer.holder]["digests"].get(str(transfer.owner), [None] * len(segments))
+    for route in routes:
+        segments = segments_of(sizes[route.owner])
+        of_owner = reports[route.owner]["digests"][str(route.owner)]
+        of_holder = reports[route.holder]["digests"].get(str(route.owner), [None] * len(segments))
         differing = [
             segment for segment, right, held in zip(segments, of_owner, of_holder, strict=True) if right != held
         ]
         if differing:
-            stale[transfer] = ranges.join(differing)
+            stale[route] = ranges.join(differing)
     return stale
 
 
@@ -68,7 +68,7 @@ class Neighbours:
         self._tensors: Sequence[torch.Tensor] = ()  # so that no other one gets the memory of these
         self._numbers = dict[Hashable, list[int]]()
         self._verified = list[tuple[list[int], Digests]]()  # for each call of an optimizer, the ranks of the owners
-        self._transfers: tuple[CopyRoute, ...] = ()
+        self._routes: tuple[CopyRoute, ...] = ()
         self._copies = dict[int, ShardRows]()  # by rank of the owner
         self._are_filled = False
         self._own_shard: torch.Tensor | None = None
@@ -98,7 +98,7 @@ class Neighbours:
     def join_step(self, optimizer: torch.optim.Optimizer) -> Callable[[], None] | None:
         """An optimizer is about to step: let it step the copies, too. Returns what to call afterwards."""
         parameters = trained_parameters(optimizer)
-        if not (parameters and self._transfers):
+        if not (parameters and self._routes):
             return None
         gradients = self._exchange_gradients([parameter.grad for parameter in parameters if parameter.grad is not None])
         assert self._pinned is not None
@@ -150,17 +150,17 @@ class Neighbours:
 
     # -- when a step ends --------------------------------------------------------------------------------------
 
-    def begin_commit(self, state: SplitState, transfers: tuple[CopyRoute, ...]) -> ArrivingShards:
+    def begin_commit(self, state: SplitState, routes: tuple[CopyRoute, ...]) -> ArrivingShards:
         """Returns the shards of this state that this worker has, which are right once no copy is stale."""
         grid = self._engine.grid
         device = state.device
         self._pinned = self._pinned or PinnedMemory(device)
         # A copy: the script may change its rows at any time, also while they are on their way to the host.
         self._own_shard = packed_on_device(state.tensors)
-        if not self.are_current or (state.leaves, transfers) != (self._leaves, self._transfers):
+        if not self.are_current or (state.leaves, routes) != (self._leaves, self._routes):
             self._drop_copies()
             self._leaves = state.leaves
-            self._transfers = transfers
+            self._routes = routes
             self._copies = {owner: ShardRows.empty(state.leaves, grid, owner, device) for owner in self._owners()}
         self.are_current = False
         self._tensors = state.tensors
@@ -170,10 +170,10 @@ class Neighbours:
         return ArrivingShards({grid.part(rank): shard for rank, shard in self._shards().items()})
 
     def _owners(self) -> list[int]:
-        return [transfer.owner for transfer in self._transfers if transfer.holder == self._rank]
+        return [route.owner for route in self._routes if route.holder == self._rank]
 
     def _holders(self) -> list[int]:
-        return [transfer.holder for transfer in self._transfers if transfer.owner == self._rank]
+        return [route.holder for route in self._routes if route.owner == self._rank]
 
     def _shards(self) -> dict[int, torch.Tensor]:
         """By rank of the owner; the own one is first."""
@@ -181,7 +181,7 @@ class Neighbours:
         return {self._rank: self._own_shard} | {owner: copy.shard for owner, copy in self._copies.items()}
 
     def _compared_shards(self) -> dict[int, torch.Tensor]:
-        shards = self._shards() if self._transfers else {}
+        shards = self._shards() if self._routes else {}
         return {owner: shard for owner, shard in shards.items() if self._are_filled or owner == self._rank}
 
     def start_digests(self, read: Read) -> list[PendingRead]:
@@ -213,11 +213,11 @@ class Neighbours:
         """Queue the sending of all that differs in any copy; false if nothing does."""
         grid = self._engine.grid
         cut_as = layout(self._leaves, grid)
-        stale = stale_ranges(reports, self._transfers, [cut_as.size(grid.part(rank)) for rank in range(grid.size)])
+        stale = stale_ranges(reports, self._routes, [cut_as.size(grid.part(rank)) for rank in range(grid.size)])
         if not stale:
             return False
         shards = self._shards()
-        pieces = [(transfer, slice(*piece)) for transfer, stale_pieces in stale.items() for piece in stale_pieces]
+        pieces = [(route, slice(*piece)) for route, stale_pieces in stale.items() for piece in stale_pieces]
         sends = [(holder, shards[owner][piece]) for (owner, holder), piece in pieces if owner == self._rank]
         receives = [(owner, shards[owner][piece]) for (owner, holder), piece in pieces if holder == self._rank]
         assert self._pinned is not None

@@ -22,12 +22,12 @@ from elaswave.engines.sharded.shards import (
     ShardRows,
     ShardVersion,
     SplitState,
+    copy_routes,
     copy_to_neighbours,
     layout,
     newest,
     packed,
     split_state,
-    transfers_of,
 )
 from elaswave.engines.sharded.torch_patches import detaching_by_row
 from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecoverable
@@ -121,7 +121,7 @@ class CommittedRows:
         """A state counts when all have their copies: then some member passes the barrier."""
         group = self._loop.workers.group
         grid = self._engine.grid
-        shards = copy_to_neighbours(group, own_shard, layout(leaves, grid), grid, self._transfers())
+        shards = copy_to_neighbours(group, own_shard, layout(leaves, grid), grid, self._routes())
         self._arriving = self._snapshot_of(unsharded, leaves, shards, cut)
         group.barrier()
         self._commit(self._arriving, weights_digest)
@@ -131,7 +131,7 @@ class CommittedRows:
         engine = self._engine
         neighbours = engine.neighbours
         read = self._member.mesh.read
-        shards = neighbours.begin_commit(state, self._transfers())
+        shards = neighbours.begin_commit(state, self._routes())
         self._arriving = self._snapshot_of(state.unsharded, state.leaves, shards, cut)
         for _ in range(SENDS_MAX + 1):
             finish_reads([*neighbours.start_digests(read), *weights.pending_reads()], read)
@@ -145,9 +145,9 @@ class CommittedRows:
                 return True
         return False
 
-    def _transfers(self) -> tuple[CopyRoute, ...]:
+    def _routes(self) -> tuple[CopyRoute, ...]:
         workers = self._loop.workers
-        return transfers_of(workers.domains_of(workers.ids), self.copies, self._engine.grid)
+        return copy_routes(workers.domains_of(workers.ids), self.copies, self._engine.grid)
 
     def _snapshot_of(
         self, unsharded: Any, leaves: tuple[Leaf, ...], shards: Mapping[int, torch.Tensor], cut: int

@@ -216,23 +216,23 @@ class CopyRoute(NamedTuple):
 
 
 @lru_cache(maxsize=4)
-def transfers_of(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[CopyRoute, ...]:
+def copy_routes(domains: tuple[str, ...], copies: int, grid: Grid) -> tuple[CopyRoute, ...]:
     """All copies, see `holders`; nobody gets a shard that it has already, as that of a replica."""
     present = {(rank, grid.part(rank)) for rank in range(grid.size)}
-    transfers = list[CopyRoute]()
+    routes = list[CopyRoute]()
     for owner, its_holders in enumerate(holders(domains, copies, grid)):
         for holder in its_holders:
             if (holder, grid.part(owner)) not in present:
                 present.add((holder, grid.part(owner)))
-                transfers.append(CopyRoute(owner, holder))
-    return tuple(transfers)
+                routes.append(CopyRoute(owner, holder))
+    return tuple(routes)
 
 
 def copy_to_neighbours(
-    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, transfers: Sequence[CopyRoute]
+    group: Group, own_shard: torch.Tensor, layout: Layout, grid: Grid, routes: Sequence[CopyRoute]
 ) -> dict[int, torch.Tensor]:
     """Exchange copies of shards on the host; returns all that this worker has."""
-    owners = [owner for owner, holder in transfers if holder == group.rank]
+    owners = [owner for owner, holder in routes if holder == group.rank]
     copies = {owner: torch.empty(layout.size(grid.part(owner)), dtype=torch.uint8) for owner in owners}
     shards = {grid.part(owner): shard for owner, shard in ({group.rank: own_shard} | copies).items()}
     with group.exposing([own_shard]) as exposed:
@@ -242,5 +242,5 @@ def copy_to_neighbours(
                     address = int(exposed.tables[owner][0][0])
                     exposed.copy(owner, np.array([[address, len(copy)]]), np.array([[copy.data_ptr(), len(copy)]]))
             return shards
-    group.shift([(holder, own_shard) for owner, holder in transfers if owner == group.rank], [*copies.items()])
+    group.shift([(holder, own_shard) for owner, holder in routes if owner == group.rank], [*copies.items()])
     return shards

@@ -174,8 +174,8 @@ def _let_each_report_its_batches() -> None:
 def _let_copies_have_their_owners_digests() -> None:
     """All copies are sent until the first worker has its own; from then on they are equal, as in a healthy job."""
 
-    def stale_ranges(reports: Sequence[Any], transfers: Sequence[CopyRoute], sizes: Sequence[int]) -> Any:
+    def stale_ranges(reports: Sequence[Any], routes: Sequence[CopyRoute], sizes: Sequence[int]) -> Any:
         has_copies = len(reports[0]["digests"]) > 1
-        return {} if has_copies else {transfer: ((0, sizes[transfer.owner]),) for transfer in transfers}
+        return {} if has_copies else {transfer: ((0, sizes[transfer.owner]),) for transfer in routes}
 
     replace(neighbours, "stale_ranges", stale_ranges)

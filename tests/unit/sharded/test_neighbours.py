@@ -6,7 +6,7 @@ import torch
 from elaswave.base.device import CPU
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.neighbours import SEGMENTS, segments_of, stale_ranges
-from elaswave.engines.sharded.shards import CopyRoute, ShardRows, layout, transfers_of
+from elaswave.engines.sharded.shards import CopyRoute, ShardRows, copy_routes, layout
 from elaswave.engines.sharded.twins import StepDigests, outvoted
 from elaswave.state.states import Leaf
 
@@ -14,9 +14,9 @@ from elaswave.state.states import Leaf
 @pytest.mark.parametrize("grid", [Grid(1, 1), Grid(1, 2), Grid(1, 5), Grid(2, 2), Grid(2, 3, 2), Grid(4, 2), Grid(3)])
 @pytest.mark.parametrize("copies", [0, 1, 2])
 def test_enough_workers_have_each_shard_and_none_gets_one_twice(grid: Grid, copies: int):
-    transfers = transfers_of(("host",) * grid.size, copies, grid)
+    routes = copy_routes(("host",) * grid.size, copies, grid)
     held = [(rank, grid.part(rank)) for rank in range(grid.size)]
-    held += [(holder, grid.part(owner)) for owner, holder in transfers]
+    held += [(holder, grid.part(owner)) for owner, holder in routes]
     assert len({*held}) == len(held)
     for part in range(grid.num_parts):
         assert sum(its_part == part for _, its_part in held) >= min(copies + 1, grid.size // grid.partners)
