@@ -9,6 +9,7 @@ these facts and a copy of the text, so that a replacement computes the same even
 import ast
 import builtins
 import contextlib
+import io
 import json
 import linecache
 import logging
@@ -299,6 +300,7 @@ def _variable_name(node: ast.AST) -> str:
 def run(words: Sequence[str]) -> None:
     """Do what `python WORDS...` does: sealed if this process comes late, and elastic if the script is unedited."""
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
+    _print_whole_lines()
     arrival.seal_if_late()
     main = sys.modules["__main__"] = ModuleType("__main__")
     main.__annotations__ = {}
@@ -312,6 +314,12 @@ def run(words: Sequence[str]) -> None:
         path = os.path.abspath(words[0])
         _serve_if_unedited(path)
         _run_file(path, main)
+
+
+def _print_whole_lines() -> None:
+    """Unbuffered, `print` writes a text and its line end apart, and the line of another worker may come in between."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
 
 
 def original_of(path: str, environ: Mapping[str, str]) -> Path:
