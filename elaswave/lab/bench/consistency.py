@@ -13,6 +13,7 @@ from pathlib import Path
 from elaswave.cli.arguments import whole_from
 from elaswave.config import Precision
 from elaswave.errors import ConfigError
+from elaswave.lab.bench import wrong_results
 from elaswave.lab.bench.campaign import GRIDS, CaseResult, case_of, reference_config, reference_of, run_case
 from elaswave.lab.bench.deviation import Behaviour, deviation
 from elaswave.lab.bench.miniature import Starter
@@ -26,6 +27,9 @@ IN_RECOVERY = 30
 FAULTS_PER_RUN = 12  # that a schedule asks for; some find nobody at the point they are for
 MORE_RUNS = 2  # as many times the runs that were asked for are done at most, until there have been enough faults
 DEVIATION_RUNS = 4
+WRONG = 12
+HEALTHY_STEPS = 10_000
+COST_STEPS = 300
 COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "unplanned")
 
 
@@ -34,6 +38,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seed", type=int, default=1, help="of the first run, the next has the next (default 1)")
     about = f"more runs until so many workers were hurt (default {FAULTS})"
     parser.add_argument("--faults", type=int, default=FAULTS, help=about)
+    about = f"runs in which a processor computes wrong results (default {WRONG})"
+    parser.add_argument("--wrong", type=whole_from(0), default=WRONG, help=about)
+    about = f"in which false alarms are counted (default {HEALTHY_STEPS})"
+    parser.add_argument("--healthy-steps", type=whole_from(0), default=HEALTHY_STEPS, help=about)
+    about = f"in which the cost of the checks is measured (default {COST_STEPS})"
+    parser.add_argument("--cost-steps", type=whole_from(0), default=COST_STEPS, help=about)
 
 
 def run(arguments: argparse.Namespace) -> Result:
@@ -41,17 +51,21 @@ def run(arguments: argparse.Namespace) -> Result:
         raise ConfigError("bench", "consistency", "some runs train on scikit-learn's digits: pip install -e .[bench]")
     folder = Path(tempfile.mkdtemp(prefix="elaswave-consistency-"))
     played: list[CaseResult] = []
-    PROGRESS.so_far = partial(_result, arguments, played, {})
+    findings = wrong_results.Findings()
+    PROGRESS.so_far = partial(_result, arguments, played, {}, findings)
     try:
         campaign(folder, arguments, played)
+        faulty_processors(folder, arguments, findings)
     finally:
         if not any(run.failure for run in played):
             shutil.rmtree(folder, ignore_errors=True)
     PROGRESS.tell("deviation of other systems for the same faults")
-    return _result(arguments, played, deviations(played))
+    return _result(arguments, played, deviations(played), findings)
 
 
-def _result(arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured) -> Result:
+def _result(
+    arguments: argparse.Namespace, played: Sequence[CaseResult], others: Measured, findings: wrong_results.Findings
+) -> Result:
     def figures(runs: Sequence[CaseResult]) -> dict[str, list[int]]:
         counts = {name: [run.tally[name] for run in runs] for name in COUNTS}
         return {**counts, "mismatches": [run.mismatches for run in runs]}
@@ -67,6 +81,7 @@ def _result(arguments: argparse.Namespace, played: Sequence[CaseResult], others:
             ELASWAVE: {**sums, "loss_deviation": [run.loss_deviation for run in played]},
             **{grid: figures(runs) for grid, runs in by_grid.items() if runs},
             **others,
+            **findings.measured(),
         }
     )
     points = sum((run.points for run in played), Counter[str]())
@@ -87,8 +102,9 @@ def _result(arguments: argparse.Namespace, played: Sequence[CaseResult], others:
             at_least("workers killed or hung", totals["faults"], FAULTS),
             at_least("of these during a recovery", totals["in_recovery"], IN_RECOVERY),
             at_most("elaswave: mean |loss - loss of the unharmed run|", totals["loss_deviation"].max, 0),
+            *findings.targets(),
         ],
-        notes=[failure_report(run) for run in played if run.failure],
+        notes=[*(failure_report(run) for run in played if run.failure), wrong_results.RIVAL],
     )
 
 
@@ -108,6 +124,15 @@ def campaign(folder: Path, arguments: argparse.Namespace, played: list[CaseResul
                 references[case.identity] = reference_of(starter, folder / f"one-{len(references)}", case)
             played.append(run_case(starter, folder / f"seed-{case.seed}", case, references[case.identity]))
             PROGRESS.tell(summary_line(played[-1]))
+
+
+def faulty_processors(folder: Path, arguments: argparse.Namespace, findings: wrong_results.Findings) -> None:
+    with closing(Starter()) as starter:
+        wrong_results.inject_faults(starter, folder, arguments.wrong, arguments.seed, findings)
+        if arguments.healthy_steps:
+            wrong_results.run_healthy(starter, folder, arguments.healthy_steps, findings)
+        if arguments.cost_steps:
+            wrong_results.measure_cost(starter, folder, arguments.cost_steps, findings)
 
 
 def summary_line(run: CaseResult) -> str:

@@ -18,7 +18,9 @@ def deviations(bench):
         one = CaseResult(
             case=case_of(0, faults=0), tally=Counter(), points=Counter(), replicas=dict(enumerate(replicas, start=1))
         )
-        found = bench("consistency", campaign=lambda folder, arguments, played: played.append(one))["contenders"]
+        found = bench("consistency", campaign=lambda *given: given[2].append(one), faulty_processors=lambda *_: None)[
+            "contenders"
+        ]
         return {name: found[name]["loss_deviation"]["median"] for name in BEHAVIOURS & found.keys()}
 
     return of

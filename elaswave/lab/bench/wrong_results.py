@@ -1,0 +1,127 @@
+"""The part of `consistency` about faulty processors: how many are found and how soon, false alarms, and the cost."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+from statistics import fmean
+
+from elaswave.config import Elasticity
+from elaswave.core.recheck.schedule import chance_of_check
+from elaswave.errors import BenchError
+from elaswave.lab.bench.miniature import MiniJob, Starter
+from elaswave.lab.bench.result import PROGRESS, Measured, Target, at_least, at_most
+from elaswave.run.monitor.history import History
+from elaswave.run.monitor.runs import read_history
+
+SCRIPT = "elaswave.lab.bench.checked_loop"
+WORKERS = 3
+BATCHES = 4 * WORKERS
+TINY = 32, 8  # width and batch size
+USUAL = 768, 128  # where computing takes most of a step
+FIRST_WRONG_STEP = 40
+STEPS_MAX = 2000  # in which a fault must be found
+TIMEOUT_S = 900.0
+COST_MAX = 0.015
+SHARE_OF_HEALTHY = 0.125  # every second step is checked, so that there are many comparisons and many pairs
+FAULTS = {
+    "products, 1 value in 100": "values = 0.01",
+    "products, 1 value in 10,000": "values = 0.0001",
+    "products, 1 operation in 10": "rate = 0.1",
+    "optimizer, 1 value in 1,000": 'operations = "optimizer"\nvalues = 0.001',
+}
+RIVAL = (
+    "lm-resiliency 0.2.0 has located 344 of 344 injected faults on GPUs, for under 1 % of a step, and restarts all "
+    "processes (github.com/LMResiliency/lm-resiliency at 49e4b3f: README.md, docs/validation.md)"
+)
+
+
+@dataclass(slots=True)
+class Findings:
+    """Attributes:
+    steps_until_found: by kind of fault; None for one whose worker was not named and left out.
+    costs: by model, the time of the checks as a share of all steps, with the default of `elasticity.recheck`.
+    """
+
+    steps_until_found: dict[str, list[int | None]] = field(default_factory=dict)
+    healthy: Mapping[str, int] = field(default_factory=dict)
+    costs: dict[str, float] = field(default_factory=dict)
+
+    def measured(self) -> Measured:
+        rows: dict[str, dict[str, Sequence[float]]] = {}
+        for kind, steps in self.steps_until_found.items():
+            found = [number for number in steps if number is not None]
+            rows[kind] = {
+                "faults": [len(steps)],
+                "found": [len(found)],
+                **({"steps_until_found": found} if found else {}),
+            }
+        if self.healthy:
+            rows["healthy"] = {name: [count] for name, count in self.healthy.items()}
+        return rows | {f"checks, {model}": {"cost_percent": [100 * cost]} for model, cost in self.costs.items()}
+
+    def targets(self) -> list[Target]:
+        targets = []
+        if results := [number is not None for steps in self.steps_until_found.values() for number in steps]:
+            targets.append(at_least("share of the faulty processors that were found and left out", fmean(results), 1))
+        if self.healthy:
+            targets.append(at_most("false alarms", self.healthy["false_alarms"], 0))
+        if "usual model" in self.costs:
+            targets.append(at_most("cost of the checks, as a share of a step", self.costs["usual model"], COST_MAX))
+        return targets
+
+
+def inject_faults(starter: Starter, folder: Path, number: int, seed: int, findings: Findings) -> None:
+    """Each kind in turn, on each worker in turn, with the default of `elasticity.recheck`."""
+    for run in range(number):
+        kind, keys = [*FAULTS.items()][run % len(FAULTS)]
+        rank = run % WORKERS
+        fault = f'[[fault]]\nwhat = "wrong"\nranks = [{rank}]\nstep = {FIRST_WRONG_STEP}\nseed = {seed + run}\n{keys}\n'
+        words = _words(TINY, FIRST_WRONG_STEP + STEPS_MAX, f"--training.seed={seed + run}")
+        with MiniJob(starter, folder / f"wrong-{run}", workers=WORKERS, script=words, faults=fault) as job:
+            if job.ended(TIMEOUT_S) is None:  # the first worker that ends has been left out, unless all end
+                raise BenchError(f"{job.folder.name}: not done in {TIMEOUT_S} s\n{job.log()}")
+        named = [event for event in read_history(job.folder).wrong if event.cause == "processor"]
+        steps = named[0].step - FIRST_WRONG_STEP + 1 if named and named[0].target_rank == rank else None
+        findings.steps_until_found.setdefault(kind, []).append(steps)
+        PROGRESS.tell(f"{kind} on rank {rank}: " + (f"found in {steps} steps" if steps else "NOT left out"))
+
+
+def run_healthy(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
+    history = _train(starter, folder / "healthy", TINY, steps)
+    findings.healthy = {"steps": steps, "compared": history.run.rechecked, "false_alarms": len(history.wrong)}
+    findings.costs["tiny model"] = _cost_of_checks(history)
+
+
+def measure_cost(starter: Starter, folder: Path, steps: int, findings: Findings) -> None:
+    findings.costs["usual model"] = _cost_of_checks(_train(starter, folder / "cost", USUAL, steps))
+
+
+def _train(starter: Starter, folder: Path, sizes: tuple[int, int], steps: int) -> History:
+    PROGRESS.tell(f"{steps} healthy steps, of which every second one is checked")
+    words = _words(sizes, steps, f"--elasticity.recheck={SHARE_OF_HEALTHY}")
+    with MiniJob(starter, folder, workers=WORKERS, script=words) as job:
+        return job.wait(TIMEOUT_S)
+
+
+def _words(sizes: tuple[int, int], steps: int, setting: str) -> list[str]:
+    return [
+        "-m",
+        SCRIPT,
+        *map(str, (*sizes, BATCHES, steps)),
+        "--run.progress=false",
+        "--run.detailed_steps=0",
+        setting,
+    ]
+
+
+def _cost_of_checks(history: History) -> float:
+    """What checked steps take beyond their unchecked neighbours, times their share at the default."""
+    commits = [commit for commit in history.commits if commit.rank == 0 and commit.step.bit_count() > 1]
+    pairs = [sorted(pair, key=lambda commit: commit.rechecked) for pair in pairwise(commits)]
+    pairs = [[plain, checked] for plain, checked in pairs if checked.rechecked and not plain.rechecked]
+    if not pairs:
+        raise BenchError("too few steps to compare checked ones with others")
+    plain_s = sum(plain.step_s or 0.0 for plain, _ in pairs)
+    checked_s = sum(checked.step_s or 0.0 for _, checked in pairs)
+    return (checked_s / plain_s - 1) * chance_of_check(Elasticity().recheck, BATCHES, WORKERS)
