@@ -256,11 +256,16 @@ class SizeFields(TypedDict, total=False):
     of: int
 
 
+class RecheckFields(TypedDict, total=False):
+    """Field of `Commit` if the step was checked."""
+
+    rechecked: int
+
+
 class CommitFields(TypedDict, total=False):
     """Fields of `Commit`: if the config does not know the last step, clocks are set, or not the links carry tensors."""
 
     last: int
-    rechecked: int
     mhz: int
     energy_j: float
     energy_nominal_j: float

@@ -2,13 +2,14 @@
 
 import json
 import re
+from contextlib import closing
 from functools import cache
 
 import pytest
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 
-from elaswave.faults.checker import check, violations
+from elaswave.faults.checker import check, digests, violations
 from elaswave.run.monitor.summary import build_report, rechecks_text
 from elaswave.state.checkpoint import folders
 
@@ -164,3 +165,29 @@ def test_a_new_worker_whose_script_is_stale_does_not_join(job: TrainJob):
     assert findings(job) == [("new worker", "gradients", 1)]
     assert not [commit for commit in job.history().commits if commit.worker_id == found["target_worker_id"]]
     assert build_report(job.history()).failures == ()
+
+
+@slow
+def test_a_batch_that_does_not_repeat_on_one_worker_ends_no_job(job: TrainJob):
+    shown = train(job, [], HABIT="hiccup")
+    assert findings(job) == [("once", "gradients", 1)]
+    check_healed(job, shown, workers_left=3)
+
+
+@slow
+@pytest.mark.parametrize(("workers", "stages"), [(3, 1), (6, 2)])
+def test_a_job_of_layers_names_the_worker_and_goes_back(workers, stages, job: TrainJob, tmp_path):
+    settings = ["--training.steps=24", f"--parallelism.stages={stages}", "--checkpoint.every_steps=2"]
+    healthy = TrainJob(tmp_path / "healthy")
+    with closing(healthy):
+        healthy.hurry()
+        assert healthy.ended(healthy.torchrun(stages, command=healthy.command(*settings))) == 0, healthy.story()
+    job.hurry()
+    scenario = job.folder / "faults.toml"
+    scenario.write_text('[[fault]]\nwhat = "wrong"\nranks = [1]\nstep = 15\n')
+    command = job.command(*settings, EACH_STEP)
+    agent = job.torchrun(workers, command=command, environment={"ELASWAVE_FAULTS": str(scenario)})
+    assert job.ended(agent, timeout_s=90) == 0, job.story()
+    assert findings(job) == [("processor", "gradients", 1)]
+    assert job.history().went_back
+    assert digests(job.run_folder) == digests(healthy.run_folder)

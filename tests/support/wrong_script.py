@@ -50,6 +50,9 @@ with ew.join(ew.load_config(None, sys.argv[1:])) as job:
                 loss = loss * 1.01
             if HABIT == "noisy" and step.number == 3:
                 loss = loss * (1 + random.SystemRandom().random())
+            if HABIT == "hiccup" and step.number == 8 and job.rank == 1 and not os.environ.get("HAS_HICCUPED"):
+                os.environ["HAS_HICCUPED"] = "1"
+                loss = loss * 1.01
             loss.backward()
             step.log(loss=loss)
         optimizer.step()

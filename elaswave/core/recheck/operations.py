@@ -22,6 +22,14 @@ class Operation(NamedTuple):
     results: str  # their digest
 
 
+class Difference(NamedTuple):
+    """How one log differs from another, and the first operation that shows it."""
+
+    divergence: Divergence
+    operation: str = ""
+    place: str = ""
+
+
 class OperationLog(TorchDispatchMode):
     """Attributes:
     operations: by the digest of their name and arguments, in order.
@@ -59,15 +67,16 @@ class OperationLog(TorchDispatchMode):
     def results(self) -> dict[str, str]:
         return {arguments: operation.results for arguments, operation in self.operations.items()}
 
-    def compare(self, reference: Mapping[str, str], *, has_same_gradients: bool) -> tuple[Divergence, Operation | None]:
-        """How this log differs from the `results` of another one, and the first operation that shows it."""
+    def compare(self, reference: Mapping[str, str], *, has_same_gradients: bool) -> Difference:
+        """How this log differs from the `results` of another one."""
         for arguments, operation in self.operations.items():
             if reference.get(arguments, operation.results) != operation.results:
-                return Divergence.RESULT, operation
+                return Difference(Divergence.RESULT, operation.name, operation.place)
         if has_same_gradients:
-            return Divergence.NONE, None
+            return Difference(Divergence.NONE)
         unknown = (operation for arguments, operation in self.operations.items() if arguments not in reference)
-        return Divergence.OPERATIONS, next(unknown, None)
+        first = next(unknown, Operation("", "", ""))
+        return Difference(Divergence.OPERATIONS, first.name, first.place)
 
 
 def _depends_only_on_arguments(func: Any) -> bool:

@@ -16,9 +16,9 @@ from elaswave.core.recheck import schedule
 from elaswave.core.recheck.going_back import GoingBack, StepDigests
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Profile, Subject, describe, describe_second_fault, tell_user
-from elaswave.core.recheck.operations import OperationLog
+from elaswave.core.recheck.operations import Difference, OperationLog
 from elaswave.core.recheck.search import Search, first_distance
-from elaswave.core.recheck.verdict import Cause, Divergence, Strikes, Testimony, judge, reference_of
+from elaswave.core.recheck.verdict import Cause, Divergence, Strikes, Testimony, judge, reference_of, speaker_of
 from elaswave.errors import CorruptState, Differs, Faulty, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Wrong
@@ -67,6 +67,7 @@ class Evidence:
     repeated: Sequence[int]
     log: OperationLog
     logged: int
+    team: str = ""  # of workers that compute a batch together; each has the digests of all of them
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -106,20 +107,20 @@ class Referee:
     # -- what is checked ---------------------------------------------------------------------------------------
 
     @property
-    def _is_asked_for(self) -> bool:
+    def is_asked_for(self) -> bool:
         return "recheck" in self._member.config.elasticity.model_fields_set
 
     @property
     def share(self) -> float:
         """Of the batches that are computed twice; the default holds where all is known to repeat its bits."""
         member = self._member
-        is_on = self._is_asked_for or (member.is_exact and member.device == device.CPU)
+        is_on = self.is_asked_for or (member.is_exact and member.device == device.CPU)
         return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
         """A worker that computes alone checks itself only if asked: its script may carry anything between batches."""
         share = self.share
-        if not share or not num_batches or (min(num_batches, num_workers) == 1 and not self._is_asked_for):
+        if not share or not num_batches or (min(num_batches, num_workers) == 1 and not self.is_asked_for):
             return schedule.NO_CHECKS
         is_forced = step in self.docket.forced_steps
         return schedule.checks_of(seed, step, num_batches, num_workers, share, is_forced=is_forced)
@@ -163,42 +164,62 @@ class Referee:
 
     # -- an inquiry --------------------------------------------------------------------------------------------
 
-    def hold_inquiry(self, workers: Workers, evidence: Evidence | None, *, is_main: bool) -> Finding | None:
+    def hold_inquiry(
+        self, workers: Workers, batch: int, evidence: Evidence | None, *, needs_proof: bool
+    ) -> Finding | None:
         """Find out why results differ; None if they don't any more. A worker without batches has no evidence."""
-        member = self._member
-        own = None if evidence is None else asdict(self._testify(evidence, is_main=is_main))
-        testimonies = [Testimony(**row) for row in workers.gather("testifies", own) if row is not None]
-        if not testimonies:
+        own_row = evidence and [evidence.team, asdict(self._testify(evidence, needs_proof=needs_proof))]
+        teams = dict[str, list[Testimony]]()
+        for team, facts in filter(None, workers.gather("testifies", own_row)):
+            teams.setdefault(team or facts["worker_id"], []).append(Testimony(**facts))
+        if not teams:
             return None
-        source = workers.ids.index(reference_of(testimonies).worker_id)
-        own_log = [evidence.log.results(), evidence.logged] if evidence and workers.group.rank == source else None
-        results, logged = states.broadcast(workers.group, own_log, source)
-        divergence, operation = Divergence.NONE, None
-        if evidence is not None:
-            divergence, operation = evidence.log.compare(results, has_same_gradients=evidence.logged == logged)
-        rows = workers.gather("compares its operations", [divergence, *(operation or ("", ""))[:2]])
-        by_worker = dict(zip(workers.ids, rows, strict=True))
-        testimonies = [replace(known, divergence=Divergence(by_worker[known.worker_id][0])) for known in testimonies]
+        reference = reference_of([team[0] for team in teams.values()])
+        witnesses = next(team for team in teams.values() if team[0] is reference)
+        differences = self._compare_operations(workers, evidence, [witness.worker_id for witness in witnesses])
+        testimonies = [
+            speaker_of([replace(known, divergence=differences[known.worker_id].divergence) for known in team])
+            for team in teams.values()
+        ]
         verdict = judge(testimonies, self.docket.strikes)
         if verdict is None:
             return None
-        name, place = next(
-            (row[1:] for row in (*map(by_worker.get, verdict.suspects), *rows) if row and row[1]), ("", "")
-        )
+        candidates = [*(differences[suspect] for suspect in verdict.suspects), *differences.values()]
+        first = next((difference for difference in candidates if difference.operation), candidates[0])
+        step = self._member.step + 1
         return Finding(
             verdict=verdict,
             subject=Subject.GRADIENTS,
-            step=member.step + 1,
-            batch=self.docket.inquiry,
-            operation=name,
-            place=place,
+            step=step,
+            batch=batch,
+            operation=first.operation,
+            place=first.place,
         )
 
-    def _testify(self, evidence: Evidence, *, is_main: bool) -> Testimony:
+    def _compare_operations(
+        self, workers: Workers, evidence: Evidence | None, witnesses: Sequence[str]
+    ) -> dict[str, Difference]:
+        """By worker id, how its operations differ from those of some witnesses."""
+        results = dict[str, str]()
+        logged = 0
+        for source in map(workers.ids.index, witnesses):
+            own_log = [evidence.log.results(), evidence.logged] if evidence and workers.group.rank == source else None
+            of_witness, logged = states.broadcast(workers.group, own_log, source)
+            results |= of_witness
+        own_difference = Difference(Divergence.NONE)
+        if evidence is not None:
+            own_difference = evidence.log.compare(results, has_same_gradients=evidence.logged == logged)
+        rows = workers.gather("compares its operations", own_difference)
+        return {
+            worker_id: Difference(Divergence(row[0]), *row[1:])
+            for worker_id, row in zip(workers.ids, rows, strict=True)
+        }
+
+    def _testify(self, evidence: Evidence, *, needs_proof: bool) -> Testimony:
         member = self._member
         return Testimony(
             worker_id=member.client.worker_id,
-            is_main=is_main,
+            needs_proof=needs_proof,
             seniority=self._joined + 1 if self._is_late else 0,
             is_new=self._is_late and member.step < self._joined + NEW_STEPS,
             machine=describe_machine(member.device),

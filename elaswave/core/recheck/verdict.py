@@ -15,6 +15,7 @@ from enum import StrEnum
 
 FALSE_ALARM = 0.01  # the chance that noise on all workers hits one of them so often that it counts as faulty
 STRIKES_ALONE = 3
+STRIKES_UNPROVED = 30  # inquiries in which a faulty processor would have shown in some operation
 FEW_ELEMENTS = 0.25  # a script that updates a parameter in another way on one worker changes a larger share of it
 
 Strikes = Mapping[str, Sequence[int]]  # by worker id, the steps in which it had a wrong result that didn't come again
@@ -43,6 +44,7 @@ class Testimony:
     """What one worker has found for the batch of an inquiry.
 
     Attributes:
+        needs_proof: a wrong result may have other causes here, as on the main worker, where scripts do more.
         seniority: equal for workers that have joined together, and higher for later ones.
         is_new: it has just joined.
         machine: all that gives other bits without any fault, such as the kind of processor.
@@ -51,7 +53,7 @@ class Testimony:
     """
 
     worker_id: str
-    is_main: bool = False
+    needs_proof: bool = False
     seniority: int = 0
     is_new: bool = False
     machine: str = ""
@@ -97,6 +99,11 @@ def reference_of(testimonies: Sequence[Testimony]) -> Testimony:
     return min(steady, key=lambda testimony: (-votes[testimony.repeated[0]], testimony.seniority))
 
 
+def speaker_of(team: Sequence[Testimony]) -> Testimony:
+    """Of workers that have computed a batch together, the one whose operation has gone wrong, if any has."""
+    return next((testimony for testimony in team if testimony.divergence is Divergence.RESULT), team[0])
+
+
 def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
     """None if all agree, as the worker with the other result has been lost since."""
     reference = reference_of(testimonies)
@@ -115,8 +122,10 @@ def judge(testimonies: Sequence[Testimony], strikes: Strikes) -> Verdict | None:
         if any(dissenter.is_steady for dissenter in dissenters):  # only where nothing is recorded, as in compiled code
             return Verdict(Cause.KERNEL, _ids(dissenters))
     verdict = judge_unproved(_ids(dissenters), strikes, len(testimonies))
-    if verdict.cause is Cause.PROCESSOR and dissenters[0].is_main:
-        return Verdict(Cause.SCRIPT, verdict.suspects)  # scripts do more on this worker, perhaps only now and then
+    suspect = dissenters[0]
+    if verdict.cause is Cause.PROCESSOR and suspect.needs_proof and suspect.divergence is not Divergence.RESULT:
+        is_patient = len(strikes[suspect.worker_id]) < STRIKES_UNPROVED
+        return Verdict(Cause.ONCE if is_patient else Cause.SCRIPT, verdict.suspects)
     return verdict
 
 

@@ -24,6 +24,7 @@ from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, Task, micro_batches
 from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
+from elaswave.engines.layers.rechecks import LayersRechecks
 from elaswave.engines.layers.restore import Restored, restore
 from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
@@ -121,6 +122,7 @@ class LayersEngine(Engine):
         self.state = ShardedState(config.snapshot)
         self.saver = ShardSaver(member, self.state, lambda: self.stage.layers)
         self.closing_step = LayersStep(self)
+        self.rechecks = LayersRechecks(self)
         self.governor = Governor(config, member.recorder)
         self.pacing = Pacing(config, self.governor)
         self.open_step = OpenStep(member.recorder.clock)
@@ -137,6 +139,7 @@ class LayersEngine(Engine):
             _ = self.member.device
 
     def begin(self) -> None:
+        self.rechecks.referee.going_back.await_others()
         self.stage.place(self.member.device)
         self.governor.open(location_of(self.member.rank, self.member.device))
 
@@ -192,6 +195,10 @@ class LayersEngine(Engine):
         member = self.member
         self.open_step.set_tasks(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
+    def operations_for(self, tasks: tuple[Task, ...]) -> tuple[Operation, ...]:
+        member = self.member
+        return operations_of(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
+
     def layers_in(self, plan: Plan) -> tuple[int, ...]:
         me = self.member.client.worker_id
         return plan.layers[plan.index_of(me)] if me in plan.worker_ids else ()
@@ -209,6 +216,7 @@ class LayersEngine(Engine):
 
     def report_step(self, result: StepResult) -> None:
         self.closing_step.report(result)
+        self.rechecks.note_commit(result.digest)
 
     def secure_step(self) -> None:
         self.closing_step.secure()
@@ -216,6 +224,7 @@ class LayersEngine(Engine):
     # -- into a view -------------------------------------------------------------------------------------------
 
     def release(self) -> None:
+        self.rechecks.referee.going_back.follow_others()
         self.state.release()
 
     def make_plan(self, before: View | None, view: View) -> Mapping[str, GroupSpec]:
@@ -271,6 +280,7 @@ class LayersEngine(Engine):
                 if not restored.calm:
                     member.world().barrier()
                 resume(self, restored)
+                self.rechecks.after_recovery()
                 if digests is not None and combine(digests) == restored.digest:  # else the next vote finds the damage
                     self.state.check_arrived(restored.version, digests)
                 self.pacing.plan_clocks(self.plan, member.index)
@@ -363,6 +373,8 @@ class LayersEngine(Engine):
         self.migration.finish()
         self.wait_for_copies()
         self.save()
+        if self.member.world().rank == 0:
+            self.member.checkpoints.drop_older()
         self.trainee.hand_back()
 
     def dismiss(self) -> None:

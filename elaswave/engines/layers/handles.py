@@ -92,6 +92,7 @@ class ModelHandle:
         self._check_weights()
         self.stage.drop_passes()
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.measures(member.step + 1))
+        engine.rechecks.before_step()
         executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.spent)
         executor.run(step.operations)
         engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it

@@ -155,6 +155,7 @@ class LayersStep:
             step_s=result.seconds,
             copied_bytes=pool.bytes_sent,
             **engine.governor.energy(engine.open_step.busy_s, result.seconds),
+            **engine.rechecks.event_fields(),
             **member.device_usage(),
             **member.carrier.event_fields(),
         )

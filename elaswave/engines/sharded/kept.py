@@ -166,11 +166,11 @@ class ShardedGradients(Gradients):
         self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
         self.sharded_sums.begin(len(self._engine.loop.assignment.open))
 
-    def prove(self) -> None:
+    def prove(self, *, defers: bool = False) -> None:
         assert self.sharded_sums is not None
         if len(self._compared) == 1:
             self._compared.append(self.sharded_sums.start_digests(self._engine.member.mesh.read))
-        super().prove()
+        super().prove(defers=defers)
 
     def pending_reads(self) -> list[PendingRead]:
         return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]

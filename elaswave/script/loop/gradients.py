@@ -97,15 +97,22 @@ class Gradients:
         self._second = None
         self.discard()
 
-    def prove(self) -> None:
-        """Compare with the gradients of the first computation, if there was one; later if they are on a device."""
+    def prove(self, *, defers: bool = False) -> None:
+        """Compare with the gradients of the first computation, if any; in `check` if it `defers`, or on a device."""
         if self._first is None or self._second is not None:
             return
         assert self._sums is not None
         self._second = _digests(self._sums.parameters)
         self.proven = True
-        if not self.pending_reads():
+        if not (defers or self.pending_reads()):
             self.check()
+
+    @property
+    def has_failed_proof(self) -> bool:
+        return self._first is not None and self._second is not None and self._first.results() != self._second.results()
+
+    def forget_proof(self) -> None:
+        self._first = self._second = None
 
     def pending_reads(self) -> list[PendingRead]:
         return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []

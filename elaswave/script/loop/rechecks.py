@@ -25,6 +25,8 @@ from elaswave.state.numerics.sums import SumDigests
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
+UNREPEATED = -1  # in place of two different digests of one worker, of which at least one is wrong
+
 
 class Recheck(NamedTuple):
     """A computation that doesn't count: the number of its batch, and where to record its operations."""
@@ -62,8 +64,11 @@ class Rechecks:
         return not has_partners and not isinstance(loop.batches.stream, Lanes)
 
     @property
-    def checks_batches(self) -> bool:
-        return self.referee.share > 0 and self._can_swap_batches
+    def reviews_proofs(self) -> bool:
+        """Whether a majority could tell a faulty processor from a script whose batches don't repeat."""
+        loop = self._loop
+        has_majority = loop.engine.computes_alone and len(loop.workers.ids) > 2
+        return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
         loop = self._loop
@@ -134,11 +139,27 @@ class Rechecks:
             Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
         )
 
+    def doubts_processor(self, failed_proofs: Sequence[int | None]) -> bool:
+        """Whether a batch that hasn't repeated its gradients leads to an inquiry, and isn't refused.
+
+        `failed_proofs`: of each worker, the number of such a batch. What a script carries, or a kernel, hits several.
+        """
+        return sum(number is not None for number in failed_proofs) == 1 and self.reviews_proofs
+
+    def review_proofs(self, failed_proofs: Sequence[int | None]) -> Ruling | None:
+        if not self.doubts_processor(failed_proofs):
+            return None
+        workers = self._loop.workers
+        self._disputed_results = () if failed_proofs[workers.group.rank] is None else (UNREPEATED,)
+        self._disputing_ids = workers.ids
+        return self.referee.set_inquiry(workers, max(number or 0 for number in failed_proofs))
+
     def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
         loop = self._loop
         referee = self.referee
         if referee.docket.inquiry is not None:
-            finding = referee.hold_inquiry(loop.workers, self._evidence(referee.docket.inquiry), is_main=loop.is_main)
+            number = referee.docket.inquiry
+            finding = referee.hold_inquiry(loop.workers, number, self._evidence(number), needs_proof=loop.is_main)
             return referee.set_inquiry(loop.workers, None) if finding is None else self._rule_on(finding)
         disputed = disputed_batch([report["results"] for report in reports if report])
         if disputed is None:

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from elaswave.config import ENDLESS, LOOP, Numerics
-from elaswave.run.event_fields import Ballot, Commit, CommitFields, SizeFields
+from elaswave.run.event_fields import Ballot, Commit, CommitFields, RecheckFields, SizeFields
 from elaswave.run.run_folder import write_config
 from elaswave.script.data.epochs import Epochs
 from elaswave.state.numerics.digests import Digests
@@ -59,6 +59,7 @@ class Reports:
         """Record a committed step, and what the script has logged; later if a device still weighs the weights."""
         member = self._member
         exact = member.config.training.numerics is not Numerics.FAST
+        rechecked: RecheckFields = {"rechecked": num_rechecked} if num_rechecked else {}
         record = partial(
             member.recorder.emit,
             Commit,
@@ -69,7 +70,8 @@ class Reports:
             micro_batches=self._own_batches,
             step_s=step_s,
             **self._size(step),
-            **self._end() | ({"rechecked": num_rechecked} if num_rechecked else {}),
+            **self._end(),
+            **rechecked,
             **member.device_usage(),
             **member.carrier.event_fields(),
         )

@@ -71,6 +71,7 @@ class Step(SharedBatches):
         self.whole = False
         self.has_finite_gradients = True
         self._has_handed_out = False
+        self._proved_batch = 0
         self._once_samples = dict[str, Any]()
 
     @property
@@ -191,7 +192,8 @@ class Step(SharedBatches):
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_proof:
                 loop.gradients.carried = loop.script.carried()
-                loop.gradients.prove()
+                loop.gradients.prove(defers=loop.rechecks.reviews_proofs)
+                self._proved_batch = number
                 loop.hints.counted_in_batches(loop.gradients.carried)
             loop.script.put_back()
             if loop.assignment.counts:
@@ -327,6 +329,7 @@ class Step(SharedBatches):
             "statistics_moved": loop.buffers.moved,
             "of_first_batch": sorted(loop.buffers.first),
             "state": loop.comparison.report(),
+            "failed_proof": self._proved_batch if loop.gradients.has_failed_proof else None,
             "rechecks": loop.rechecks.report(),
             "collects": bool(self._own_collected),
             "once": loop.once.report(),
@@ -335,7 +338,8 @@ class Step(SharedBatches):
         loop.member.reach(StepPart.REDUCE)
         activity = f"has computed its batches of step {self.number} (pass {self.passes})"
         reports = loop.workers.gather(activity, own_report)
-        loop.gradients.check()  # only now, as an exchange that has failed leaves worthless gradients
+        if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
+            loop.gradients.check()  # only now, as an exchange that has failed leaves worthless gradients
         for index, side_report in enumerate(side_reports):
             side_report.learn([report["side"][index] for report in reports])
         return reports
@@ -349,6 +353,8 @@ class Step(SharedBatches):
         if not loop.comparison.check(states_of_workers):
             loop.comparison.equalize_buffers()
             self._begin_anew(sums)
+            return True
+        if self._is_overruled(sums, loop.rechecks.review_proofs([report["failed_proof"] for report in reports])):
             return True
         if self._is_overruled(sums, loop.rechecks.review_batches([report["rechecks"] for report in reports])):
             return True
@@ -368,6 +374,7 @@ class Step(SharedBatches):
         loop = self._loop
         if loop.workers.agree():
             loop.rechecks.referee.enforce(loop.workers, ruling)
+            loop.gradients.forget_proof()
             self._begin_anew(sums)
         return True
 

@@ -44,7 +44,7 @@ NEW = {"seniority": 9, "is_new": True}
     ("workers", "strikes", "cause", "suspects"),
     [
         ([RIGHT, PROVED, RIGHT], {}, Cause.PROCESSOR, "b"),
-        ([PROVED | {"is_main": True}, RIGHT | NEW, RIGHT | NEW], {}, Cause.PROCESSOR, "a"),
+        ([PROVED | {"needs_proof": True}, RIGHT | NEW, RIGHT | NEW], {}, Cause.PROCESSOR, "a"),
         ([RIGHT, PROVED | {"repeated": (3, 4)}, RIGHT], {}, Cause.PROCESSOR, "b"),
         ([RIGHT, PROVED], {}, Cause.UNDECIDED, "ab"),
         ([RIGHT, RIGHT, PROVED, PROVED], {}, Cause.UNDECIDED, "abcd"),
@@ -55,8 +55,9 @@ NEW = {"seniority": 9, "is_new": True}
         ([RIGHT, PROVED | {"machine": "AVX2"}, RIGHT], {}, Cause.MACHINE, "b"),
         ([RIGHT, ONCE, RIGHT], {"b": [1] * 4}, Cause.ONCE, "b"),
         ([RIGHT, ONCE, RIGHT], {"b": [1] * 5}, Cause.PROCESSOR, "b"),
-        ([RIGHT, ONCE | {"is_main": True}, RIGHT], {"b": [1] * 5}, Cause.SCRIPT, "b"),
-        ([ONCE | {"is_main": True}], {"a": [1] * 2}, Cause.UNDECIDED, "a"),
+        ([RIGHT, ONCE | {"needs_proof": True}, RIGHT], {"b": [1] * 5}, Cause.ONCE, "b"),
+        ([RIGHT, ONCE | {"needs_proof": True}, RIGHT], {"b": [1] * 30}, Cause.SCRIPT, "b"),
+        ([ONCE | {"needs_proof": True}], {"a": [1] * 2}, Cause.UNDECIDED, "a"),
         ([RIGHT, ONCE, RIGHT], {"a": [1]}, Cause.KERNEL, "b"),
         ([RIGHT, PROVED, RIGHT], {"a": [1]}, Cause.KERNEL, "b"),
         ([ONCE, ONCE, RIGHT], {}, Cause.KERNEL, "ab"),
@@ -113,13 +114,13 @@ def logged(factor: float = 1.0, *, seed: int = 0, prints: bool = False) -> Opera
 
 def test_records_of_operations_tell_a_processor_from_a_script(faulty):
     reference = logged().results()
-    assert logged(prints=True).compare(reference, has_same_gradients=True) == (Divergence.NONE, None)
-    divergence, operation = logged(1.5).compare(reference, has_same_gradients=False)
-    assert (divergence, operation.name) == (Divergence.OPERATIONS, "aten.mul.Tensor")
+    assert logged(prints=True).compare(reference, has_same_gradients=True) == (Divergence.NONE, "", "")
+    divergence, operation, _ = logged(1.5).compare(reference, has_same_gradients=False)
+    assert (divergence, operation) == (Divergence.OPERATIONS, "aten.mul.Tensor")
     assert logged(seed=1).compare(reference, has_same_gradients=False)[0] is Divergence.OPERATIONS
     faulty()
-    divergence, operation = logged().compare(reference, has_same_gradients=False)
-    assert (divergence, operation.name) == (Divergence.RESULT, "aten.addmm.default")
+    divergence, operation, _ = logged().compare(reference, has_same_gradients=False)
+    assert (divergence, operation) == (Divergence.RESULT, "aten.addmm.default")
 
 
 def test_a_burn_in_names_the_core_that_differs(faulty):
