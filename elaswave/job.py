@@ -22,6 +22,7 @@ from elaswave.faults.injector import open_probe
 from elaswave.launch.launch_settings import as_launched
 from elaswave.run.events import Phase, Recorder
 from elaswave.run.monitor.sinks import Logger
+from elaswave.script.loop.position import position_for_script
 from elaswave.state.checkpoint import folders
 
 if TYPE_CHECKING:  # an engine is imported when the script first uses it
@@ -323,7 +324,7 @@ class Job(Handle, _Inner):
         loop = loop_of(self)
         if loop.index < 0:
             raise ConfigError("job.position", "before job.steps", "read it in a step, after the loop over its batches")
-        return loop.position_for_script()
+        return position_for_script(loop)
 
     def mesh(self, *, tp: int = 1) -> "device_mesh.DeviceMesh":
         """All workers as a device mesh, for sharded models: `mesh["dp"]` for `fully_shard`, `mesh["tp"]` for layers.

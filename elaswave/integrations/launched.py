@@ -32,6 +32,7 @@ from elaswave.launch import arrival, exit_report
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.loop.position import position_for_framework
 
 LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
@@ -141,7 +142,11 @@ def workers() -> int:
 def job_state(job: Job) -> dict[str, Any]:
     """What a framework's checkpoint needs of a job, so that a run can continue on any number of workers."""
     loop = loop_of(job)
-    return {"exponents": loop.gradients.exponents, "position": loop.position, "trackers": loop.trackers.known}
+    return {
+        "exponents": loop.gradients.exponents,
+        "position": position_for_framework(loop),
+        "trackers": loop.trackers.known,
+    }
 
 
 def starts_first() -> bool:

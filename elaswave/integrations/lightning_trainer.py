@@ -37,6 +37,7 @@ from elaswave.run.run_folder import VARIABLE
 from elaswave.script.data.streams import NONE
 from elaswave.script.loop import trackers
 from elaswave.script.loop.idle import batches_of
+from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import digest_of_all, flat
 from elaswave.state.states import storable
@@ -364,7 +365,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         if not self.job.member.is_in_job:  # later the job also keeps the modules of earlier trainings
             loop_of(self.job).gradients.resume(saved["exponents"])
         of_older = {"loop": 0, "before": 0, "step": self.trainer.global_step, "seed": int(os.environ.get(SEED, "0"))}
-        return loop_of(self.job).go_on(loader, saved.get("position") or of_older)
+        return go_on(loop_of(self.job), loader, saved.get("position") or of_older)
 
     def on_train_end(self) -> None:
         launched.check_joined(self.job, "lightning", "Trainer")

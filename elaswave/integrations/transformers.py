@@ -31,6 +31,7 @@ from elaswave.integrations.training_arguments import TrainingArguments
 from elaswave.integrations.trl import rollouts
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import current_run_folder
+from elaswave.script.loop.position import go_on
 from elaswave.script.loop.step import Step
 from elaswave.script.variables import openings
 
@@ -182,7 +183,7 @@ class Elastic(_Other):
             sampler.initial_seed = self.args.seed  # by default it is torch's last seed, which a new worker lacks
         loop_of(job).replayed.needs_batches = False
         position = self.__scales.position
-        epoch = None if position is None else loop_of(job).go_on(loader, position)
+        epoch = None if position is None else go_on(loop_of(job), loader, position)
         self.__steps = job.steps(
             loader,
             batches_per_step=self.__computation.batches_per_step,

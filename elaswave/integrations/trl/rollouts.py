@@ -23,6 +23,7 @@ from elaswave.integrations.trl.metrics import BatchMetrics, add_metrics, combine
 from elaswave.integrations.trl.schedule import Schedule, Use
 from elaswave.job import Job, loop_of
 from elaswave.launch import seal
+from elaswave.script.loop.position import position_for_framework
 from elaswave.script.loop.step import Step
 from elaswave.script.once_store import Span
 from elaswave.script.replay.shortcuts import worthless_like
@@ -239,8 +240,8 @@ class ScoredRollouts(Rollouts):
 
     def save(self, checkpoint: Path) -> None:
         loop = loop_of(self._job)
-        if loop.position is not None:
-            loop.once.store.save(loop.position["step"], checkpoint / SAVED)
+        if (position := position_for_framework(loop)) is not None:
+            loop.once.store.save(position["step"], checkpoint / SAVED)
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         trainer = self._trainer

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
+from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
 from elaswave.script.replay.replay import Kind
 from elaswave.state.checkpoint import folders, kept_file
@@ -103,7 +104,7 @@ class Files:
 
     def _save_value(self, path: Path, value: Any) -> None:
         if self._loop.index >= 0:
-            position = self._loop.position_for_script()
+            position = position_for_script(self._loop)
             value = with_scales(value, position["step"] - position["before"], position["exponents"])
         kept_file.save(path, value)
 

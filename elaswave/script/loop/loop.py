@@ -5,12 +5,12 @@ import sys
 from collections import abc
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
-from torch.utils.data import IterableDataset
 from torch.utils.hooks import RemovableHandle
 
 from elaswave.base.device import CPU, release_freed_memory, retain_freed_memory
@@ -41,9 +41,11 @@ from elaswave.script.loop.files import Files
 from elaswave.script.loop.gradients import Gradients
 from elaswave.script.loop.hints import LOOP_PACKAGES, Hints
 from elaswave.script.loop.once import Once
+from elaswave.script.loop.position import Position, position_for_script
 from elaswave.script.loop.rechecks import Rechecks
 from elaswave.script.loop.reports import Reports
 from elaswave.script.loop.saved_scales import take_scales
+from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
 from elaswave.script.loop.workers import ActiveWorkers, Standing
@@ -64,7 +66,6 @@ OTHER_DIGITS = (
     "goes on after a checkpoint of the script's own. The last digits may differ from those of a run without a stop; "
     "for the same bits, write it with job.save, or save job.position with it and give that as job.steps(..., after=)"
 )
-Position = Mapping[str, Any]  # see `Job.position`
 
 
 class Loop:
@@ -161,7 +162,7 @@ class Loop:
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
-    def steps(self, loader: Any, **arguments: Any) -> "Steps":
+    def steps(self, loader: Any, **arguments: Any) -> Steps:
         """See `Job.steps`."""
         self.hints.begin_loop()
         if isinstance(arguments["after"], Mapping):
@@ -327,7 +328,7 @@ class Loop:
         self.script.begin(loader)
         by_end = request.steps is None
         self.batches = Batches(loader, self.data_seed, self._coming_batches, request.batches_per_step, by_end=by_end)
-        bookmark.attach(loader, self.position_for_script)
+        bookmark.attach(loader, partial(position_for_script, self))
         self.buffers = Buffers(self.kept.modules, self.kept.parameters(), self.kept.buffer_rules)
         self.unused_gradients.begin_loop()
         self.kept.begin()
@@ -572,43 +573,6 @@ class Loop:
             self.replay.numbers.listens = True
         self.replayed.after_optimizer()
 
-    # -- the position, for checkpoints of scripts and frameworks -----------------------------------------------
-
-    @property
-    def position(self) -> dict[str, Any] | None:
-        """For the checkpoints of a framework, see `go_on`; None before a loop."""
-        return self._position() if self.member.is_in_job else None
-
-    def go_on(self, loader: Any, position: Position) -> int | None:
-        """Let the next loop, over this loader, begin at a `position` that a framework has saved.
-
-        Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
-        """
-        if not self.member.is_in_job:
-            bookmark.resume(loader, position)
-            return None
-        shift = self.member.step - position["before"]
-        steps = {name: position[name] + shift for name in ("before", "step")}
-        seed = key_of(position["seed"], position["loop"]) if position["loop"] else position["seed"]
-        bookmark.resume(loader, {**position, **steps, "seed": seed})
-        return 0
-
-    def position_for_script(self) -> dict[str, Any]:
-        """See `Job.position`; the last digits of a step's gradients depend on the scales of their sums."""
-        return self._position() | {"exponents": self.gradients.exponents}
-
-    def _position(self) -> dict[str, Any]:
-        step = self.present_step
-        is_computed = step is not None and step.whole
-        return {
-            "loop": self.index,
-            "before": self.steps_before,
-            "step": step.number if step and is_computed else self.member.step,
-            "place": (step.epoch, step.batches.stop) if step and is_computed else self.next_batch,
-            "seed": self.seed,
-            "stream": self.batches.stream and self.batches.stream.known,
-        }
-
 
 def _frame_of_script() -> FrameType | None:
     """The frame whose `for` is closing the steps of a loop."""
@@ -616,26 +580,3 @@ def _frame_of_script() -> FrameType | None:
     while frame is not None and frame.f_globals["__name__"].startswith(LOOP_PACKAGES):
         frame = frame.f_back
     return frame
-
-
-class Steps(Iterator[Step]):
-    """The steps of a loop, and with `len()` their number, for schedulers and progress bars."""
-
-    def __init__(self, steps: Iterator[Step], loader: Any, request: LoopRequest) -> None:
-        self._steps = steps
-        self._loader = loader
-        self.request = request
-
-    def __next__(self) -> Step:
-        return next(self._steps)
-
-    def __len__(self) -> int:
-        """Steps of the whole loop, also if some of them are done already.
-
-        Raises:
-            TypeError: the data does not tell its length.
-        """
-        is_stream = isinstance(self._loader.dataset, IterableDataset)
-        if is_stream and self.request.steps is None:
-            raise TypeError("iterable data does not tell its length; give job.steps(..., steps=)")
-        return self.request.epochs_after(0, None if is_stream else len(self._loader)).last

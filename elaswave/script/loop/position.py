@@ -1,0 +1,50 @@
+"""Where a loop is, for the checkpoints that scripts and frameworks write themselves."""
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any
+
+from elaswave.script.data import bookmark
+from elaswave.state.rng import key_of
+
+if TYPE_CHECKING:
+    from elaswave.script.loop.loop import Loop
+
+Position = Mapping[str, Any]  # see `Job.position`
+
+
+def position_for_framework(loop: "Loop") -> dict[str, Any] | None:
+    """For the checkpoints of a framework, see `go_on`; None before a loop."""
+    return _position(loop) if loop.member.is_in_job else None
+
+
+def go_on(loop: "Loop", loader: Any, position: Position) -> int | None:
+    """Let the next loop, over this loader, begin at a `position` that a framework has saved.
+
+    Returns the argument `epoch` for `steps`: after other loops of a job, this one takes the order of the first.
+    """
+    if not loop.member.is_in_job:
+        bookmark.resume(loader, position)
+        return None
+    shift = loop.member.step - position["before"]
+    steps = {name: position[name] + shift for name in ("before", "step")}
+    seed = key_of(position["seed"], position["loop"]) if position["loop"] else position["seed"]
+    bookmark.resume(loader, {**position, **steps, "seed": seed})
+    return 0
+
+
+def position_for_script(loop: "Loop") -> dict[str, Any]:
+    """See `Job.position`; the last digits of a step's gradients depend on the scales of their sums."""
+    return _position(loop) | {"exponents": loop.gradients.exponents}
+
+
+def _position(loop: "Loop") -> dict[str, Any]:
+    step = loop.present_step
+    is_computed = step is not None and step.whole
+    return {
+        "loop": loop.index,
+        "before": loop.steps_before,
+        "step": step.number if step and is_computed else loop.member.step,
+        "place": (step.epoch, step.batches.stop) if step and is_computed else loop.next_batch,
+        "seed": loop.seed,
+        "stream": loop.batches.stream and loop.batches.stream.known,
+    }
