@@ -199,7 +199,8 @@ def test_a_loop_of_ones_own_loads_no_other_engine():
 
 def test_the_tests_have_no_packages_and_no_two_files_of_one_name():
     files = sorted((ROOT / "tests").rglob("*.py"))
-    assert [name_of(path) for path in files if path.name == "__init__.py"] == []
+    stand_in = ROOT / "tests/support/fake_vllm"  # for a package, so it is one
+    assert [name_of(path) for path in files if path.name == "__init__.py" and stand_in not in path.parents] == []
     names = [path.name for path in files if path.name.startswith("test_")]
     assert sorted(names) == sorted(set(names))
 

@@ -1,5 +1,6 @@
 """Checkpoints of a sharded state: every worker writes its rows, from memory that later steps don't change."""
 
+import sys
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from elaswave.config import Numerics
 from elaswave.core.checkpoints import Content
 from elaswave.engines.sharded.kept import ShardedKept
 from elaswave.engines.sharded.shards import ShardVersion
@@ -21,6 +23,12 @@ from elaswave.state.zero.layout import Layout
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
+
+KNOWS_COMPACT = "knows_compact"  # a key of the state that older checkpoints lack
+NOW_COMPACT = (
+    "the checkpoint is of a release that gave sharded parameters exact sums in spite of training.numerics = 'compact'; "
+    "from here on they are compact, so the last digits differ"
+)
 
 
 def _spans(layout: Layout) -> list[Span]:
@@ -62,7 +70,14 @@ class RowSaver(checkpoints.StateSaver):
         self._digest = digest
 
     def _read(self, folder: Path) -> dict[str, Any]:
-        return kept_file.read(folder, fills_marks=False)
+        state = kept_file.read(folder, fills_marks=False)
+        if (
+            self._member.config.training.numerics is Numerics.COMPACT
+            and KNOWS_COMPACT not in state
+            and self.informs_user
+        ):
+            sys.stderr.write(f"elaswave: {NOW_COMPACT}\n")
+        return state
 
     def start_saving(self, digest: str) -> None:
         if self._sharded_kept.is_first_replica:
@@ -75,7 +90,7 @@ class RowSaver(checkpoints.StateSaver):
 
     def _snapshot(self, digest: str) -> Content:
         snapshot = self._committed()
-        state = {**snapshot.unsharded, **self._stored()}
+        state = {**snapshot.unsharded, **self._stored(), KNOWS_COMPACT: True}
         part = CheckpointPart(
             index=snapshot.own_part,
             epoch=snapshot.cut,

@@ -49,6 +49,9 @@ class Starter:
         trainer = StartedScript(["-m", TRAINER, "--config", os.devnull])  # without any, its parser prints an error
         self._server = ForkServer(trainer, [STACKS, *modules], self._environment)
 
+    def wait_for_imports(self) -> None:
+        self._server.wait_for_imports()
+
     def start(self, words: Sequence[str], variables: Mapping[str, str], log: Path) -> AdoptedProcess:
         """Run `python WORDS...`, and add what it prints to `log`. Raises BenchError when it can't be forked."""
         with log.open("ab") as output:
@@ -112,6 +115,7 @@ class MiniJob:
         return _node(self.folder.name, workers, timeouts, recorder, seed=seed, min_nodes=least, folder=self.folder)
 
     def start(self) -> None:
+        self._starter.wait_for_imports()  # the node's patience is for workers that start in milliseconds
         self.service.start()
         for local_rank in range(self._workers - self._guests):
             self._nodes[local_rank] = self.service

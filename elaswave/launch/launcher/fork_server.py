@@ -415,19 +415,23 @@ class ForkServer:
         server_end.close()
         send_message(self._socket, self._setup)
 
+    def wait_for_imports(self) -> bool:
+        """Whether the server can fork now; only the first call waits for that."""
+        patience_s = IMPORT_TIMEOUT_S if self._is_first else 0.0
+        self._is_first = False
+        if not self._is_ready and select.select([self._socket], [], [], patience_s)[0]:
+            self._is_ready = bool(receive_message(self._socket)[0]["ready"])
+        return self._is_ready
+
     def fork(
         self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
     ) -> AdoptedProcess | None:
         """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
         if self._starts > STARTS_MAX:
             return None
-        patience_s = IMPORT_TIMEOUT_S if self._is_first else 0.0
-        self._is_first = False
         try:
-            if not self._is_ready:
-                if not select.select([self._socket], [], [], patience_s)[0]:
-                    return None
-                self._is_ready = bool(receive_message(self._socket)[0]["ready"])
+            if not self.wait_for_imports():
+                return None
             request = {"words": list(words), "environment": dict(environment), "folder": os.getcwd()}
             with adopting():
                 send_message(self._socket, request, [0, stdout, stderr])
