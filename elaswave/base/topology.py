@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Member:
+class ViewMember:
     """A worker that holds a rank."""
 
     rank: int  # place in the job; a replacement gets the rank of the lost worker
@@ -19,11 +19,11 @@ class Member:
 MACHINE_DIGITS = 6  # digits of a host id that identify the machine
 
 
-def machines(members: Sequence[Member]) -> frozenset[str]:
+def machines(members: Sequence[ViewMember]) -> frozenset[str]:
     return frozenset(member.host_id[:MACHINE_DIGITS] for member in members)
 
 
-def all_on_one_machine(members: Sequence[Member]) -> bool:
+def all_on_one_machine(members: Sequence[ViewMember]) -> bool:
     """Whether several nodes that could run on different machines run on one, whose failure would end the job."""
     reachable = all(_is_reachable_from_other_machines(member.address) for member in members)
     return reachable and len({member.node_id for member in members}) > 1 and len(machines(members)) == 1
@@ -37,7 +37,7 @@ def _is_reachable_from_other_machines(address: Mapping[str, object]) -> bool:
             return False
 
 
-def failure_domains(members: Sequence[Member]) -> tuple[str, ...]:
+def failure_domains(members: Sequence[ViewMember]) -> tuple[str, ...]:
     """The failure domain of each member: its machine, or its agent if all members are on one machine."""
     several = len(machines(members)) > 1
     return tuple([member.host_id[:MACHINE_DIGITS] if several else member.node_id for member in members])
@@ -48,7 +48,7 @@ class View:
     """An agreed membership."""
 
     epoch: int  # increases by at least one with every view
-    members: tuple[Member, ...]  # in order of rank
+    members: tuple[ViewMember, ...]  # in order of rank
     reason: str  # one line that says who joined, left or was lost, and why
     departed: frozenset[str] = frozenset()  # all that have left as planned; former members not here were lost
     paused: bool = False  # there are too few members to run; wait for the next view
@@ -66,17 +66,17 @@ class View:
     def rank_of(self, worker_id: str) -> int | None:
         return next((m.rank for m in self.members if m.worker_id == worker_id), None)
 
-    def member(self, worker_id: str) -> Member | None:
+    def member(self, worker_id: str) -> ViewMember | None:
         return next((m for m in self.members if m.worker_id == worker_id), None)
 
 
-def lost_between(old: View, new: View) -> tuple[Member, ...]:
+def lost_between(old: View, new: View) -> tuple[ViewMember, ...]:
     """Members of `old` that died before `new`: such a view interrupts the step, any other takes effect at its end."""
     alive = set(new.worker_ids()) | new.departed
     return tuple([member for member in old.members if member.worker_id not in alive])
 
 
-def absent_from(old: View, new: View) -> tuple[Member, ...]:
+def absent_from(old: View, new: View) -> tuple[ViewMember, ...]:
     """Members of `old` that are not in `new`, whether they died or left as planned."""
     alive = set(new.worker_ids())
     return tuple([member for member in old.members if member.worker_id not in alive])

@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from elaswave.base.formatting import min_to_max, number_ranges, size
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.cli import estimate
 from elaswave.cli.arguments import Parser
 from elaswave.config import Config, DvfsBackend, load
@@ -60,7 +60,7 @@ def profile_of(config: Config) -> Profile:
 
 def view_of(ranks: Iterable[int], per_node: int, epoch: int) -> View:
     members = tuple(
-        Member(rank=rank, worker_id=f"{rank:012x}", node_id=f"node {rank // per_node}", host_id="", pid=0)
+        ViewMember(rank=rank, worker_id=f"{rank:012x}", node_id=f"node {rank // per_node}", host_id="", pid=0)
         for rank in sorted(ranks)
     )
     return View(epoch=epoch, members=members, reason="")

@@ -56,7 +56,9 @@ class SoloClient:
 
     def join(self, *, address: Mapping[str, object], **_: object) -> View:
         own_ids = {"worker_id": self.worker_id, "node_id": self.node_id, "host_id": self.host_id, "pid": os.getpid()}
-        self._view = View(epoch=1, members=(topology.Member(rank=0, **own_ids, address=address),), reason="one process")
+        self._view = View(
+            epoch=1, members=(topology.ViewMember(rank=0, **own_ids, address=address),), reason="one process"
+        )
         if self.on_view is not None:
             self.on_view(self._view)
         return self._view

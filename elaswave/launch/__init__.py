@@ -1,1 +1,23 @@
 """How the processes of a job start and end: torchrun's agent, fork server, understudy, seal."""
+
+EXPORTS = {
+    "arrival": "EVERY_OPERATION ON_HOST is_late is_spare job_paths wait_for_first_step",
+    "bootstrap": "EMULATED EXIT_DIFFERS EXIT_FENCED EXIT_GOES_BACK EXIT_REFUSED PARENT_PID SUPERVISE SUPERVISED "
+    "die_with_parent is_worker_itself start worker_variables",
+    "child_signals": "follow log_of_worker",
+    "exit_report": "NODE_SOCKET exit_status_of exit_with install report_of send this_worker",
+    "import_hooks": "replace_everywhere",
+    "late_compiler": "import_compiler",
+    "launch_settings": "CHECKPOINT FOLLOWED GRACE JOURNAL SETTINGS SPARES TRAINER as_launched free_port seeds_of",
+    "launcher.fork_server": "AdoptedProcess ForkServer",
+    "launcher.started_script": "StartedScript original_of",
+    "launcher.torch_contract": "problems too_old",
+    "node_client": "BIND NodeClient given_local_rank",
+    "notices": "Notice forwarded_signal launcher_signals leave_at_notice outlast_terminal",
+    "on_host": "before_move",
+    "restarts": "shell_status",
+    "seal": "begin end is_sealed move_to_ends print_line tighten",
+    "understudy": "announce leave_copy",
+    "unedited.frameworks": "follow",
+    "unedited.marks": "OWN_MARK any_keeps_processes describe_end note_elastic",
+}

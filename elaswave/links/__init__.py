@@ -2,3 +2,17 @@
 
 `mesh` holds the connections, `group` has the collectives, and `process_group` offers them to torch.
 """
+
+EXPORTS = {
+    "background_reader": "BackgroundReader",
+    "collectives": "ExposedTensors table_of",
+    "device_group": "DeviceGroup HostStaging TRANSFER_BLOCK block_of",
+    "group": "Group GroupSpec",
+    "guard": "Guard",
+    "inbox": "LEFT_BEHIND_S PendingMessage",
+    "link": "PIECES_MAX PROBE_BYTES",
+    "mesh": "LOOK_S Mesh",
+    "process_group": "ElasticProcessGroup done",
+    "spans": "Messages Spans blocks equal_spans spread",
+    "torch_group": "FORMING_MAX TorchGroup check resolve why_slow",
+}

@@ -31,7 +31,7 @@ ORDER = GROUPS, TRAINED, BUFFERS
 Key = tuple[str, str]  # one of the words above, and a name or number
 
 
-class Values:
+class KeptValues:
     def __init__(self, values: dict[Any, Any]) -> None:
         self.values = values
 
@@ -97,7 +97,7 @@ class Kept:
         """Keep an object; returns false if it is kept already."""
         if any(kept is thing for kept in self._known):
             return False
-        stateful = Values(thing) if isinstance(thing, dict) else thing
+        stateful = KeptValues(thing) if isinstance(thing, dict) else thing
         if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
             stateful = Attributes(thing)
             if isinstance(thing, type | FunctionType) or not stateful.state_dict():
@@ -144,7 +144,7 @@ class Kept:
     def check(self) -> None:
         """Check that all states can be sent to new workers; of dicts, only values that are new."""
         for thing in self.things:
-            if isinstance(thing, Values):
+            if isinstance(thing, KeptValues):
                 for key, value in thing.values.items():
                     if self._stored.get((id(thing), key), self) is not value:
                         states.storable({key: value}, "values")

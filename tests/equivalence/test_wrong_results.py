@@ -1,16 +1,22 @@
 """A worker that computes wrong results is found and left out, and the job ends with the bits of one process."""
 
+import io
 import json
 import re
 from contextlib import closing
 from functools import cache
 
 import pytest
+from rich.console import Console
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 
 from elaswave.faults.checker import check, digests, violations
+from elaswave.run.event_files import Follower
+from elaswave.run.monitor.live_run import LiveRun
+from elaswave.run.monitor.prometheus import metrics_text
 from elaswave.run.monitor.summary import build_report, rechecks_text
+from elaswave.run.monitor.top_screen import screen
 from elaswave.state.checkpoint import folders
 
 SCRIPT = str(ROOT / "tests/support/wrong_script.py")
@@ -73,6 +79,13 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
     assert "step 15 was the first wrong one; all steps are right now" in shown
     assert re.match(r"\d+ batches compared, 1 wrong: rank 0, \S+ cpu; step 15 was", rechecks_text(history))
     assert [folders.step_of(path) for path in folders.list_checkpoints(job.run_folder / "checkpoints")] == [22, 24]
+
+    live = LiveRun()
+    live.observe_all(Follower(job.run_folder).drain())
+    assert b'elaswave_wrong_results_total{run="run"} 1.0' in metrics_text(live, "run")
+    console = Console(file=io.StringIO(), width=200)
+    console.print(screen(live, "run", history.commits[-1].t, 60, 200))
+    assert "cpu left out: wrong results" in console.file.getvalue()
 
 
 def test_a_wrong_step_of_the_optimizer_never_counts(job: TrainJob):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 from support.simulation.checker import Checker, Violation
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.errors import DeadlineExceeded, Fenced, ProtocolError, Unrecoverable
 
 NODE = SimpleNamespace(node_id="n1", life="l")
@@ -13,7 +13,8 @@ NODE = SimpleNamespace(node_id="n1", life="l")
 
 def view(epoch, *workers, **more):
     members = tuple(
-        Member(rank=rank, worker_id=worker, node_id="n1", host_id="h", pid=rank) for rank, worker in enumerate(workers)
+        ViewMember(rank=rank, worker_id=worker, node_id="n1", host_id="h", pid=rank)
+        for rank, worker in enumerate(workers)
     )
     return View(epoch=epoch, members=more.pop("members", members), reason="", **more)
 

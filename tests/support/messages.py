@@ -1,6 +1,6 @@
 """A sample of every message of the control plane."""
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.messages import (
     Activate,
     Await,
@@ -33,7 +33,7 @@ from elaswave.control.protocol.messages import (
 )
 
 WORKER, NODE = "a" * 12, "b" * 12
-MEMBER = Member(rank=0, worker_id=WORKER, node_id=NODE, host_id="h", pid=7, address={"port": 1, "host": "x"})
+MEMBER = ViewMember(rank=0, worker_id=WORKER, node_id=NODE, host_id="h", pid=7, address={"port": 1, "host": "x"})
 VIEW = View(epoch=1, members=(MEMBER,), reason="r", departed=frozenset({"x", "y"}))
 REPORT = Report(
     workers=(

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from hypothesis import strategies as st
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.config import Config, Schedule, from_mapping
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.frequency import Clocks, choose_again
@@ -19,7 +19,8 @@ Key = tuple[OpKind, int, int]
 def view_of(ranks: Iterable[int], epoch: int = 2) -> View:
     """A view of these ranks, four to a node."""
     members = [
-        Member(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank // 4}", host_id="h", pid=1) for rank in sorted(ranks)
+        ViewMember(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank // 4}", host_id="h", pid=1)
+        for rank in sorted(ranks)
     ]
     return View(epoch=epoch, members=tuple(members), reason="")
 

@@ -2,13 +2,13 @@
 
 import pytest
 
-from elaswave.base.topology import Member, View, absent_from, all_on_one_machine, failure_domains, lost_between
+from elaswave.base.topology import View, ViewMember, absent_from, all_on_one_machine, failure_domains, lost_between
 
 
-def members(*places: tuple[str, str], bind: str = "10.0.0.7") -> list[Member]:
+def members(*places: tuple[str, str], bind: str = "10.0.0.7") -> list[ViewMember]:
     """One per (machine, node)."""
     return [
-        Member(
+        ViewMember(
             rank=rank,
             worker_id=f"w{rank}",
             node_id=node,

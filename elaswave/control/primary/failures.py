@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from graphlib import CycleError, TopologicalSorter
 from itertools import pairwise
 
-from elaswave.base.topology import Member, View, absent_from
+from elaswave.base.topology import View, ViewMember, absent_from
 from elaswave.control.detector import AWAITED_S, Standing, Timeouts
 from elaswave.control.primary.membership import MembershipState, NodeState, RecordEvent, Status, changes_in
 from elaswave.control.protocol.messages import Await, Failed, WorkerRecord
@@ -211,7 +211,7 @@ class WaitGraph:
             previous = Wait(message, now, now)
         self._waits[key] = replace(previous, last_at=now)
 
-    def deadlock(self, now: float, view: View) -> tuple[Member, str] | None:
+    def deadlock(self, now: float, view: View) -> tuple[ViewMember, str] | None:
         cycle = self.cycle(now)
         members = [member for wait in cycle if (member := view.member(wait.first_report.by)) is not None]
         if not members:

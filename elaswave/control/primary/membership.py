@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
 from typing import Any, ParamSpec
 
-from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, Member, View, is_loopback
+from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
 from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
 from elaswave.run.events import Described
@@ -127,7 +127,7 @@ def lacks_processes(state: MembershipState) -> bool:
     return len(reports) < state.min_nodes or is_incomplete
 
 
-def status_of(member: Member, state: MembershipState) -> Status:
+def status_of(member: ViewMember, state: MembershipState) -> Status:
     node = state.nodes.get(member.node_id)
     if node is None:
         return Status.UNKNOWN
@@ -264,8 +264,8 @@ def _successor_of(old: View, state: MembershipState, changes: Changes) -> View:
     )
 
 
-def _member(rank: int, node: NodeState, worker: WorkerRecord) -> Member:
-    return Member(
+def _member(rank: int, node: NodeState, worker: WorkerRecord) -> ViewMember:
+    return ViewMember(
         rank=rank,
         worker_id=worker.worker_id,
         node_id=node.entry.node_id,
@@ -275,7 +275,7 @@ def _member(rank: int, node: NodeState, worker: WorkerRecord) -> Member:
     )
 
 
-def vacancies_after(state: MembershipState, staying: Sequence[Member]) -> tuple[Vacancy, ...]:
+def vacancies_after(state: MembershipState, staying: Sequence[ViewMember]) -> tuple[Vacancy, ...]:
     taken_ranks = {member.rank for member in staying}
     free = {vacancy.rank: vacancy for vacancy in state.vacancies if vacancy.rank not in taken_ranks}
     members = state.view.members if state.view else ()
@@ -286,7 +286,7 @@ def vacancies_after(state: MembershipState, staying: Sequence[Member]) -> tuple[
 
 
 def assign_ranks(
-    joiners: Sequence[tuple[NodeState, WorkerRecord]], free: Sequence[Vacancy], staying: Sequence[Member]
+    joiners: Sequence[tuple[NodeState, WorkerRecord]], free: Sequence[Vacancy], staying: Sequence[ViewMember]
 ) -> dict[str, int]:
     """A rank for each joiner: its predecessor's, or the lowest lost on its own node, the lowest free one, a new one."""
     vacancies = list(free)
@@ -332,7 +332,7 @@ def coming_ranks(state: MembershipState, vacancies: Sequence[Vacancy]) -> tuple[
     return tuple(coming)
 
 
-def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[Member]) -> str:
+def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[ViewMember]) -> str:
     parts: list[str] = []
     missing = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
     for status, verb in (
@@ -353,7 +353,7 @@ def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequ
     return "; ".join(parts)
 
 
-def _cause_of_absence(member: Member, state: MembershipState) -> str:
+def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
     node = state.nodes.get(member.node_id)
     if member.worker_id in state.evicted:
         return ": others cannot reach it"

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Standing, Timeouts, examine_node
 from elaswave.control.primary import membership
 from elaswave.control.primary.membership import JobLimits, MembershipState, NodeState, Send, lowest_free
@@ -43,7 +43,7 @@ class NodeRegistry:
                 entry=entry, heard_at=now, disconnected_at=now, patience_s=self.timeouts.takeover_s
             )
 
-    def await_member(self, now: float, member: Member) -> None:
+    def await_member(self, now: float, member: ViewMember) -> None:
         self.await_node(now, msg.NodeEntry(node_id=member.node_id, host_id=member.host_id, index=len(self.nodes)))
 
     def register(self, now: float, hello: msg.NodeHello, host: str) -> msg.NodeEntry:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
@@ -92,7 +92,7 @@ class NewView(Message):
     view: View  # with a difference, it has no members, and only the `departed` that are not in the older one
     base_epoch: int | None = None
     gone: tuple[str, ...] = ()
-    new: tuple[Member, ...] = ()
+    new: tuple[ViewMember, ...] = ()
 
 
 class Turn(StrEnum):

@@ -2,3 +2,5 @@
 
 Built on `loop`; what is private in torch is used in `torch_fsdp` and `torch_patches` alone.
 """
+
+EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}

@@ -11,7 +11,7 @@ from transformers.trainer_utils import EvalLoopOutput
 from elaswave.base.device import bring, fetch
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.job import Job, loop_of
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 
 PREDICTIONS_MAX = 1 << 20  # bytes of an evaluation's predictions that the journal has; metrics are always there
 
@@ -23,7 +23,7 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
     """
     replay = loop_of(job).replay
     if replay.follows:
-        recorded = replay.decode(replay.take(Kind.EVALUATION))
+        recorded = replay.decode(replay.take(ReplayKind.EVALUATION))
         replay.resume()
         if recorded is None:
             return plain_loop()
@@ -39,7 +39,9 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
         if not is_stream:
             stack.enter_context(_shared_predictions(trainer, job, loader))
         output = plain_loop()
-    replay.tell(Kind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX))
+    replay.tell(
+        ReplayKind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX)
+    )
     return output
 
 

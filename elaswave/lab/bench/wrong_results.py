@@ -50,11 +50,11 @@ class Findings:
     def measured(self) -> Measured:
         rows: dict[str, dict[str, Sequence[float]]] = {}
         for kind, steps in self.steps_until_found.items():
-            found = [number for number in steps if number is not None]
+            steps_until_found = [number for number in steps if number is not None]
             rows[kind] = {
                 "faults": [len(steps)],
-                "found": [len(found)],
-                **({"steps_until_found": found} if found else {}),
+                "found": [len(steps_until_found)],
+                **({"steps_until_found": steps_until_found} if steps_until_found else {}),
             }
         if self.healthy:
             rows["healthy"] = {name: [count] for name, count in self.healthy.items()}

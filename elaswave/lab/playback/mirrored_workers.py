@@ -95,7 +95,9 @@ class MirroredMesh(mesh.Mesh):
 def _client_of(setup: Setup) -> type[joining.SoloClient]:
     class FirstOfMany(joining.SoloClient):
         def join(self, *, address: Mapping[str, object], **_: object) -> View:
-            first = topology.Member(rank=0, worker_id=self.worker_id, node_id="0", host_id="0", pid=0, address=address)
+            first = topology.ViewMember(
+                rank=0, worker_id=self.worker_id, node_id="0", host_id="0", pid=0, address=address
+            )
             members = [first]
             for rank in range(1, setup.workers):
                 host = str(rank // setup.per_node)

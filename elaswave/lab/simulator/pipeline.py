@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.config import Config, Parallelism, Schedule, from_mapping
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.plan import Plan
@@ -115,7 +115,7 @@ class Grid:
         """All ranks but those that are lost, each a failure domain of its own."""
         gone = set(lost)
         members = [
-            Member(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank}", host_id=f"n{rank}", pid=1)
+            ViewMember(rank=rank, worker_id=f"w{rank}", node_id=f"n{rank}", host_id=f"n{rank}", pid=1)
             for rank in range(self.ranks)
             if rank not in gone
         ]

@@ -67,15 +67,15 @@ class OwnGenerators:
 # -- finding them ----------------------------------------------------------------------------------------------------
 
 
-class Reached(NamedTuple):
+class HeldObject(NamedTuple):
     """An object, with the one that holds it and its name there."""
 
     thing: Any
     name: str | int
-    holder: "Reached | None"
+    holder: "HeldObject | None"
 
-    def way_back(self) -> Iterator["Reached"]:
-        reached: Reached | None = self
+    def way_back(self) -> Iterator["HeldObject"]:
+        reached: HeldObject | None = self
         while reached is not None:
             yield reached
             reached = reached.holder
@@ -96,7 +96,7 @@ def script_variables() -> dict[str, Any]:
 
 def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
     """Every generator that can be reached from some objects, with the shortest path to it."""
-    waiting = deque(Reached(thing, name, None) for name, thing in roots.items())
+    waiting = deque(HeldObject(thing, name, None) for name, thing in roots.items())
     seen = dict[int, Any]()  # holds the objects, so that no id is used again
     shortened = set[int]()
     while waiting and len(seen) < OBJECTS_MAX:
@@ -109,13 +109,13 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
             entries = _entries(thing, ENTRIES_MAX + 1)
             if len(entries) > ENTRIES_MAX:
                 shortened.add(id(thing))
-            waiting.extend(Reached(part, name, reached) for name, part in (*entries, *_parts(thing)))
+            waiting.extend(HeldObject(part, name, reached) for name, part in (*entries, *_parts(thing)))
             continue
         yield "/".join(str(step.name) for step in reached.way_back()), thing
         for holder in reached.way_back():
             if id(holder.thing) in shortened:
                 shortened.remove(id(holder.thing))
-                waiting.extend(Reached(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
+                waiting.extend(HeldObject(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
 
 
 def _entries(thing: Any, most: int) -> list[tuple[str | int, Any]]:

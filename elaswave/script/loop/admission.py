@@ -30,7 +30,7 @@ READY_TAG = 0x5A06  # of the messages in which a new member tells that it has li
 MEET_TAG = 0x5A09  # of the answer, that the members are ready for it
 
 
-class Progress(NamedTuple):
+class MemberProgress(NamedTuple):
     """How far a member is, when old and new ones meet."""
 
     journal_lines: int
@@ -154,10 +154,10 @@ class Admission:
         """Give new members the lines that they lack, or the state if they lack none."""
         replay = self._loop.replay
         world = self._member.world()
-        own_progress = Progress(
+        own_progress = MemberProgress(
             replay.journal.count, can_join, replay.has_run or replay.was_resumed, self._member.began
         )
-        progress = [Progress(*row) for row in gather_json(world, own_progress)]
+        progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
         fewest_lines = min(progress[peer].journal_lines for peer in self._new_members())
         self.ready_signals = {}

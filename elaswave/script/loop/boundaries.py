@@ -13,7 +13,7 @@ from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, Worke
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
 from elaswave.script.loop import state
-from elaswave.script.loop.workers import Standing
+from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import Changes
 from elaswave.state import states
@@ -30,7 +30,7 @@ class Lasting:
 
     replay: Replay
     changes: Changes
-    standing: Standing
+    standing: KnownWorkers
     ready_signals: dict[str, PendingMessage]
 
 

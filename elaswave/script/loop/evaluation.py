@@ -11,7 +11,7 @@ from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.seeds import AFTER_BATCHES, EVALUATION
 from elaswave.script.loop.shared_batches import SharedBatches, merge_results, pending_logs
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.rng import key_of, restoring
 
 if TYPE_CHECKING:
@@ -60,19 +60,19 @@ class Evaluation(SharedBatches):
         elif not loop.is_catching_up:
             loop.replay.pause()
             yield from self._shared_out()
-            loop.replay.tell(Kind.EVALUATION, self._results)
+            loop.replay.tell(ReplayKind.EVALUATION, self._results)
             loop.replay.resume()
 
     def _replayed(self) -> Iterator[Any]:
         """The first batch, so that the script's variables exist; then the results of the others."""
         loop = self._loop
         replay = self._loop.replay
-        if replay.expect(Kind.EVALUATION):
+        if replay.expect(ReplayKind.EVALUATION):
             batch = self._first()
             replay.shortcuts.begin()
             with restoring(loop.generators.keys):
                 yield batch
-            self._learn(replay.take(Kind.EVALUATION))
+            self._learn(replay.take(ReplayKind.EVALUATION))
         loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
         replay.resume()
 

@@ -11,7 +11,7 @@ from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.launch import seal
 from elaswave.script.loop.position import position_for_script
 from elaswave.script.loop.saved_scales import with_scales
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.state.checkpoint import folders, kept_file
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ class Files:
         if loop.member.done:
             return work() if loop.is_main else None
         if loop.replay.follows:
-            value, why = loop.replay.take(Kind.RESULT) or (None, "")
+            value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
             loop.replay.resume()
             if why:
                 raise RuntimeError(f"another worker has failed in job.on_main: {why}")
@@ -79,7 +79,7 @@ class Files:
                 value, why = workers.together(attempt)
         except PeerLost:  # the step will be offered again, and what it gets until then doesn't count
             return self._results.get(name)
-        loop.replay.tell(Kind.RESULT, lambda: [value, why])
+        loop.replay.tell(ReplayKind.RESULT, lambda: [value, why])
         if why:
             raise raised[0] if raised else RuntimeError(f"another worker has failed in job.on_main: {why}")
         self._results[name] = value

@@ -48,9 +48,9 @@ from elaswave.script.loop.saved_scales import take_scales
 from elaswave.script.loop.sized_steps import Steps
 from elaswave.script.loop.step import Step
 from elaswave.script.loop.trackers import Trackers
-from elaswave.script.loop.workers import ActiveWorkers, Standing
+from elaswave.script.loop.workers import ActiveWorkers, KnownWorkers
 from elaswave.script.replay.newcomer import Newcomer
-from elaswave.script.replay.replay import Kind, Replay
+from elaswave.script.replay.replay import Replay, ReplayKind
 from elaswave.script.replay.steps import ReplayedSteps
 from elaswave.script.variables import openings
 from elaswave.script.variables.changes import Changes
@@ -107,7 +107,7 @@ class Loop:
         script_state = member.config.elasticity.script_state
         if member.stay is None:
             replay = Replay(script_state)
-            lasting = Lasting(replay=replay, changes=Changes(script_state), standing=Standing(), ready_signals={})
+            lasting = Lasting(replay=replay, changes=Changes(script_state), standing=KnownWorkers(), ready_signals={})
         else:
             lasting = member.stay.lasting
         self.member = member
@@ -197,14 +197,14 @@ class Loop:
             step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends(self.member.step + 1))
             if self.batches.stream:
                 self.batches.stream.forget_before((epoch, numbers[0]))
-            self.replay.tell(Kind.STEP, step._journal_entry)
+            self.replay.tell(ReplayKind.STEP, step._journal_entry)
             self.seed_generators(step.number, BEFORE_BATCHES)
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
             yield from self.offer(step)
             self.commit()
         self.unused_gradients.check()
         self.comparison.equalize_buffers()
-        self.replay.tell(Kind.END)
+        self.replay.tell(ReplayKind.END)
 
     def _has_next_step(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
@@ -299,7 +299,7 @@ class Loop:
         retain_freed_memory()
         self.reports.commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
         self.rechecks.referee.going_back.note_commit()
-        self.replay.tell(Kind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
+        self.replay.tell(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
         """Whether workers compare their weights after a step."""
@@ -384,7 +384,7 @@ class Loop:
         self.has_stepped = False
         self.num_shared = len(self.kept.things)
         if not self.replayed.has_entered:
-            self.replay.tell(Kind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
+            self.replay.tell(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
         self.epochs = request.epochs_after(self.steps_before, self._first_epoch_size)
         if self.next_batch is None:
             per_step = self.older_batches_per_step or request.batches_per_step
@@ -442,7 +442,7 @@ class Loop:
         if self.present_step.passes or self.replay.is_on:
             self.commit()
         else:
-            self.replay.tell(Kind.COMMIT)
+            self.replay.tell(ReplayKind.COMMIT)
         self.present_step = None
         self.is_left = False
         if resumes_script:
@@ -459,7 +459,7 @@ class Loop:
         self.replay.hold_back()
         self.close_left_step(resumes_script=False)
         if not self.workers.has_state:
-            self.replay.expect(Kind.TRAINING)
+            self.replay.expect(ReplayKind.TRAINING)
             self.boundaries.stay_for_next_training()
         else:
             if self.replay.has_run:

@@ -18,7 +18,7 @@ from elaswave.errors import ConfigError
 from elaswave.run.events import StepPart
 from elaswave.script.once_store import OnceStore, Span
 from elaswave.script.replay.numbers import place_of
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
 if TYPE_CHECKING:
@@ -149,7 +149,7 @@ class Once:
         """All workers have agreed on a pass, and the journal has its event."""
         if samples:
             self._new_samples = {key: new for key, new in self._new_samples.items() if key not in samples}
-            self._loop.replay.tell(Kind.ONCE, lambda: samples)
+            self._loop.replay.tell(ReplayKind.ONCE, lambda: samples)
 
     def stand_in(self, load: Callable[[], Any]) -> Any:
         """The batch of a replay; it isn't loaded if the script keeps its batches, as their loader asks a server."""

@@ -23,7 +23,7 @@ from elaswave.script.loop.shared_batches import (
     pending_logs,
 )
 from elaswave.script.loop.sparse import SparseGradients
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
 from elaswave.script.variables import openings
 from elaswave.state import states
@@ -118,7 +118,7 @@ class Step(SharedBatches):
             return
         loop.assignment.end()
         self.whole = True
-        loop.replay.tell(Kind.PASS, lambda: [*self._results(), forms_in(caller) != forms_before])
+        loop.replay.tell(ReplayKind.PASS, lambda: [*self._results(), forms_in(caller) != forms_before])
         loop.once.learn(self._once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()

@@ -35,7 +35,7 @@ NOTHING_MOVED: RecoveryFields = {"recomputed": 0, "recomputed_share": 0.0, "byte
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Standing:
+class KnownWorkers:
     """What a worker knows of the active ones, from one training of its script to the next; see `ActiveWorkers`."""
 
     ids: tuple[str, ...] = ()
@@ -55,7 +55,7 @@ class ActiveWorkers:
         all_begin: no member had a state that outlives a loss, so that new workers begin together with the others.
     """
 
-    def __init__(self, member: Member, loop: "Loop", standing: Standing) -> None:
+    def __init__(self, member: Member, loop: "Loop", standing: KnownWorkers) -> None:
         self._member = member
         self._loop = loop
         self.ids = standing.ids
@@ -65,8 +65,8 @@ class ActiveWorkers:
         self.all_begin = False
         self._training_and_loop = standing.training_and_loop  # that they are in; both from 0
 
-    def standing(self) -> Standing:
-        return Standing(
+    def standing(self) -> KnownWorkers:
+        return KnownWorkers(
             ids=self.ids,
             agreements=self.agreements,
             agreements_at_joining=self.agreements_at_joining,

@@ -30,7 +30,7 @@ STORED_MAX = 256 << 20  # a checkpoint has no journal that is larger, compressed
 REMEDY = "Decide by what is the same on all workers, such as step['loss'], and never by a clock. The others go on"
 
 
-class Kind(StrEnum):
+class ReplayKind(StrEnum):
     TRAINING = "training"  # a later training of the script begins
     RESUMED = "resumed"  # so many lines follow that an earlier run has written
     LOOP = "loop"
@@ -44,18 +44,18 @@ class Kind(StrEnum):
 
 
 DOING = {
-    Kind.TRAINING: "ends the training",
-    Kind.LOOP: "begins a training loop",
-    Kind.STEP: "goes on to the next step",
-    Kind.PASS: "goes through the batches of the step",
-    Kind.COMMIT: "ends the step",
-    Kind.END: "ends the loop",
-    Kind.EVALUATION: "evaluates",
-    Kind.RESULT: "calls job.on_main",
+    ReplayKind.TRAINING: "ends the training",
+    ReplayKind.LOOP: "begins a training loop",
+    ReplayKind.STEP: "goes on to the next step",
+    ReplayKind.PASS: "goes through the batches of the step",
+    ReplayKind.COMMIT: "ends the step",
+    ReplayKind.END: "ends the loop",
+    ReplayKind.EVALUATION: "evaluates",
+    ReplayKind.RESULT: "calls job.on_main",
 }
 
 
-class Event(NamedTuple):
+class ReplayEvent(NamedTuple):
     """`noted`: the numbers that tensors have given the script since the event before."""
 
     kind: str
@@ -83,8 +83,8 @@ class Replay:
         self.once_samples = dict[str, list[Any]]()
         self._is_off = wanted is ScriptState.OFF
         self.is_skipping = self.has_run = self.was_resumed = False
-        self._told: list[Event] = []  # of the line that is being made
-        self._events: deque[Event] = deque()  # of the line that is being lived through
+        self._told: list[ReplayEvent] = []  # of the line that is being made
+        self._events: deque[ReplayEvent] = deque()  # of the line that is being lived through
         self._inherited: list[Line] = []  # from a checkpoint, and not yet in the file
         self._is_in_step = self._is_ending = self._is_unrecorded = False
         self._lenient_until = 0  # lines up to this one were made by a script that may have been another
@@ -98,9 +98,9 @@ class Replay:
         numbers.activate(None if self._is_off else self.numbers)
         if is_later and workers.has_state:
             self._end_line()
-            self.tell(Kind.TRAINING)
+            self.tell(ReplayKind.TRAINING)
         elif is_later:
-            self.take(Kind.TRAINING)
+            self.take(ReplayKind.TRAINING)
         self._first_line = self._stored_until = self._packed_until = self.journal.count
         self._packed = bytearray()
 
@@ -167,14 +167,14 @@ class Replay:
 
     # -- telling -------------------------------------------------------------------------------------------------
 
-    def tell(self, kind: Kind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
+    def tell(self, kind: ReplayKind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
         """Note an event; all members do, once they agree on it. `is_stored`: a resumed run can go on behind it."""
-        if self._is_unrecorded or (self._is_off and kind not in (Kind.TRAINING, Kind.LOOP)):
+        if self._is_unrecorded or (self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
             return
-        if kind is Kind.STEP:
+        if kind is ReplayKind.STEP:
             self._told = []  # of a step that was given up
-        self._told.append(Event(kind, self.numbers.take_noted(), values()))
-        self._is_in_step = kind is Kind.STEP or (self._is_in_step and kind is not Kind.COMMIT)
+        self._told.append(ReplayEvent(kind, self.numbers.take_noted(), values()))
+        self._is_in_step = kind is ReplayKind.STEP or (self._is_in_step and kind is not ReplayKind.COMMIT)
         if not self._is_in_step and not self._is_ending:
             self._end_line()
         if is_stored:
@@ -217,7 +217,7 @@ class Replay:
 
     # -- taking --------------------------------------------------------------------------------------------------
 
-    def peek(self, *, can_join: bool = False) -> Event | None:
+    def peek(self, *, can_join: bool = False) -> ReplayEvent | None:
         """The next event; waits for it. None if there is none to live through, and this process has the state.
 
         `can_join`: the script is between two steps, where the others admit new workers.
@@ -225,52 +225,52 @@ class Replay:
         workers = self._workers
         assert workers is not None
         while True:
-            if self._events and self._events[0].kind == Kind.RESUMED:
+            if self._events and self._events[0].kind == ReplayKind.RESUMED:
                 self._lenient_until = max(self._lenient_until, self.journal.count + self._events.popleft().values)
             elif self._events:
                 return self._events[0]
             elif self.journal.has_unread:
                 self._write_inherited()
                 self._newcomer.keep_up()
-                line = [*map(Event._make, self.journal.next_line())]
+                line = [*map(ReplayEvent._make, self.journal.next_line())]
                 self._note_samples(line)
-                self._events.extend(event for event in line if event.kind != Kind.ONCE)
+                self._events.extend(event for event in line if event.kind != ReplayKind.ONCE)
             elif workers.has_state:
                 return None
             else:
                 self._newcomer.wait(can_join=can_join)
 
-    def _note_samples(self, line: list[Event]) -> None:
+    def _note_samples(self, line: list[ReplayEvent]) -> None:
         for event in line:
-            if event.kind == Kind.ONCE:
+            if event.kind == ReplayKind.ONCE:
                 self.once_samples.update(event.values)
 
     def lacks_sample(self, key: str) -> bool:
         return not self._is_off and key not in self.once_samples
 
-    def expect(self, kind: Kind) -> bool:
+    def expect(self, kind: ReplayKind) -> bool:
         """Whether the next event is of this kind; false if the others were told nothing here.
 
         Raises Differs if their script has done something else, unless it was that of an earlier run.
         """
         self.pause()
-        if self._is_off and kind not in (Kind.TRAINING, Kind.LOOP):
+        if self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP):
             return False
         while (event := self.peek()) is not None and event.kind != kind:
             if self.journal.count > self._lenient_until:
                 raise Differs(
-                    f"{self._doing(kind)}, where the script of the others {DOING[Kind(event.kind)]}. {REMEDY}"
+                    f"{self._doing(kind)}, where the script of the others {DOING[ReplayKind(event.kind)]}. {REMEDY}"
                 )
-            if kind in (Kind.PASS, Kind.EVALUATION, Kind.RESULT):
+            if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT):
                 return False
             self._events.popleft()
         return event is not None
 
-    def take(self, kind: Kind) -> Any:
+    def take(self, kind: ReplayKind) -> Any:
         """The values of the next event, or None; see `expect`."""
         return self._events.popleft().values if self.expect(kind) else None
 
-    def _doing(self, kind: Kind) -> str:
+    def _doing(self, kind: ReplayKind) -> str:
         return f"{DOING[kind]} after {self._newcomer.steps} steps"
 
     def pass_over(self) -> None:
@@ -299,7 +299,7 @@ class Replay:
         if stored is None or self._is_off:
             return
         earlier = gzip.decompress(stored.numpy().tobytes()).splitlines()
-        header = f'[["{Kind.RESUMED}",{{}},{len(earlier)}]]'.encode()
+        header = f'[["{ReplayKind.RESUMED}",{{}},{len(earlier)}]]'.encode()
         lines: list[Line] = [*enumerate([header, *earlier], self._first_line)]
         self.journal.accept(lines)
         self._inherited = lines

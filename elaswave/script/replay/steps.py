@@ -15,7 +15,7 @@ from elaswave.launch import arrival
 from elaswave.launch.exit_report import this_worker
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.replay import shortcuts
-from elaswave.script.replay.replay import Kind
+from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import Probes
 from elaswave.script.variables.objects import is_of_product
 from elaswave.state import rng
@@ -55,15 +55,15 @@ class ReplayedSteps:
         if done is not None and done < 0:
             done = loop.steps_before - done
         while (event := replay.peek(can_join=True)) is not None:
-            if event.kind != Kind.STEP:
-                if event.kind == Kind.END:
-                    replay.take(Kind.END)
+            if event.kind != ReplayKind.STEP:
+                if event.kind == ReplayKind.END:
+                    replay.take(ReplayKind.END)
                 return False
             elif done is not None and event.values[0] <= done:
                 loop.member.step = event.values[0]
                 replay.pass_over()
             else:
-                yield from self._offer(*replay.take(Kind.STEP))
+                yield from self._offer(*replay.take(ReplayKind.STEP))
         self._batch = NO_BATCH
         for parameter in loop.kept.parameters() if replay.has_run else ():
             parameter.grad = None
@@ -78,10 +78,10 @@ class ReplayedSteps:
             replay.pass_over()
         if event is None:
             return False
-        if event.kind == Kind.LOOP and event.values["index"] > loop.index and not self._is_at(event.values):
+        if event.kind == ReplayKind.LOOP and event.values["index"] > loop.index and not self._is_at(event.values):
             replay.is_skipping = True
             return False
-        if (beginning := replay.take(Kind.LOOP)) is None:
+        if (beginning := replay.take(ReplayKind.LOOP)) is None:
             return False
         self.has_entered = True
         loop.index = beginning["index"]
@@ -98,7 +98,7 @@ class ReplayedSteps:
         loop = self._loop
         if loop.replay.has_run:
             return False
-        if kind != Kind.LOOP:
+        if kind != ReplayKind.LOOP:
             return True
         return values["index"] < loop.index or (values["epoch"] or 0) < loop.request.first_epoch
 
@@ -120,7 +120,7 @@ class ReplayedSteps:
 
     def commit(self, step: "Step") -> None:
         loop = self._loop
-        loop.replay.take(Kind.COMMIT)
+        loop.replay.take(ReplayKind.COMMIT)
         if step.passes:
             loop.member.step = step.number
             loop.member.loss = step.means.get("loss", math.nan)
@@ -145,7 +145,7 @@ class ReplayedSteps:
         if not computes or this_worker.is_on_host:
             for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
                 parameter.grad = shortcuts.worthless_like(parameter)
-        step._learn(replay.take(Kind.PASS))
+        step._learn(replay.take(ReplayKind.PASS))
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
@@ -153,7 +153,7 @@ class ReplayedSteps:
 
     def _script_needs_batch(self, caller: FrameType) -> bool:
         event = self._loop.replay.peek()
-        has_counted = event is None or event.kind != Kind.PASS or event.values[3:] != [False]
+        has_counted = event is None or event.kind != ReplayKind.PASS or event.values[3:] != [False]
         return has_counted or self._probes.may_count(caller) or arrival.EVERY_OPERATION in os.environ
 
     def _stand_ins(self, step: "Step") -> Iterator[Any]:

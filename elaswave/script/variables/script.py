@@ -8,7 +8,7 @@ import torch
 from elaswave.config import ScriptState
 from elaswave.launch import seal
 from elaswave.links.group import Group
-from elaswave.script.kept import Kept, Values
+from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.variables import older_checkpoints
 from elaswave.script.variables.changes import Changes, listed
 from elaswave.script.variables.main_values import MainValues
@@ -49,7 +49,9 @@ class Script:
         """Of the objects whose contents new workers get with the state."""
         kept = self._kept
         tensors = [tensor for module in kept.modules for tensor in (*module.parameters(), *module.buffers())]
-        whole = [thing.values if isinstance(thing, Values) else thing for thing in kept.things if not _has_more(thing)]
+        whole = [
+            thing.values if isinstance(thing, KeptValues) else thing for thing in kept.things if not _has_more(thing)
+        ]
         return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
 
     def reached(self) -> Iterator[Reached]:

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Timeouts
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.failures import FREE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
@@ -32,7 +32,7 @@ def report(*worker_ids, member=False, digest="", **fields):
 def view(epoch, names="abc", **fields):
     """One worker on each of these nodes."""
     members = [
-        Member(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
+        ViewMember(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
     ]
     return View(epoch=epoch, members=tuple(members), reason="", **fields)
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.topology import LOOPBACK_ONLY, Member, View
+from elaswave.base.topology import LOOPBACK_ONLY, View, ViewMember
 from elaswave.control.detector import Standing
 from elaswave.control.primary.membership import (
     REASONS_SHOWN,
@@ -56,7 +56,7 @@ def node(name, workers=(), *, index=0, standing=Standing.LIVE, expected=None, fa
 
 
 def member(rank, worker_id, node_id="a"):
-    return Member(rank=rank, worker_id=worker_id, node_id=node_id, host_id=node_id, pid=1)
+    return ViewMember(rank=rank, worker_id=worker_id, node_id=node_id, host_id=node_id, pid=1)
 
 
 def view(*members, **fields):

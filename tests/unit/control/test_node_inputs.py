@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Evidence, Timeouts
 from elaswave.control.node.core import CloseLink, ClosePeer, NodeCore, ToPeer, WatchNode
 from elaswave.control.node.failover import Dial, Failover
@@ -29,7 +29,7 @@ def entry(name):
 def view(epoch, names="abc"):
     """One worker on each of these nodes."""
     members = [
-        Member(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
+        ViewMember(rank=entry(name).index, worker_id=f"w{name}", node_id=name, host_id=name, pid=1) for name in names
     ]
     return View(epoch=epoch, members=tuple(members), reason="")
 

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import AWAITED_S, Evidence, Timeouts
 from elaswave.control.node.workers import DEAD_MAX, FENCE_GRACE_S, Kill, NodeWorkers, ToPrimary, ToWorker
 from elaswave.control.primary.membership import RecordEvent
@@ -52,7 +52,7 @@ class Node:
         """A view with these workers arrives."""
         self.epoch += 1
         members = tuple(
-            Member(rank=rank, worker_id=worker_id, node_id="n", host_id="h", pid=ord(worker_id))
+            ViewMember(rank=rank, worker_id=worker_id, node_id="n", host_id="h", pid=ord(worker_id))
             for rank, worker_id in enumerate(workers)
         )
         self.workers.view_arrived(self.now, View(epoch=self.epoch, members=members, reason="", finished=finished), None)

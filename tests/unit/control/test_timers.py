@@ -1,13 +1,13 @@
 """How long a primary waits: for nodes that it took over, for changes that may share a view, for missing workers."""
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Standing, Timeouts
 from elaswave.control.primary.coordinator import Timers
 from elaswave.control.primary.membership import MembershipState, NodeState
 from elaswave.control.protocol.messages import Join, NodeEntry, Report, WorkerRecord
 
 TIMEOUTS = Timeouts(heartbeat_s=0.25, loss_coalesce_s=0.0625, join_coalesce_s=0.5, wait_for_workers_s=5)
-MEMBER = Member(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)
+MEMBER = ViewMember(rank=0, worker_id="a", node_id="n", host_id="h", pid=1)
 VIEW = View(epoch=1, members=(MEMBER,), reason="")
 
 

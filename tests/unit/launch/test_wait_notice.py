@@ -1,12 +1,12 @@
 """When a user hears that the job stands still."""
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.launch.launcher.output import FORMING_S, PAUSED_S, WaitNotice
 
 
 def view(workers: int, *, paused: bool, finished: bool = False) -> View:
     members = tuple(
-        Member(rank=rank, worker_id=f"{rank:012x}", node_id="n", host_id="h", pid=rank + 1, address={})
+        ViewMember(rank=rank, worker_id=f"{rank:012x}", node_id="n", host_id="h", pid=rank + 1, address={})
         for rank in range(workers)
     )
     return View(epoch=1, members=members, reason="", paused=paused, finished=finished)

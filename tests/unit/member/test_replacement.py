@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from support.planning import view_of
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.core import views
 from elaswave.core.choice import Choice
 from elaswave.core.views import Replacements, Seen, choose, merge, wait
@@ -32,7 +32,7 @@ def view(ranks: list[int], epoch: int, coming: tuple[int, ...] = ()) -> View:
 
 
 def with_newcomer(ranks: list[int], rank: int, epoch: int, coming: tuple[int, ...] = ()) -> View:
-    new = Member(rank=rank, worker_id="new", node_id="n0", host_id="h", pid=2)
+    new = ViewMember(rank=rank, worker_id="new", node_id="n0", host_id="h", pid=2)
     members = [*view_of(ranks, epoch=epoch).members, new]
     return View(epoch=epoch, members=tuple(sorted(members, key=lambda m: m.rank)), reason="", coming=coming)
 

@@ -6,13 +6,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from elaswave.base.topology import Member, View
+from elaswave.base.topology import View, ViewMember
 from elaswave.core.views import Course, at_boundary, chain, interrupting
 from elaswave.errors import Dismissed, Fenced
 
 
 def view(epoch: int, ids: str, *, departed: str = "", term: int = 0, paused: bool = False) -> View:
-    members = tuple(Member(rank=i, worker_id=w, node_id="n", host_id="h", pid=i) for i, w in enumerate(ids))
+    members = tuple(ViewMember(rank=i, worker_id=w, node_id="n", host_id="h", pid=i) for i, w in enumerate(ids))
     return View(epoch=epoch, members=members, reason="", departed=frozenset(departed), term=term, paused=paused)
 
 
