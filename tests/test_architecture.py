@@ -14,8 +14,8 @@ from support import faces
 ROOT = Path(__file__).resolve().parent.parent
 PACKAGE = ROOT / "elaswave"
 MODULES = sorted(PACKAGE.rglob("*.py"))
-FRONT_DOORS = [PACKAGE, PACKAGE / "config"]
-"""Packages whose `__init__` names what others may use; the one of `config` imports it, for nobody needs half of it."""
+FRONT_DOORS = [PACKAGE, PACKAGE / "config", PACKAGE / "launch/seal"]
+"""Packages whose `__init__` names what others may use; `config` and `seal` import it, for nobody needs half of them."""
 LONG_FILE_LINES = 500
 LONG_FUNCTION_LINES = 60
 CLOCK_READERS = {"time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns"}
@@ -107,18 +107,10 @@ def imports_of(path: Path) -> list[str]:
     return [f"{node.module}.{alias.name}" for node in found for alias in node.names]
 
 
-def face_of(folder: Path) -> set[str]:
-    """The `__all__` of a package."""
-    assigned = [node for node in parse(folder / "__init__.py").body if isinstance(node, ast.Assign)]
-    lists = [ast.literal_eval(node.value) for node in assigned if ast.unparse(node.targets[0]) == "__all__"]
-    return set(lists[0]) if lists else set()
-
-
 def test_every_module_says_what_it_is_for():
     wrong = []
     for path in MODULES:
-        names_modules = any(path.with_name(f"{name}.py").exists() for name in face_of(path.parent))
-        if path.name == "__init__.py" and path.parent not in FRONT_DOORS and names_modules and imports_of(path):
+        if path.name == "__init__.py" and path.parent not in FRONT_DOORS and imports_of(path):
             wrong.append(f"{name_of(path)} has imports: importing one module of a package would run them, too")
         first = (ast.get_docstring(parse(path)) or "").split("\n\n")[0].rstrip()
         if not first.endswith((".", ":", ")")):

@@ -32,6 +32,10 @@ CHECKPOINT_OPTIONS = {
     "folder": ("FOLDER", "where they are"),
     "resume": ("FROM", "checkpoint or run to go on from, or auto"),
 }
+ELASTICITY_OPTIONS = {
+    "recheck": ("SHARE", "of the batches that a second worker checks"),
+    "script_state": ("HOW", "share, name or off: what new workers learn of the script's variables"),
+}
 
 EPILOG = """\
 Arguments after SCRIPT are passed to the script:
@@ -56,7 +60,7 @@ def run(argv: Sequence[str]) -> int:
         limits = scenario.limits_of(SILENT, arguments.runs, workers, 1, 0)
         limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
-    checkpoints = _checkpoint_variables(arguments)
+    settings = _checkpoint_variables(arguments) | _elasticity_variables(arguments)
     port = preflight.usable_port(arguments.port)
     folder = run_folder.create(arguments.runs, arguments.name or Path(arguments.script).stem, option="--runs")
     job = JobSpec(
@@ -65,7 +69,7 @@ def run(argv: Sequence[str]) -> int:
         port=port,
         log_dir=str(folder / "logs"),
         command=command,
-        environment=_environment(folder, arguments.spares, faults) | checkpoints,
+        environment=_environment(folder, arguments.spares, faults) | settings,
     )
     say(f"run folder {os.path.relpath(folder)}; starting {workers} workers")
     status = run_to_end(
@@ -129,6 +133,12 @@ def _checkpoint_variables(arguments: argparse.Namespace) -> dict[str, str]:
     return {launch_settings.CHECKPOINT + key.upper(): value for key, value in values.items()}
 
 
+def _elasticity_variables(arguments: argparse.Namespace) -> dict[str, str]:
+    """The options `--elasticity.KEY`, together with the settings that the environment has."""
+    values = {key: value for key in ELASTICITY_OPTIONS if (value := getattr(arguments, f"elasticity.{key}"))}
+    return launch_settings.for_workers(launch_settings.settings_of(values, os.environ)) if values else {}
+
+
 def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
     variables = {
         run_folder.VARIABLE: str(folder),
@@ -154,6 +164,8 @@ def _parser() -> Parser:
     parser.number("--port", "P", "loopback port (default: a free one)", 0)
     for key, (metavar, about) in CHECKPOINT_OPTIONS.items():
         parser.add_argument(f"--checkpoint.{key}", metavar=metavar, help=f"{about}, unless the script sets it")
+    for key, (metavar, about) in ELASTICITY_OPTIONS.items():
+        parser.add_argument(f"--elasticity.{key}", metavar=metavar, help=about)
     parser.add_argument("-m", dest="module", action="store_true", help="SCRIPT is a module, as for python -m")
     parser.add_argument("script", metavar="SCRIPT", help="Python file, such as one for torchrun")
     parser.add_argument("script_arguments", nargs=argparse.REMAINDER, metavar="...", help="arguments for the script")

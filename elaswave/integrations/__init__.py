@@ -5,3 +5,5 @@ scripts that don't import elaswave.
 """
 
 EXPORTS = {"deepspeed.elastic": "join", "transformers": "Trainer"}
+
+EXPORTS = {"deepspeed.elastic": "join", "transformers": "Trainer"}

@@ -8,7 +8,8 @@ EXPORTS = {
     "exit_report": "NODE_SOCKET exit_status_of exit_with install report_of send this_worker",
     "import_hooks": "replace_everywhere",
     "late_compiler": "import_compiler",
-    "launch_settings": "CHECKPOINT FOLLOWED GRACE JOURNAL SETTINGS SPARES TRAINER as_launched free_port seeds_of",
+    "launch_settings": "CHECKPOINT FOLLOWED GRACE JOURNAL SETTINGS SPARES TRAINER as_launched for_workers free_port "
+    "seeds_of settings_of",
     "launcher.fork_server": "AdoptedProcess ForkServer",
     "launcher.started_script": "StartedScript original_of",
     "launcher.torch_contract": "problems too_old",

@@ -4,3 +4,5 @@ Built on `loop`; what is private in torch is used in `torch_fsdp` and `torch_pat
 """
 
 EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}
+
+EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}

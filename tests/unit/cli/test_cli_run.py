@@ -29,9 +29,11 @@ def test_options_before_the_script_set_its_checkpoints_where_it_has_not_chosen(t
     monkeypatch.setattr("elaswave.cli.run.run_to_end", lambda _config, job, *_, **__: jobs.append(job) or 1)
     monkeypatch.chdir(tmp_path)
     (tmp_path / "train.py").write_text("pass")
-    main(["run", "--checkpoint.every_steps=100", "--checkpoint.resume", "auto", "train.py", "--checkpoint", "mine.pt"])
+    options = ["--checkpoint.every_steps=100", "--checkpoint.resume", "auto", "--elasticity.recheck=0"]
+    main(["run", *options, "train.py", "--checkpoint", "mine.pt"])
     (job,) = jobs
     assert job.command == ("train.py", "--checkpoint", "mine.pt")
     checkpoint = as_launched(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
     assert (checkpoint.every_steps, checkpoint.resume) == (7, "auto")
+    assert as_launched(load(None, []), job.environment).elasticity.recheck == 0
     assert main(["run", "--checkpoint.every_steps=often", "train.py"]) == 2
