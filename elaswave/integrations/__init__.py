@@ -5,5 +5,3 @@ scripts that don't import elaswave.
 """
 
 EXPORTS = {"deepspeed.elastic": "join", "transformers": "Trainer"}
-
-EXPORTS = {"deepspeed.elastic": "join", "transformers": "Trainer"}

@@ -5,6 +5,8 @@
 
 import ast
 import re
+import subprocess
+import sys
 import textwrap
 from collections import defaultdict
 from pathlib import Path
@@ -18,7 +20,7 @@ ROOMS = sorted(
     if init.parent.name not in WITHOUT_FACE
 )
 USERS = [PACKAGE, ROOT / "tests/equivalence"]  # other tests look at the parts of a room
-LISTING = re.compile(r"\nEXPORTS = \{.*?\n\}\n", re.S)
+LISTING = re.compile(r"\nEXPORTS = \{.*?\}\n", re.S)
 
 
 def is_module(name):
@@ -79,3 +81,4 @@ def write_face(room, face):
 if __name__ == "__main__":
     for room, face in used_faces().items():
         write_face(room, face)
+    subprocess.run([sys.executable, "-m", "ruff", "format", "--quiet", *ROOMS], check=True)

@@ -1,5 +1,3 @@
 """The engine for loops that a script writes itself, in which every worker has the whole state."""
 
 EXPORTS = {"engine": "ReplicatedEngine"}
-
-EXPORTS = {"engine": "ReplicatedEngine"}

@@ -4,5 +4,3 @@ Built on `loop`; what is private in torch is used in `torch_fsdp` and `torch_pat
 """
 
 EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}
-
-EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}
