@@ -1,6 +1,6 @@
 """A worker's life in a job, whatever it trains: joining, entering views, agreeing, leaving.
 
-An engine says what is trained, through the interface in `engine`.
+`step` and `recovery` read from top to bottom, for all engines; `engine` has what they ask of one.
 """
 
 EXPORTS = {

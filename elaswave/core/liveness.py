@@ -101,7 +101,7 @@ class Liveness:
             )
 
     def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
-        """The worker is blocked until `peers` continue; see `communicator.mesh.Watcher`."""
+        """The worker is blocked until `peers` continue; see `links.mesh.Watcher`."""
         peers = list(peers)
         self.check(peers)
         if not self._waiting:

@@ -1,6 +1,6 @@
 """Training loops of one's own whose model torch's FSDP2 has sharded: no worker has the whole state.
 
-Built on `loop`; what is private in torch is used in `torch_fsdp` and `torch_patches` alone.
+What is private in torch is used in `torch_fsdp` and `torch_patches` alone.
 """
 
 EXPORTS = {"engine": "ShardedEngine", "shards": "CopyRoute"}

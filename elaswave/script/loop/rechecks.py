@@ -50,9 +50,7 @@ class Rechecks:
         self._results: dict[int, list[Digests]] = {}  # by batch
         self._log = OperationLog()
         self._disputed_results: Sequence[int] = ()  # of this worker, in the check that has led to the inquiry
-        self._disputing_ids = tuple[
-            str, ...
-        ]()  # the workers at that time: the digests of sharded gradients depend on them
+        self._disputing_ids: tuple[str, ...] = ()  # the workers then: digests of sharded gradients depend on them
 
     # -- what is checked ---------------------------------------------------------------------------------------
 
