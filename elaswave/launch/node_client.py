@@ -25,7 +25,6 @@ from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import NODE_SOCKET, this_worker
 
 RUN_ID = "ELASWAVE_RUN_ID"
-NODE_ID = "ELASWAVE_NODE_ID"
 BIND = "ELASWAVE_BIND"
 """The address on which a worker listens for other workers: the node's own, configured or detected."""
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"
