@@ -67,7 +67,7 @@ def join(
         ConfigError: the config does not fit, such as a checkpoint of another training.
         DeadlineExceeded: the node's service did not answer in time.
     """
-    session.prepare()
+    session.connect_to_launcher()
     config = as_launched(config or Config(), os.environ)
     session.check_resume(config, joining.next_training())
     recorder = session.open_recorder(config, loggers, callbacks)
@@ -94,7 +94,7 @@ def _provide_group(member: Member) -> None:
 
         if type(member.engine) is Engine:
             _engine(member, ShardedEngine)
-        elif member.done or (type(member.engine) is not ShardedEngine and arguments):
+        elif member.has_finished or (type(member.engine) is not ShardedEngine and arguments):
             _init_process_group(*arguments, **options)
         elif type(member.engine) is not ShardedEngine:
             raise ConfigError("fully_shard", "the model", "call it before job.keep")
@@ -196,7 +196,7 @@ class _Inner:
     agent = property(attrgetter("member.client"))
     identity = property(attrgetter("member.identity"))
     index = property(attrgetter("member.index"))
-    settled = property(attrgetter("member.course.settled"))
+    settled = property(attrgetter("member.views.is_recovered"))
     view = property(attrgetter("member.view"))
     gradients = property(lambda self: loop_of(self).gradients)
     stage = property(lambda self: layers_of(self).stage)
@@ -444,7 +444,7 @@ class Job(Handle, _Inner):
     # -- the end -----------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
-        self.member.inside = True
+        self.member.is_in_with_block = True
         return self
 
     def __exit__(

@@ -100,7 +100,7 @@ class Checkpoints:
             scalars={},
             shapes=shapes,
             config=member.config.model_dump(mode="json"),
-            corpus=member.corpus,
+            corpus=member.data_identity,
             versions=versions(member.device_kind),
             run=self.run,
             made=optimizer_settings(member),
@@ -276,7 +276,7 @@ def why_other_training(member: "Member", manifest: Manifest, settings: Mapping[s
     """What shows that a checkpoint is of another training, see `changed_settings`; empty if nothing does."""
     if not same_model:
         return "of another model"
-    if manifest.corpus and manifest.corpus != member.corpus:
+    if manifest.corpus and manifest.corpus != member.data_identity:
         return "with other data"
     return "; ".join(changed_settings(member, manifest, settings)[:3])  # enough for a message
 

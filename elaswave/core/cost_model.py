@@ -11,7 +11,7 @@ from statistics import median, median_low
 
 from elaswave.core.profile import Profile
 
-KINDS = "F", "I", "W"  # passes through a layer: forward, backward for its inputs, backward for its weights
+PASS_KINDS = "F", "I", "W"  # passes through a layer: forward, backward for its inputs, backward for its weights
 
 WINDOW = 64  # measurements kept per layer, and per member for messages
 FADING = 0.9  # share of a slow member's excess time that is left after each step in which it computed nothing
@@ -82,14 +82,14 @@ def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], r
         (report.worker_id, f"{kind}{layer}", ns / 1e9, work)
         for report in reports
         for layer, *times, work in report.rows
-        for kind, ns in zip(KINDS, times, strict=True)
+        for kind, ns in zip(PASS_KINDS, times, strict=True)
         if work > 0 and ns > 0
     ]
     before = {worker: suspicion for worker, suspicion in agreed.suspicions.items() if worker in members}
-    suspicions = _judge(agreed.paces, before, rows, rules)
+    suspicions = _update_suspicions(agreed.paces, before, rows, rules)
     paces = dict(agreed.paces)
     for worker, key, seconds, work in rows:
-        pace = seconds / work / _excess(suspicions[worker], rules)
+        pace = seconds / work / _slowness_divisor(suspicions[worker], rules)
         paces[key] = (*paces.get(key, ()), pace)[-WINDOW:]
     links = {worker: link_paces for worker, link_paces in agreed.links.items() if worker in members}
     for report in reports:
@@ -100,7 +100,7 @@ def add_reports(agreed: AgreedCosts, step: int, reports: Sequence[CostReport], r
     return replace(agreed, step=step, history=history, paces=paces, suspicions=suspicions, links=links)
 
 
-def _judge(
+def _update_suspicions(
     paces: Mapping[Pass, Sequence[float]],
     before: Mapping[str, Suspicion],
     rows: Sequence[tuple[str, Pass, float, float]],
@@ -126,16 +126,16 @@ def _judge(
     ratios = {worker: took[worker] / usual[worker] for worker in took}
     ordinary = median_low(ratios.values())
     for worker, ratio in ratios.items():
-        judged[worker] = _next(judged.get(worker, Suspicion()), ratio / ordinary, rules)
+        judged[worker] = _next_suspicion(judged.get(worker, Suspicion()), ratio / ordinary, rules)
     return judged
 
 
-def _excess(suspicion: Suspicion, rules: SlownessRules) -> float:
+def _slowness_divisor(suspicion: Suspicion, rules: SlownessRules) -> float:
     """Factor by which to divide a member's last times; even a first sign of slowness counts, to learn no slow times."""
     return suspicion.recent[-1] if suspicion.slow or suspicion.recent[-1] >= rules.slow else 1.0
 
 
-def _next(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
+def _next_suspicion(before: Suspicion, slowdown: float, rules: SlownessRules) -> Suspicion:
     """Mark a member as slow, or clear it, only after enough consecutive steps agree."""
     recent = (*before.recent, slowdown)[-rules.steps :]
     slow = before.slow
@@ -152,22 +152,22 @@ def _faded(before: Suspicion) -> Suspicion:
     return replace(before, slowdown=slowdown, recent=(slowdown,) * len(before.recent))
 
 
-def freeze(agreed: AgreedCosts) -> AgreedCosts:
+def fix_for_plan(agreed: AgreedCosts) -> AgreedCosts:
     """Fix costs and slowdowns for the next plan; costs only change by `DRIFT` or more, so that layers rarely move."""
     used = agreed.costs or agreed.profile.costs
-    measured = _measured(agreed)
+    measured = _measured_costs(agreed)
     changed = measured is not None and _drift(used, measured) > DRIFT
     slow = slowdowns(agreed)
     return replace(agreed, costs=measured if changed else agreed.costs, slowdowns=slow, considered=slow)
 
 
-def message_of(agreed: AgreedCosts) -> float:
+def message_cost(agreed: AgreedCosts) -> float:
     """Duration of a message, in units of the planner's costs; 0 until messages and all layers were measured."""
     took = message_s(agreed)
-    measured = _measured(agreed)
+    measured = _measured_costs(agreed)
     if took is None or measured is None:
         return 0.0
-    return took * len(KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
+    return took * len(PASS_KINDS) / sum(measured) * sum(agreed.costs or agreed.profile.costs)
 
 
 def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
@@ -176,7 +176,7 @@ def slowdowns(agreed: AgreedCosts) -> dict[str, float]:
     return {worker: round(times * GRAIN) / GRAIN for worker, times in slow}
 
 
-def has_news(agreed: AgreedCosts) -> bool:
+def have_slowdowns_changed(agreed: AgreedCosts) -> bool:
     now = slowdowns(agreed)
     if now.keys() != agreed.considered.keys():
         return True
@@ -186,7 +186,7 @@ def has_news(agreed: AgreedCosts) -> bool:
 def pass_times(agreed: AgreedCosts) -> list[list[float | None]]:
     """Per layer, seconds per unit of work for each kind of pass; None if not measured."""
     times = {key: median(measured) for key, measured in agreed.paces.items()}
-    return [[times.get(f"{kind}{layer}") for kind in KINDS] for layer in range(agreed.profile.num_layers)]
+    return [[times.get(f"{kind}{layer}") for kind in PASS_KINDS] for layer in range(agreed.profile.num_layers)]
 
 
 def message_s(agreed: AgreedCosts) -> float | None:
@@ -195,9 +195,11 @@ def message_s(agreed: AgreedCosts) -> float | None:
     return median(link_paces) if link_paces else None
 
 
-def _measured(agreed: AgreedCosts) -> tuple[float, ...] | None:
+def _measured_costs(agreed: AgreedCosts) -> tuple[float, ...] | None:
     """Per layer, seconds per unit of work for all passes; None until every layer was reported often enough."""
-    times = [[agreed.paces.get(f"{kind}{layer}", ()) for kind in KINDS] for layer in range(agreed.profile.num_layers)]
+    times = [
+        [agreed.paces.get(f"{kind}{layer}", ()) for kind in PASS_KINDS] for layer in range(agreed.profile.num_layers)
+    ]
     if any(len(measured) < REPORTS_MIN for layer in times for measured in layer):
         return None
     return tuple(sum(map(median, layer)) for layer in times)

@@ -14,15 +14,15 @@ if TYPE_CHECKING:
 def choose_denormals(member: "Member", before: Denormals) -> None:
     """Treat denormals by the config, or else as the run did `before`; every member calls this before its first step."""
     training = member.config.training
-    chosen = before if training.denormals is Denormals.AUTO else training.denormals
-    if chosen is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
-        chosen = Denormals.KEEP
+    treatment = before if training.denormals is Denormals.AUTO else training.denormals
+    if treatment is Denormals.FLUSH and training.denormals is Denormals.AUTO and not threads.can_flush():
+        treatment = Denormals.KEEP
         if member.rank == min(member.client.newest.ranks()):
             text = "this processor can't flush denormals to zero: a run on one that can has other bits"
             member.recorder.emit(Error, message=text)
-    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": chosen})})
-    if chosen is Denormals.FLUSH and not member.flushes:
-        member.flushes = not threads.are_flushed()
+    member.config = member.config.model_copy(update={"training": training.model_copy(update={"denormals": treatment})})
+    if treatment is Denormals.FLUSH and not member.flushes_denormals:
+        member.flushes_denormals = not threads.are_flushed()
         threads.flush(True, member.device)
 
 

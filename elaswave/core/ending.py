@@ -52,7 +52,7 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
     deadline = Deadline(timeout_s, member.recorder.clock)
     while set(leaving) & set(client.newest.worker_ids()):
         client.wait_view(member.newest_epoch(), deadline)
-    recover(member, client.newest.reason, member.course.at_boundary(member.newest_epoch()))
+    recover(member, client.newest.reason, member.views.at_boundary(member.newest_epoch()))
 
 
 def _stop_job(member: Member, group: Group) -> None:
@@ -67,7 +67,7 @@ def _stop_job(member: Member, group: Group) -> None:
 
 
 def note_departure(member: Member, reason: str) -> None:
-    member.departed = True
+    member.has_left = True
     member.recorder.emit(Left, step=member.step, reason=reason)
 
 
@@ -107,7 +107,7 @@ def finish_together(member: Member) -> bool:
 
 def note_finished(member: Member, *, is_early: bool) -> None:
     """`is_early`: the script has left its loop before the last step."""
-    member.done = this_worker.has_finished = True
+    member.has_finished = this_worker.has_finished = True
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
 
 
@@ -115,20 +115,20 @@ def leave_loop(member: Member) -> None:
     """The script has left its loop: end the job after the last committed step, together with all other members."""
     with errors_end_worker(member):
         member.last_step = member.step
-        member.replacements.over = True
+        member.timings.is_loop_left = True
         while not finish_together(member):
             member.last_step = member.step  # a loss may have rolled back the last step; it is not repeated
 
 
-def leave_job(member: Member, error: BaseException | None) -> None:
+def leave_with_block(member: Member, error: BaseException | None) -> None:
     """A script with attempts has left the `with` block of its job, perhaps with an error."""
     if is_failure(error):
         member.fail(error)
-    elif member.course.settled and not (member.done or member.departed or member.broken):
+    elif member.views.is_recovered and not (member.has_finished or member.has_left or member.error_at_loop_exit):
         leave_loop(member)
     member.close()
-    if error is None and member.broken is not None:
-        raise member.broken
+    if error is None and member.error_at_loop_exit is not None:
+        raise member.error_at_loop_exit
 
 
 def is_left_by_choice(frame: FrameType | None) -> bool:
@@ -151,5 +151,5 @@ def errors_end_worker(member: Member) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        member.broken = error
+        member.error_at_loop_exit = error
         exit_report.exit_with(error)

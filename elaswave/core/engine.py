@@ -99,11 +99,12 @@ class Engine:
         """The present plan, in a few words for people."""
         return ""
 
-    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields | None:
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
         """Restore the newest complete state, and continue from it; raises Unrecoverable if the members don't have it.
 
-        `calm`: no member was lost and nothing is damaged, as far as all members know. Returns fields for the event of
-        the recovery; None if this worker gets the state later, and then calls `recovery.report_recovery`.
+        `is_intact`: no member was lost and nothing is damaged, as far as all members know.
+        Returns fields for the event of the recovery; None if this worker gets the state later, and then calls
+        `recovery.report_recovery`.
         """
         raise NotImplementedError
 

@@ -54,27 +54,27 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     path = getattr(main, "__file__", None)
     if path is None or (spec is not None and spec.name == TRAINER):
         return {}
-    excused = {_plain(name) for name in environ.get(MAY_DIFFER, "").split(",")}
-    argument_values = {SCRIPT: _meaning(original_of(path, environ))} | argument_identity(sys.argv[1:])
+    excused = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
+    argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(sys.argv[1:])
     return {
         name: value
         for name, value in argument_values.items()
-        if _plain(name.removeprefix("argument ").removesuffix(" text")) not in excused
+        if _normalized(name.removeprefix("argument ").removesuffix(" text")) not in excused
     }
 
 
 def argument_identity(words: Sequence[str]) -> dict[str, str]:
     """Arguments by name, or by position if they have none; without those that may differ and those of the config."""
     texts: dict[str, str] = {}
-    for name, value in _pairs(words):
-        compared = _plain(name) not in PLACE_ARGUMENTS and not SECRET & set(_plain(name).split("_"))
+    for name, value in _names_and_values(words):
+        compared = _normalized(name) not in PLACE_ARGUMENTS and not SECRET & set(_normalized(name).split("_"))
         if compared and not _is_setting(name):
             key = f"argument {name}"
-            texts[key] = f"{texts[key]} {_content(value)}" if key in texts else _content(value)
+            texts[key] = f"{texts[key]} {_comparable_value(value)}" if key in texts else _comparable_value(value)
     return texts
 
 
-def _pairs(words: Iterable[str]) -> Iterator[tuple[str, str]]:
+def _names_and_values(words: Iterable[str]) -> Iterator[tuple[str, str]]:
     """Names and values: `--name value`, `--name=value`, `name=value`; a word without a name gets its position.
 
     Which options take no value is unknown here, so the word behind any option counts as its value.
@@ -100,7 +100,7 @@ def _pairs(words: Iterable[str]) -> Iterator[tuple[str, str]]:
         yield option, "given"
 
 
-def _plain(name: str) -> str:
+def _normalized(name: str) -> str:
     return name.strip().lstrip("-").replace("-", "_").lower()
 
 
@@ -110,7 +110,7 @@ def _is_setting(name: str) -> bool:
     return field is not None and key.partition(".")[0] in getattr(field.annotation, "model_fields", ())
 
 
-def _content(value: str) -> str:
+def _comparable_value(value: str) -> str:
     """The value of an argument to compare: for a settings file its content, for an absolute path only that it is one.
 
     What else exists at a path must not matter, as the job creates files there before further workers join.
@@ -119,23 +119,23 @@ def _content(value: str) -> str:
     if path.suffix.lower() in SETTINGS_SUFFIXES:
         with contextlib.suppress(OSError):
             if path.stat().st_size <= CONTENT_BYTES_MAX:
-                return f"a file of settings ({_shortened(path.read_bytes())})"
+                return f"a file of settings ({_short_digest(path.read_bytes())})"
     return "a path" if path.is_absolute() else value
 
 
-def _meaning(script: Path) -> str:
+def _code_digest(script: Path) -> str:
     """Digest of a script's code; comments and formatting don't count."""
     try:
         text = script.read_bytes()
     except OSError:
         return "unknown"
     try:
-        return _shortened(ast.dump(ast.parse(text)).encode())
+        return _short_digest(ast.dump(ast.parse(text)).encode())
     except (SyntaxError, ValueError, RecursionError, MemoryError):
-        return _shortened(text)
+        return _short_digest(text)
 
 
-def _shortened(data: bytes) -> str:
+def _short_digest(data: bytes) -> str:
     return hashlib.sha256(data).hexdigest()[:16]
 
 
@@ -145,12 +145,12 @@ TEXT_MAX = 160
 SETTINGS_BYTES_MAX = 4000  # for all settings of a worker. Its node reports them again whenever something changes there.
 
 
-def everything(config: Config, corpus: str, training: Mapping[str, str]) -> dict[str, str]:
+def job_identity(config: Config, corpus: str, training: Mapping[str, str]) -> dict[str, str]:
     """Everything that decides the result of a job, by name; the most useful names first."""
     return {DATA: corpus} | config_identity(config) | command_identity(os.environ) | dict(training)
 
 
-def settings(identity: Mapping[str, str]) -> dict[str, str]:
+def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
     """Readable settings behind the digest, for the message to a refused worker; as many as there is room for."""
     shown = dict[str, str]()
     left = SETTINGS_BYTES_MAX
@@ -197,14 +197,14 @@ def versions(device: str = "cpu") -> dict[str, str]:
     return {"torch": torch.__version__, "python": python, DEVICE: device}
 
 
-def lacking(config: Config) -> dict[str, str]:
+def cpu_limits(config: Config) -> dict[str, str]:
     """What this CPU can't do, if the config may ask for it: other workers would compute other bits."""
     keeps = config.training.denormals is Denormals.KEEP
     return {} if keeps or can_flush() else {DENORMALS: "kept"}
 
 
 def digest_of(value: object) -> str:
-    return _shortened(json.dumps(value, sort_keys=True).encode())
+    return _short_digest(json.dumps(value, sort_keys=True).encode())
 
 
 OPTION_TEXT_MAX = 200  # maximum length of a text; a longer one is cut, and a digest is added
@@ -232,7 +232,7 @@ def text_of(value: object) -> str:
     text = _text(value)
     if len(text) <= OPTION_TEXT_MAX:
         return text
-    return f"{text[: OPTION_TEXT_MAX // 2]}... (sha256 {_shortened(text.encode())})"
+    return f"{text[: OPTION_TEXT_MAX // 2]}... (sha256 {_short_digest(text.encode())})"
 
 
 def _text(value: Any) -> str:

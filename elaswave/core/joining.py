@@ -18,7 +18,7 @@ from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import versions
 from elaswave.core.member import Member, Offer, Probe
-from elaswave.core.views import Course
+from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import as_launched
@@ -103,13 +103,13 @@ Client = NodeClient | SoloClient  # what connects a worker to its node, or takes
 class Stay:
     """A member between two trainings of its script; if it is lost there, it is replaced."""
 
-    training: int
+    training_index: int
     client: NodeClient
     mesh: Mesh
-    course: Course
+    views: WorkerViews
     offer: Offer  # with which this process has joined, or will
     last_recovery: "Recovery | None"
-    lasting: Any  # what the engine keeps from one training to the next
+    engine_state: Any  # what the engine keeps from one training to the next
     has_state: bool  # it has trained to the end; a new worker has only followed the script
     is_main: bool  # it is the main worker when the next training begins
     successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
@@ -122,17 +122,17 @@ _stay: Stay | None = None
 def begin_stay(stay: Stay) -> None:
     global _stay
     stay.client.report_training_ended()
-    stay.client.on_view = partial(_note_view, stay.course, stay.mesh)  # the member's would keep the job in memory
+    stay.client.on_view = partial(_note_view, stay.views, stay.mesh)  # the member's would keep the job in memory
     stay.mesh.watcher = None
     _stay = stay
     this_worker.has_finished = stay.has_state
-    atexit.unregister(leave_job)
-    atexit.register(leave_job)
+    atexit.unregister(leave_at_exit)
+    atexit.register(leave_at_exit)
 
 
-def _note_view(course: Course, mesh: Mesh, view: View) -> None:
+def _note_view(course: WorkerViews, mesh: Mesh, view: View) -> None:
     """Keep a view for the next training, which enters it."""
-    if (cut := course.received(view)) is not None:
+    if (cut := course.note_received(view)) is not None:
         mesh.interrupt(cut)
 
 
@@ -141,7 +141,7 @@ def current_stay() -> Stay | None:
 
 
 def next_training() -> int:
-    return 0 if (stay := current_stay()) is None else stay.training
+    return 0 if (stay := current_stay()) is None else stay.training_index
 
 
 def end_stay() -> Stay | None:
@@ -150,7 +150,7 @@ def end_stay() -> Stay | None:
     return stay
 
 
-def leave_job() -> None:
+def leave_at_exit() -> None:
     """The script has ended: so has the job, as all scripts are the same."""
     if (stay := end_stay()) is not None:
         if stay.has_state:
@@ -183,15 +183,15 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     return Member(config, stay.client, stay.mesh, recorder or Recorder(), probe, stay)
 
 
-_placed: NodeClient | None = None  # of a spare that has a place, and has not joined yet
+_client_with_rank: NodeClient | None = None  # of a spare that has a local rank, and has not joined yet
 
 
-def take_place() -> None:
+def wait_for_local_rank() -> None:
     """Wait in a spare until it replaces a worker, whose rank and device a framework is about to choose by."""
-    global _placed
-    _placed = NodeClient.connect(deadline=Deadline(Config().elasticity.wait_for_workers_s))
+    global _client_with_rank
+    _client_with_rank = NodeClient.connect(deadline=Deadline(Config().elasticity.wait_for_workers_s))
     try:
-        _placed.wait_for_local_rank()
+        _client_with_rank.wait_for_local_rank()
     except Dismissed:
         sys.exit(0)
 
@@ -207,9 +207,9 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     if launched and this_worker.has_finished:
         why = "the job has ended with the training of layers before; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
-    global _placed
-    placed = _placed
-    _placed = None
+    global _client_with_rank
+    placed = _client_with_rank
+    _client_with_rank = None
     client = placed or (NodeClient.connect(deadline=Deadline(elastic.wait_for_workers_s)) if launched else SoloClient())
     mesh = Mesh(
         worker_id=client.worker_id,
@@ -243,10 +243,10 @@ def take_rank(member: Member) -> None:
         client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
-    member.began = began(member.run_folder)  # perhaps while this worker waited as a spare
+    member.has_committed_step = began(member.run_folder)  # perhaps while this worker waited as a spare
     view = client.newest
     recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
-    if not member.began and client.rank == min(view.ranks()):
+    if not member.has_committed_step and client.rank == min(view.ranks()):
         run = config.run  # its name is that of the run folder, unless the config sets one
         name = run.name if "name" in run.model_fields_set else name_of(member.run_folder) or run.name
         recorder.emit(Run, config=config.model_dump(mode="json"), name=name, workers=len(view.members))
@@ -266,6 +266,6 @@ def take_rank(member: Member) -> None:
 
 def next_view(member: Member) -> View:
     deadline = Deadline(_patience_s(member.config), member.recorder.clock)
-    while (target := member.course.next(member.client.worker_id, member.mesh.inbox.ahead)) is None:
+    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.ahead)) is None:
         member.client.wait_view(member.newest_epoch(), deadline)
     return target

@@ -44,14 +44,14 @@ class Liveness:
     """Reports to the node every point that a worker reaches, and every long wait.
 
     Attributes:
-        check: called with the workers that are waited for; raises if they will never come.
+        check_peers: called with the workers that are waited for; raises if they will never come.
         is_last: no other member has the state, so this one must not be ended for being slow.
     """
 
     def __init__(self, settings: Elasticity, client: "Client") -> None:
         self._settings = settings
         self._client = client
-        self.check: Callable[[Iterable[str]], None] = lambda peers: None
+        self.check_peers: Callable[[Iterable[str]], None] = lambda peers: None
         self._steps_s: deque[float] = deque(maxlen=REMEMBERED)
         self._where = ""
         self._waiting = False
@@ -60,7 +60,7 @@ class Liveness:
         self._shapes = set[Hashable]()
         self.is_last = self._is_new = False
 
-    def reached(self, step: int, point: StepPart | Phase) -> None:
+    def note_point(self, step: int, point: StepPart | Phase) -> None:
         """The worker has reached a point of the step after `step`."""
         self._where = f"{point} of step {step + 1}"
         self._waiting = False
@@ -70,26 +70,26 @@ class Liveness:
         self._client.progress(step, str(point), limit_s)
         self._is_new = False
 
-    def loads(self, step: int) -> None:
+    def note_loading(self, step: int) -> None:
         """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
         self._where = f"loading of step {step + 1}"
         self._waiting = False
         self._client.progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
 
-    def begins(self, shape: Hashable) -> None:
+    def note_batch_shape(self, shape: Hashable) -> None:
         """The worker is about to reach the computation of a batch of this shape."""
         self._is_new = shape not in self._shapes and len(self._shapes) < SHAPES_MAX
         if self._is_new:
             self._shapes.add(shape)
 
-    def stepped(self, seconds: float) -> None:
+    def note_step(self, seconds: float) -> None:
         self._steps_s.append(seconds)
 
-    def changed(self) -> None:
+    def forget_step_times(self) -> None:
         """The worker holds other layers than before, which may have to be compiled."""
         self._steps_s.clear()
 
-    def lost_again(self, step: int) -> None:
+    def count_loss(self, step: int) -> None:
         """Members were lost in the step after `step`; raises LaunchError after too many times in a row."""
         self._losses = self._losses + 1 if step == self._step else 1
         self._step = step
@@ -103,7 +103,7 @@ class Liveness:
     def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
         """The worker is blocked until `peers` continue; see `links.mesh.Watcher`."""
         peers = list(peers)
-        self.check(peers)
+        self.check_peers(peers)
         if not self._waiting:
             self._waiting = True
             self._client.waiting(True)

@@ -19,9 +19,9 @@ from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
 from elaswave.core.finish_line import FinishLine
-from elaswave.core.identity import digest_of, lacking, settings
+from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
-from elaswave.core.views import Course, Replacements
+from elaswave.core.views import Timings, WorkerViews
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
@@ -40,8 +40,8 @@ if TYPE_CHECKING:
 
 
 WORLD = "world"  # name of the group of all members
-AHEAD = 4  # passes that may be queued on a device
-COMPUTES = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
+QUEUED_PASSES_MAX = 4  # passes that may be queued on a device
+COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)  # parts of a step in which a worker computes
 Probe = Callable[[int, str, Any], None]
 """Called with (step, point, member) at every part of a step and phase of a recovery; may inject a fault there."""
 
@@ -60,11 +60,11 @@ class Member:
     Attributes:
         stay: of this process since its last training; None if this is its first.
         starts_as_main: this worker prints and writes for all until the training begins.
-        stays: the training has ended, and this process is still a member.
+        stays_in_job: the training has ended, and this process is still a member.
         step: the last committed step; 0 before the first.
         last_step: the job ends after it: `training.steps`, unless the script leaves its loop earlier.
-        began: some member has committed a step in this job.
-        departed: this worker has left on purpose, or is not needed.
+        has_committed_step: some member has committed a step in this job.
+        has_left: this worker has left on purpose, or is not needed.
         leavers: ids of the members that leave after the last committed step.
         has_stopped: all members have left after the same step.
         agreed_epoch: every member has received all views up to this epoch.
@@ -91,25 +91,25 @@ class Member:
         self.run_folder = current_run_folder()
         self.checkpoints = Checkpoints(config, self.run_folder, recorder)
         self.stay = stay
-        self.stays = False
+        self.stays_in_job = False
         self.starts_as_main = _is_first_process(client) if stay is None else stay.is_main
-        self.training = 0 if stay is None else stay.training
-        self.course = Course() if stay is None else stay.course
-        self.corpus = ""
+        self.training_index = 0 if stay is None else stay.training_index
+        self.views = WorkerViews() if stay is None else stay.views
+        self.data_identity = ""
         self._offer = None if stay is None else stay.offer
         self.last_recovery: Recovery | None = None if stay is None else stay.last_recovery
         self.is_on_one_machine = False
         self.has_stopped = False
         self.replayed_size = 0
-        self.began = self.departed = self.done = self.inside = False
-        self.broken: Exception | None = None  # occurred while the script left its loop
+        self.has_committed_step = self.has_left = self.has_finished = self.is_in_with_block = False
+        self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch = 0
         self.leavers = set[str]()
-        self.replacements = Replacements(recorder.clock)
-        self.operation: PassFields = {}  # details of the current part of a step, for faults that name them
-        self.flushes = False  # the process flushes denormals to zero until it leaves the job
+        self.timings = Timings(recorder.clock)
+        self.part_fields: PassFields = {}  # details of the current part of a step, for faults that name them
+        self.flushes_denormals = False  # the process flushes denormals to zero until it leaves the job
         self._passes: deque[torch.Event] = deque()
-        self.drag: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
+        self.slow_down: Callable[[float], None] | None = None  # an injected fault: makes a pass of this duration slower
         kind = config.elasticity.collectives
         self.carrier = Carrier(kind, mesh, recorder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
@@ -119,7 +119,7 @@ class Member:
             check(kind, device.choose(config.training.device, 0))
         self.liveness = mesh.watcher = Liveness(config.elasticity, client)
         self.finish_line = FinishLine(self)
-        self.liveness.check = self.finish_line.check_not_crossed
+        self.liveness.check_peers = self.finish_line.check_not_crossed
         client.on_view = self._on_view
         if stay is None and (control := client.fileno()) is not None:
             mesh.attach(control, client.on_readable)
@@ -127,12 +127,12 @@ class Member:
     def close(self) -> None:
         self.engine.close()
         self.carrier.close()
-        if not self.stays:
+        if not self.stays_in_job:
             self.mesh.detach()
             self.mesh.close()
             self.client.close()
         self.recorder.close()
-        if self.flushes:
+        if self.flushes_denormals:
             threads.flush(False)
 
     @property
@@ -152,7 +152,7 @@ class Member:
         try:
             place, replaces = self.client.wait_for_local_rank()
         except Dismissed as dismissed:
-            self.departed = True
+            self.has_left = True
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
             sys.exit(0)
         chosen = device.choose(self.config.training.device, place)
@@ -182,7 +182,7 @@ class Member:
         if not self._computes_elsewhere:
             return
         self._passes.append(device.record_event(self.device))
-        if len(self._passes) > AHEAD:
+        if len(self._passes) > QUEUED_PASSES_MAX:
             self.mesh.await_device(self._passes.popleft())
 
     @property
@@ -192,7 +192,7 @@ class Member:
     def device_usage(self) -> Usage:
         return device.usage(self.device, exactly=self.is_exact) if "device" in vars(self) else {}
 
-    def explain(self, error: BaseException) -> None:
+    def explain_error(self, error: BaseException) -> None:
         if "device" in vars(self):
             device.explain(error, self.device, self.engine.saves_memory)
         if seal.is_sealed() and self.view is not None and not this_worker.lacks_state:
@@ -203,9 +203,9 @@ class Member:
 
     def fail(self, error: BaseException) -> None:
         """Tell the other members that the script ended with an error, unless this worker has left the job."""
-        if self.departed:
+        if self.has_left:
             return
-        self.explain(error)
+        self.explain_error(error)
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
         status = exit_status_of(error)
         alone = this_worker.lacks_state and status is None  # the others have passed this place of the script
@@ -235,7 +235,7 @@ class Member:
     def prepare_offer(self) -> Offer:
         """The settings that this process joins with: as they are before the first step of its first training."""
         if self._offer is None:
-            facts = lacking(self.config) | settings(self.identity)
+            facts = cpu_limits(self.config) | readable_settings(self.identity)
             self._offer = self.settings_digest, facts
         return self._offer
 
@@ -245,16 +245,16 @@ class Member:
         return self.view is not None or this_worker.is_replaying
 
     def mark_begun(self) -> None:
-        if not self.began:
-            self.began = True
+        if not self.has_committed_step:
+            self.has_committed_step = True
             mark_begun(self.run_folder)
 
     def log_values(self, values: Mapping[str, float]) -> None:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
-        cut = self.course.received(view)
-        self.replacements.received(view)
+        cut = self.views.note_received(view)
+        self.timings.note_view(view)
         if cut is not None:
             self.mesh.interrupt(cut)
         self.engine.note_view(view)
@@ -262,12 +262,12 @@ class Member:
     @property
     def view(self) -> View | None:
         """The view this worker is in or entering; None before it has a rank."""
-        return self.course.view
+        return self.views.current
 
     @property
-    def seen(self) -> list[View]:
+    def newer_views(self) -> list[View]:
         """Views received that are newer than `view`, in order of epoch."""
-        return self.course.seen
+        return self.views.newer
 
     @property
     def index(self) -> int:
@@ -285,25 +285,25 @@ class Member:
         return self.replayed_size if this_worker.is_replaying or self.view is None else len(self.view.members)
 
     def newest_epoch(self) -> int:
-        return self.course.newest_epoch
+        return self.views.newest_epoch
 
     @property
     def entered_epoch(self) -> int:
-        return self.course.entered_epoch
+        return self.views.entered_epoch
 
     def world(self) -> Group:
         return self.mesh.group(WORLD)
 
     def reach(self, point: StepPart | Phase) -> None:
         """Report progress to the node, and trigger a fault that is due at this point."""
-        self.liveness.reached(self.step, point)
+        self.liveness.note_point(self.step, point)
         if self._probe is not None:
             self._probe(self.step + 1, str(point), self)
 
     @contextmanager
     def part(self, part: StepPart, **fields: Unpack[PassFields]) -> Iterator[None]:
         """Mark a part of a step: it is reported, timed and traced, and faults can hit it."""
-        self.operation = fields
+        self.part_fields = fields
         self.reach(part)
         clock = self.recorder.clock
         step = self.step + 1
@@ -311,11 +311,11 @@ class Member:
         t0 = clock.wall()
         try:
             yield
-            if self.drag is not None and part in COMPUTES:
-                self.drag(clock.monotonic() - start)
+            if self.slow_down is not None and part in COMPUTING_PARTS:
+                self.slow_down(clock.monotonic() - start)
         finally:
             self.recorder.emit(Span, name=str(part), t0=t0, t1=clock.wall(), step=step, **fields)
-        if part in COMPUTES:
+        if part in COMPUTING_PARTS:
             self.engine.note_computing(clock.monotonic() - start)
 
     @contextmanager

@@ -34,4 +34,6 @@ class Profile:
         return len(self.costs)
 
 
-WHOLE = Profile(costs=(1.0,), unit_elements=(0,), users=((0,),))  # a model about which nothing is known: a single layer
+SINGLE_LAYER = Profile(
+    costs=(1.0,), unit_elements=(0,), users=((0,),)
+)  # a model about which nothing is known: a single layer

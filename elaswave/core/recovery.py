@@ -33,33 +33,35 @@ class Recovery:
     phases_s: dict[str, float] = field(default_factory=dict)
 
 
-def recover(member: Member, cause: str = LOST, target: View | None = None, *, calm: bool = False) -> None:
+def recover(member: Member, cause: str = LOST, target: View | None = None, *, is_intact: bool = False) -> None:
     """Enter the next view. Starts again whenever another member is lost on the way.
 
     Args:
         target: the view to enter, if it does not interrupt a step; the current view to restore its state.
-        calm: no member was lost and nothing is damaged; all members pass the same value.
+        is_intact: no member was lost and nothing is damaged; all members pass the same value.
 
     Raises:
         Dismissed, Fenced, Unrecoverable; or LaunchError, after too many losses in one step.
     """
     before = member.view
     interrupted_at = member.recorder.clock.monotonic()
-    member.course.settled = False
+    member.views.is_recovered = False
     while True:
         if target is None and cause == LOST:
-            member.liveness.lost_again(member.step)
+            member.liveness.count_loss(member.step)
         try:
-            target = _enter_view(member, Recovery(before=before, cause=cause), target, interrupted_at, calm=calm)
+            target = _enter_view(
+                member, Recovery(before=before, cause=cause), target, interrupted_at, is_intact=is_intact
+            )
             if target is None:
                 return
         except PeerLost:
             target = None
-            calm = False
+            is_intact = False
 
 
 def _enter_view(
-    member: Member, recovery: Recovery, target: View | None, interrupted_at: float, *, calm: bool
+    member: Member, recovery: Recovery, target: View | None, interrupted_at: float, *, is_intact: bool
 ) -> View | None:
     """Go through the phases once; returns a newer view to enter instead, if a replacement has come meanwhile."""
     engine = member.engine
@@ -70,19 +72,19 @@ def _enter_view(
     with member.phase(Phase.AGREE, phases_s):
         is_same_view = target is not None and target.epoch == member.entered_epoch
         view = target or next_view(member)
-        member.course.enter(view)
+        member.views.enter(view)
     with member.phase(Phase.PLAN, phases_s):
         groups = engine.make_plan(recovery.before, view)
     with member.phase(Phase.RELINK, phases_s):
         _relink(member, view, groups, is_same_view=is_same_view)
-        if engine.takes_newcomers and not calm and (newer_view := _compare_measurements(member, recovery, view)):
+        if engine.takes_newcomers and not is_intact and (newer_view := _compare_measurements(member, recovery, view)):
             return newer_view
-    fields = engine.restore(phases_s, calm=calm)  # RESTORE, MIGRATE, RESUME
+    fields = engine.restore(phases_s, is_intact=is_intact)  # RESTORE, MIGRATE, RESUME
 
-    member.course.note_recovered()
-    if recovery.before is None and member.replacements.over:
+    member.views.note_recovered()
+    if recovery.before is None and member.timings.is_loop_left:
         member.last_step = member.step  # the others have left the loop, and wait for this new member at the end
-    member.replacements.recovered(sum(phases_s.values()), recovery.before, view)
+    member.timings.note_recovery(sum(phases_s.values()), recovery.before, view)
     member.last_recovery = recovery
     if fields is not None:
         report_recovery(member, fields)
@@ -105,14 +107,14 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
     """
     engine = member.engine
     own_version = engine.costs_version()
-    rows = gather_rows(member.world(), [*own_version, *member.replacements.row(member.step)])
-    timings = views.merge([row[len(own_version) :] for row in rows], member.config.training.steps)
+    rows = gather_rows(member.world(), [*own_version, *member.timings.row(member.step)])
+    timings = views.merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
     is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
-    if recovery.before is None and timings.over:
-        member.replacements.over = True
-    recovery.choice, recovery.reason_of_choice = views.choose(timings, recovery.before, view)
+    if recovery.before is None and timings.is_loop_left:
+        member.timings.is_loop_left = True
+    recovery.choice, recovery.reason_of_choice = views.choose_replacement(timings, recovery.before, view)
     if recovery.choice is Choice.WAIT:
-        newer_view = views.wait(member, view, views.PATIENCE * (timings.arrival_s or 0.0))
+        newer_view = views.wait_for_replacements(member, view, views.PATIENCE * (timings.arrival_s or 0.0))
         if newer_view is not None:
             return newer_view
     if is_plan_stale:
@@ -154,6 +156,6 @@ def rearrange(member: Member, cause: str) -> None:
     """Redistribute the work between two steps; every member calls this after the same one, with the same cause."""
     try:
         member.engine.wait_for_copies()
-        recover(member, cause, member.view, calm=True)
+        recover(member, cause, member.view, is_intact=True)
     except PeerLost:
         recover(member)

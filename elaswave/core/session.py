@@ -28,18 +28,18 @@ from elaswave.run.monitor.sinks import (
 from elaswave.run.run_folder import CONFIG_FILE, LATER, VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 
-FIRST = "ELASWAVE_FIRST_RUN_FOLDER"
+FIRST_RUN_FOLDER = "ELASWAVE_FIRST_RUN_FOLDER"
 """In a later training: the run folder of the first one, which has the faults and the launcher's records."""
 _resumed: set[tuple[str, str]] = set()
 
 
-def prepare() -> None:
+def connect_to_launcher() -> None:
     """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
     bootstrap.die_with_parent()
     exit_report.install()
     if folder := os.environ.get(VARIABLE):
         if training := joining.next_training():
-            later_folder = f"{os.environ.setdefault(FIRST, folder)}{LATER}{training + 1}"
+            later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER}{training + 1}"
             os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:
                 del os.environ["WANDB_RUN_ID"]

@@ -14,7 +14,7 @@ from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
-from elaswave.core.views import Seen, merge
+from elaswave.core.views import MedianTimings, merge_timings
 from elaswave.run.event_fields import Slow
 
 ADMIT_S = 1.0  # assumed duration of admitting a spare, until one was measured
@@ -23,7 +23,7 @@ StepTime = Callable[[Mapping[str, float]], float]  # slowdown factors by worker 
 
 
 def spares_report(member: Member, step: int) -> list[int]:
-    return [member.client.spares, *member.replacements.row(step)]
+    return [member.client.spares, *member.timings.row(step)]
 
 
 class Speeds:
@@ -42,7 +42,7 @@ class Speeds:
         )
         self._profile: Profile | None = None
         self._agreed: AgreedCosts | None = None
-        self.standby: tuple[Seen, dict[str, int]] | None = None
+        self.standby: tuple[MedianTimings, dict[str, int]] | None = None
 
     def set_profile(self, profile: Profile) -> None:
         self._profile = profile
@@ -59,7 +59,7 @@ class Speeds:
     def add_reports(
         self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
-        seen = merge([row[1:] for row in spares], member.config.training.steps)
+        seen = merge_timings([row[1:] for row in spares], member.config.training.steps)
         self.standby = seen, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
 

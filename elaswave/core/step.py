@@ -36,7 +36,7 @@ def offer_steps(member: Member, make_attempt: Callable[[], Attempt]) -> Iterator
         seal.end()
         member.engine.begin()
         recover(member, "start")
-        while not member.departed:
+        while not member.has_left:
             if member.step >= member.last_step:
                 if ending.finish_together(member):
                     return
@@ -77,8 +77,8 @@ def record_commit(member: Member, result: StepResult) -> None:
     member.loss = result.loss
     member.mark_begun()
     if result.is_typical:
-        member.replacements.stepped(result.seconds)
-        member.liveness.stepped(result.seconds)
+        member.timings.note_step(result.seconds)
+        member.liveness.note_step(result.seconds)
     member.engine.report_step(result)
 
 
@@ -117,7 +117,7 @@ def change_members(member: Member) -> bool:
     try:
         if member.leavers:
             ending.let_leave(member, member.leavers)
-        elif (next_view := member.course.at_boundary(member.agreed_epoch)) is not None:
+        elif (next_view := member.views.at_boundary(member.agreed_epoch)) is not None:
             engine.wait_for_copies()
             recover(member, next_view.reason, next_view)
         elif (slow_worker := engine.worker_to_relieve()) is not None:

@@ -22,71 +22,73 @@ if TYPE_CHECKING:
     from elaswave.core.member import Member
 
 
-def interrupting(applied: View, seen: Sequence[View], *, settled: bool) -> View | None:
-    """The first view that interrupts what a worker is doing in view `applied`, or None.
+def first_interrupting(current: View, seen: Sequence[View], *, is_recovered: bool) -> View | None:
+    """The first view that interrupts what a worker is doing in view `current`, or None.
 
-    Once it is `settled` there, and computes steps, only a death interrupts: all others are settled too, and a join or
+    Once it has recovered there, and computes steps, only a death interrupts: all others have too, and a join or
     planned leave waits for the step boundary. During a recovery any departure interrupts, and so does a change of
     primary, after which views that others have seen may never arrive.
     """
     for view in seen:
-        if view.epoch <= applied.epoch:
+        if view.epoch <= current.epoch:
             continue
-        if lost_between(applied, view) or applied.relinks != view.relinks:
+        if lost_between(current, view) or current.relinks != view.relinks:
             return view
-        if not settled and (absent_from(applied, view) or view.term != applied.term or applied.paused):
+        if not is_recovered and (absent_from(current, view) or view.term != current.term or current.paused):
             return view
     return None
 
 
-def chain(start: View, seen: Sequence[View]) -> View:
+def end_of_interruptions(start: View, seen: Sequence[View]) -> View:
     """Follow interruptions from `start` to a view that no received view invalidates."""
     target = start
-    while (later := interrupting(target, seen, settled=False)) is not None:
+    while (later := first_interrupting(target, seen, is_recovered=False)) is not None:
         target = later
     return target
 
 
-def at_boundary(applied: View, seen: Sequence[View], agreed_epoch: int) -> View | None:
+def at_boundary(current: View, seen: Sequence[View], agreed_epoch: int) -> View | None:
     """The view to enter at a step boundary, or None to stay; all members have received views up to `agreed_epoch`."""
-    coming = next((view for view in seen if applied.epoch < view.epoch <= agreed_epoch), None)
-    return None if coming is None else chain(coming, seen)
+    coming = next((view for view in seen if current.epoch < view.epoch <= agreed_epoch), None)
+    return None if coming is None else end_of_interruptions(coming, seen)
 
 
 @dataclass(slots=True)
-class Course:
+class WorkerViews:
     """The views that one worker has received and entered."""
 
-    view: View | None = None
+    current: View | None = None
     entered_epoch: int = 0  # of the last view it has begun to enter; 0 before the first
-    seen: list[View] = field(default_factory=list)
-    settled: bool = False  # the recovery into `view` is complete, and the worker computes steps
+    newer: list[View] = field(default_factory=list)
+    is_recovered: bool = False  # the recovery into `current` is complete, and the worker computes steps
     chosen: View | None = None  # the next one to enter, although it only adds members to the current one
 
     @property
     def newest_epoch(self) -> int:
-        return self.seen[-1].epoch if self.seen else self.entered_epoch
+        return self.newer[-1].epoch if self.newer else self.entered_epoch
 
-    def received(self, view: View) -> int | None:
+    def note_received(self, view: View) -> int | None:
         """Store a view; returns the epoch of the first view that invalidates current work, if there is one."""
-        self.seen.append(view)
-        if self.view is None:
+        self.newer.append(view)
+        if self.current is None:
             return None
-        cut = interrupting(self.view, self.seen, settled=self.settled)
+        cut = first_interrupting(self.current, self.newer, is_recovered=self.is_recovered)
         return None if cut is None else cut.epoch
 
-    def next(self, worker_id: str, ahead: int) -> View | None:
+    def next_to_enter(self, worker_id: str, epoch_of_peers: int) -> View | None:
         """The view to enter: the end of the chain from the current one; None if there is none yet, or it is paused.
 
         A worker whose node was unreachable for a moment gets only the newest view, and enters that, while others may
-        enter an earlier one. Nothing interrupts those others, so they follow once they hear from it. `ahead` is the
-        newest epoch in which another member was heard.
+        enter an earlier one. Nothing interrupts those others, so they follow once they hear from it.
+        `epoch_of_peers` is the newest one in which another member was heard.
         """
-        start = self.chosen or self.view or next(view for view in self.seen if view.member(worker_id) is not None)
-        target = chain(start, self.seen)
-        if self.view is not None and target.epoch <= self.entered_epoch < ahead:
-            target = next((chain(view, self.seen) for view in self.seen if view.epoch >= ahead), target)
-        if target.paused or (self.view is not None and target.epoch <= self.entered_epoch):
+        start = self.chosen or self.current or next(view for view in self.newer if view.member(worker_id) is not None)
+        target = end_of_interruptions(start, self.newer)
+        if self.current is not None and target.epoch <= self.entered_epoch < epoch_of_peers:
+            target = next(
+                (end_of_interruptions(view, self.newer) for view in self.newer if view.epoch >= epoch_of_peers), target
+            )
+        if target.paused or (self.current is not None and target.epoch <= self.entered_epoch):
             return None
         if target.finished:
             raise Dismissed("the job was done before this worker could take part")
@@ -95,27 +97,27 @@ class Course:
         return target
 
     def enter(self, view: View) -> None:
-        self.view = view
+        self.current = view
         self.entered_epoch = view.epoch
         self.chosen = None
         this_worker.epoch = view.epoch
 
     def note_recovered(self) -> None:
-        self.settled = True
-        self.seen = [view for view in self.seen if view.epoch > self.entered_epoch]
+        self.is_recovered = True
+        self.newer = [view for view in self.newer if view.epoch > self.entered_epoch]
 
     def at_boundary(self, agreed_epoch: int) -> View | None:
-        assert self.view is not None
-        return at_boundary(self.view, self.seen, agreed_epoch)
+        assert self.current is not None
+        return at_boundary(self.current, self.newer, agreed_epoch)
 
 
 REMEMBERED = 8  # number of last steps, recoveries and arrivals whose median is taken
-UNKNOWN = -1
-NO_MORE = 1 << 40  # a step number larger than any real one
+NOT_MEASURED = -1
+LOOP_LEFT = 1 << 40  # a step number larger than any real one
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class MedianTimings:
     """Medians over all members, in seconds; None where nothing was measured yet."""
 
     steps_left: int
@@ -123,22 +125,22 @@ class Seen:
     shrink_s: float | None = None  # duration of a recovery in which a member was lost
     admit_s: float | None = None  # the same where a member was added
     arrival_s: float | None = None  # time from a loss until the replacement was a member
-    over: bool = False  # some script has left its loop, so the job ends even if steps of the config are left
+    is_loop_left: bool = False  # some script has left its loop, so the job ends even if steps of the config are left
 
 
-class Replacements:
+class Timings:
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self._now = clock.monotonic
         self._known = [deque[float](maxlen=REMEMBERED) for _ in range(4)]
         self._steps, self._shrinks, self._admits, self._arrivals = self._known
         self._lost_at: dict[int, float] = {}
         self._newest: View | None = None
-        self.over = False
+        self.is_loop_left = False
 
-    def stepped(self, seconds: float) -> None:
+    def note_step(self, seconds: float) -> None:
         self._steps.append(seconds)
 
-    def received(self, view: View) -> None:
+    def note_view(self, view: View) -> None:
         """A view has arrived: note which ranks became free and which were taken again."""
         before = self._newest
         self._newest = view
@@ -153,7 +155,7 @@ class Replacements:
             if member.rank in self._lost_at:
                 self._arrivals.append(now - self._lost_at.pop(member.rank))
 
-    def recovered(self, seconds: float, before: View | None, view: View) -> None:
+    def note_recovery(self, seconds: float, before: View | None, view: View) -> None:
         if before is not None and lost_between(before, view):
             self._shrinks.append(seconds)
         elif before is not None and absent_from(view, before):
@@ -161,22 +163,22 @@ class Replacements:
 
     def row(self, step: int) -> list[int]:
         """What this worker tells the others: its last committed step, and its medians in microseconds."""
-        medians = [round(1e6 * median(values)) if values else UNKNOWN for values in self._known]
-        return [NO_MORE if self.over else step, *medians]
+        medians = [round(1e6 * median(values)) if values else NOT_MEASURED for values in self._known]
+        return [LOOP_LEFT if self.is_loop_left else step, *medians]
 
 
-def merge(rows: Sequence[Sequence[int]], steps: int) -> Seen:
+def merge_timings(rows: Sequence[Sequence[int]], steps: int) -> MedianTimings:
     step, *columns = zip(*rows, strict=True)
-    known = [[value for value in column if value != UNKNOWN] for column in columns]
+    known = [[value for value in column if value != NOT_MEASURED] for column in columns]
     medians = (median(column) / 1e6 if column else None for column in known)
-    return Seen(max(0, steps - max(step)), *medians, over=max(step) == NO_MORE)
+    return MedianTimings(max(0, steps - max(step)), *medians, is_loop_left=max(step) == LOOP_LEFT)
 
 
 PATIENCE = 2.0  # stop waiting after this multiple of the expected time
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
-def choose(seen: Seen, before: View | None, view: View) -> tuple[Choice | None, str]:
+def choose_replacement(seen: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
     """What to do in a view in which members are lost, and why; nothing if none is lost or being replaced.
 
     Each choice is rated by when the run would end, from what members have measured so far: the first time nobody is
@@ -203,7 +205,7 @@ def choose(seen: Seen, before: View | None, view: View) -> tuple[Choice | None, 
     return decide(outlook)
 
 
-def wait(member: "Member", view: View, limit_s: float) -> View | None:
+def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
     """Wait, together with all members, for the view with the replacements; None if they don't come in time."""
     limit_us = round(1e6 * limit_s)
     began = member.recorder.clock.monotonic()
@@ -211,10 +213,10 @@ def wait(member: "Member", view: View, limit_s: float) -> View | None:
         waited_us = round(1e6 * (member.recorder.clock.monotonic() - began))
         rows = gather_rows(member.world(), [member.newest_epoch(), waited_us])
         member.agreed_epoch = min(row[0] for row in rows)
-        target = at_boundary(view, member.seen, member.agreed_epoch)
+        target = at_boundary(view, member.newer_views, member.agreed_epoch)
         if target is not None and not target.paused:
             return target
         if max(row[1] for row in rows) > limit_us:
             return None
         with suppress(DeadlineExceeded):
-            member.client.wait_view(member.newest_epoch(), Deadline(LOOK_S, member.recorder.clock))
+            member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from elaswave.base.topology import failure_domains
 from elaswave.core.member import Member, Probe
-from elaswave.core.session import FIRST
+from elaswave.core.session import FIRST_RUN_FOLDER
 from elaswave.faults.fault import Fault, Worker
 from elaswave.faults.nemesis import choose_victims
 from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, is_released
@@ -62,9 +62,9 @@ class Injector:
         self._reached[point] += 1
         self._apply_lasting(job)
         for name, fault in self._acting_in_step:
-            if fault.micro_batch is not None and job.operation.get("micro_batch") != fault.micro_batch:
+            if fault.micro_batch is not None and job.part_fields.get("micro_batch") != fault.micro_batch:
                 continue
-            is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.began)
+            is_at_point = fault.own_point(step, point, self._reached[point], newcomer=job.has_committed_step)
             if is_at_point and self._is_victim(name, fault, job):
                 self._inject(name, fault, step, point, job)
 
@@ -135,4 +135,4 @@ def open_probe(recorder: Recorder) -> Probe | None:
     if not folder:
         return None
     rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731
-    return Injector(load(path) if path else None, Path(os.environ.get(FIRST, folder)), rank, recorder)
+    return Injector(load(path) if path else None, Path(os.environ.get(FIRST_RUN_FOLDER, folder)), rank, recorder)

@@ -168,7 +168,7 @@ class Slowdown(Fault):
     @classmethod
     def in_steps(cls, job: "Member", faults: Sequence[Self]) -> None:
         factor = max((fault.factor for fault in faults), default=1.0)
-        job.drag = None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds)
+        job.slow_down = None if factor == 1 else lambda seconds: time.sleep((factor - 1) * seconds)
 
 
 class Operations(StrEnum):

@@ -23,7 +23,7 @@ from accelerate.state import PartialState
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
 from elaswave.config import Config
-from elaswave.core.joining import leave_job, take_place
+from elaswave.core.joining import leave_at_exit, wait_for_local_rank
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
@@ -67,7 +67,7 @@ def hide() -> None:
     marks.note_elastic()
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and not this_worker.is_on_host and LOCAL_RANK not in os.environ:
-        take_place()
+        wait_for_local_rank()
     _hidden.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
     local_rank = _hidden.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
@@ -198,7 +198,7 @@ def _release_at_exit() -> None:
         return
     try:
         release_job(_held_job)
-        leave_job()  # which has just been registered, too late for this exit
+        leave_at_exit()  # which has just been registered, too late for this exit
     except BaseException as late:
         exit_report.exit_with(late)  # Python drops errors that are raised at its exit
         raise

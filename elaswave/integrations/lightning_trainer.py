@@ -245,7 +245,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         return self.lightning_module is not None and self.trainer.state.fn == TrainerFn.FITTING
 
     def __update_role(self) -> None:
-        is_fitting = self.job is not None and self.job.member.is_in_job and not self.job.member.done
+        is_fitting = self.job is not None and self.job.member.is_in_job and not self.job.member.has_finished
         rank_zero_only.rank = 0 if role.is_main() else 1
         self.local_rank = rank_zero_only.rank if is_fitting else 0  # one prints
 

@@ -132,7 +132,7 @@ class Role:
     def _loop(self) -> Loop | None:
         """The loop of the job, until its training is over."""
         job = self._job()
-        engine = None if job is None or job.member.done else job.member.engine
+        engine = None if job is None or job.member.has_finished else job.member.engine
         return engine.loop if isinstance(engine, LoopEngine) else None
 
     def _mesh(self) -> Mesh:
@@ -151,9 +151,9 @@ class Role:
         stay = current_stay()
         loop = self._loop()
         if stay is not None and stay.has_state:
-            stretch = STRETCH.pack(stay.training, 0)
-        elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.departed):
-            stretch = STRETCH.pack(loop.member.training, loop.workers.agreements)
+            stretch = STRETCH.pack(stay.training_index, 0)
+        elif loop is not None and loop.is_between_batches and not (loop.is_catching_up or loop.member.has_left):
+            stretch = STRETCH.pack(loop.member.training_index, loop.workers.agreements)
         else:
             return None
         if stretch != self._stretch:
@@ -204,7 +204,7 @@ class Role:
         """This worker waits for others: release those that wait for it, unless they are a stretch ahead."""
         for worker_id, stretch in mesh.notes_with(WAITS_TAG).items():
             loop = self._loop()
-            if loop is None or stretch <= STRETCH.pack(loop.member.training, loop.workers.agreements):
+            if loop is None or stretch <= STRETCH.pack(loop.member.training_index, loop.workers.agreements):
                 mesh.forget_note(worker_id, WAITS_TAG)
                 mesh.send_note(worker_id, REACHED_TAG, stretch + ALL_MEETINGS)
 

@@ -13,7 +13,7 @@ from itertools import pairwise
 
 from elaswave.base.topology import View
 from elaswave.config import Config, Schedule
-from elaswave.core.profile import WHOLE, Profile
+from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.layers.planner.plan import Leg, Plan, Task, buckets, cut
 from elaswave.engines.layers.planner.scheduler import Policy, describe_changes
 from elaswave.errors import ConfigError
@@ -91,7 +91,7 @@ def _by_replica(view: View, depth: int) -> list[tuple[int, ...]]:
 # evenly; operations are ordered by our list scheduling, in place of the paper's MILP over a window.
 
 
-def recycle_plan(config: Config, previous: View | None, view: View, profile: Profile = WHOLE) -> Plan:
+def recycle_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     depth = _depth(config, "ReCycle")
     if len(view.members) < depth:
         raise ConfigError("parallelism.stages", depth, f"only {len(view.members)} workers are left: use fewer stages")
@@ -143,7 +143,7 @@ RECYCLE = Policy(make_plan=recycle_plan, schedule=Schedule.SPLIT, staggered=True
 ROOM = 1.25  # memory of a worker, in units of what the largest stage of the healthy grid needs
 
 
-def oobleck_plan(config: Config, previous: View | None, view: View, profile: Profile = WHOLE) -> Plan:
+def oobleck_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     depth = _depth(config, "Oobleck")
     templates = _templates(profile, depth, len(view.members))
     left = [len(members) for members in _by_replica(view, depth)]
@@ -223,7 +223,7 @@ OOBLECK = Policy(make_plan=oobleck_plan)
 # there can be. Assumption in its favour: ranks are given out anew.
 
 
-def restart_plan(config: Config, previous: View | None, view: View, profile: Profile = WHOLE) -> Plan:
+def restart_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     depth = _depth(config, "a restart")
     replicas = len(view.members) // depth
     if not replicas:
@@ -241,7 +241,7 @@ RESTART = Policy(make_plan=restart_plan)
 # dropped replicas are shared evenly; no step is lost with the vote.
 
 
-def torchft_plan(config: Config, previous: View | None, view: View, profile: Profile = WHOLE) -> Plan:
+def torchft_plan(config: Config, previous: View | None, view: View, profile: Profile = SINGLE_LAYER) -> Plan:
     depth = _depth(config, "torchft")
     replicas = _by_replica(view, depth)
     whole = [members for members in replicas if len(members) == depth]

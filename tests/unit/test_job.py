@@ -34,6 +34,6 @@ def test_a_job_trains_either_layers_or_a_loop():
 def test_it_may_be_left_without_training():
     with ew.join(quiet()) as job:
         pass
-    assert not job.member.done
+    assert not job.member.has_finished
     with pytest.raises(ZeroDivisionError), ew.join(quiet()):
         _ = 1 / 0

@@ -82,7 +82,7 @@ class GoingBack:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._path = member.run_folder / GOING_BACK if member.run_folder and not member.training else None
+        self._path = member.run_folder / GOING_BACK if member.run_folder and not member.training_index else None
         self.request = self._read_request()
         self.search = self.request.search if self.request else None
         self.digests = StepDigests(*self.request.digests) if self.request else StepDigests()
@@ -191,12 +191,12 @@ class GoingBack:
         if self.request is None:
             return
         member = self._member
-        member.began = False
+        member.has_committed_step = False
         deadline = Deadline(member.config.elasticity.wait_for_workers_s, member.recorder.clock)
         with suppress(DeadlineExceeded):
-            while not any(map(self.request.has_all_workers, member.seen)):
+            while not any(map(self.request.has_all_workers, member.newer_views)):
                 member.client.wait_view(member.newest_epoch(), deadline)
-        member.course.chosen = next(filter(self.request.has_all_workers, member.seen), member.client.newest)
+        member.views.chosen = next(filter(self.request.has_all_workers, member.newer_views), member.client.newest)
 
     def note_commit(self) -> None:
         if self.request is not None and self._path is not None:

@@ -20,7 +20,7 @@ from elaswave.core.cost_model import CostReport, slowdowns
 from elaswave.core.denormals import choose_denormals, denormals_of, mark_denormals
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
-from elaswave.core.profile import WHOLE
+from elaswave.core.profile import SINGLE_LAYER
 from elaswave.core.speeds import Speeds
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed import checkpoints, engine
@@ -37,7 +37,7 @@ class EngineSpeeds(Speeds):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        self.set_profile(WHOLE)
+        self.set_profile(SINGLE_LAYER)
         self._took_s = 0.0
         self._computed = 0
 
@@ -126,7 +126,7 @@ class Training(Engine):
         share = self.batch.share(group.rank, group.size)
         for number in self.engine.offer(self.member.step + 1, share, self.batch.num_micro_batches, group.size):
             self.member.mesh.poll()
-            self.member.operation = {"micro_batch": number}
+            self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
             self._micro_batch_began_s = clock.monotonic()
             yield number
@@ -136,8 +136,8 @@ class Training(Engine):
 
     def on_micro_batch(self) -> None:
         clock = self.member.recorder.clock
-        if self.member.drag is not None:
-            self.member.drag(clock.monotonic() - self._micro_batch_began_s)
+        if self.member.slow_down is not None:
+            self.member.slow_down(clock.monotonic() - self._micro_batch_began_s)
         self.speeds.computed(clock.monotonic() - self._micro_batch_began_s)
 
     def on_step(self) -> None:
@@ -230,13 +230,13 @@ class Training(Engine):
         self.speeds.share_newest(self.member, versions)
         return False
 
-    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
         group = self.member.world()
         with self.member.phase(Phase.RESTORE, times):
             if (interrupted := sys.exception()) is not None:
                 traceback.clear_frames(interrupted.__traceback__)  # they hold on to the engine
             self.engine.drop()
-            self.member.liveness.changed()  # the next steps may compile something
+            self.member.liveness.forget_step_times()  # the next steps may compile something
             engine.connect(self.member.mesh, group.rank, group.size)
             self._build()
             self._restore()
@@ -260,11 +260,11 @@ class Training(Engine):
         newcomer = not self.state.kept
         assert member.view is not None
         try:
-            restored = self.state.restore(member.view, group, began=member.began)
+            restored = self.state.restore(member.view, group, began=member.has_committed_step)
         except Unrecoverable as error:
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
-            member.began = True
+            member.has_committed_step = True
             if not newcomer and restored.step == member.step + 1:  # a loss came between the step and its commit
                 result = StepResult(
                     number=restored.step,

@@ -9,9 +9,9 @@ from elaswave.base.device import release_freed_memory
 from elaswave.base.topology import View, machines
 from elaswave.config import Parallelism, PolicyName
 from elaswave.core.carrier import gather_rows, signed, unsigned
-from elaswave.core.ending import leave_job
+from elaswave.core.ending import leave_with_block
 from elaswave.core.engine import Engine, StepResult
-from elaswave.core.identity import everything, shapes_identity
+from elaswave.core.identity import job_identity, shapes_identity
 from elaswave.core.member import Member
 from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
@@ -132,7 +132,7 @@ class LayersEngine(Engine):
     def identity(self) -> dict[str, str]:
         optimizer = {} if self.optimizer is None else self.optimizer.settings()
         settings = optimizer | shapes_identity(self.stage.layers.table.shapes())
-        return everything(self.member.config, self.member.corpus, settings)
+        return job_identity(self.member.config, self.member.data_identity, settings)
 
     def prepare(self) -> None:
         if self.member.device_kind != str(device.CPU):  # raises Dismissed, which the next line would not
@@ -185,7 +185,7 @@ class LayersEngine(Engine):
         self.saver.poll_arrival()
         self.member.keep_pace()
         self.pacing.choose_clocks()
-        if not self.member.began:
+        if not self.member.has_committed_step:
             release_freed_memory()  # the first step needs the most memory, as freed blocks don't fit yet
 
     def note_computing(self, seconds: float) -> None:
@@ -241,7 +241,7 @@ class LayersEngine(Engine):
             raise ConfigError("planner.policy", str(name), why) from error
         self.open_step.interrupt(view.worker_ids())
         if self.layers_in(plan) != self.layers_in(self.plan):
-            self.member.liveness.changed()
+            self.member.liveness.forget_step_times()
         self.pacing.present_plan = plan
         return self._groups(plan)
 
@@ -263,11 +263,11 @@ class LayersEngine(Engine):
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
         return self.pacing.share_newest(self.member, versions)
 
-    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields:
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields:
         member = self.member
         with member.phase(Phase.RESTORE, times):
             self._await_device_state()
-            restored = restore(self, calm=calm)
+            restored = restore(self, is_intact=is_intact)
         try:
             with member.phase(Phase.MIGRATE, times):
                 # usually only started here: it continues in the background
@@ -277,7 +277,7 @@ class LayersEngine(Engine):
                 # a step counts as committed only with all its copies, so that further workers may be lost after it
                 digests = self._await_layout(restored.holding, restored.migration) if restored.commits else None
             with member.phase(Phase.RESUME, times):
-                if not restored.calm:
+                if not restored.is_intact:
                     member.world().barrier()
                 resume(self, restored)
                 self.rechecks.after_recovery()
@@ -381,8 +381,8 @@ class LayersEngine(Engine):
         self.trainee.dismiss()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
-        leave_job(member, error)
-        ended = not member.course.settled or member.done or member.departed
+        leave_with_block(member, error)
+        ended = not member.views.is_recovered or member.has_finished or member.has_left
         if error is not None and not (ended or isinstance(error, ElasWaveError)):
             self.saver.save_before_failing()
 

@@ -63,9 +63,9 @@ class ModelHandle:
         training = engine.member.config.training
         if member.stay is not None:
             why = "only the first training of a script can have layers; start this one with a command of its own"
-            raise ConfigError("job.pipeline", f"training {member.training + 1}", why)
+            raise ConfigError("job.pipeline", f"training {member.training_index + 1}", why)
         samples = adapted(dataset, training.train_batch_size, training.seed)
-        member.corpus = samples.identity()
+        member.data_identity = samples.identity()
         self._engine = engine
         self.stage = build_stage(member.config, model, samples, loss)
         self.hands_back = True
@@ -104,7 +104,7 @@ class ModelHandle:
         member = engine.member
         collected = self._collected
         self._collected = None
-        if member.began:
+        if member.has_committed_step:
             stage.layers.listed.forget_initial()
         if not stage.layers.listed.modules:
             return

@@ -6,7 +6,15 @@ from dataclasses import replace
 from elaswave.base import device
 from elaswave.base.topology import View
 from elaswave.config import Config, PolicyName
-from elaswave.core.cost_model import CostReport, freeze, has_news, message_of, message_s, pass_times, slowdowns
+from elaswave.core.cost_model import (
+    CostReport,
+    fix_for_plan,
+    have_slowdowns_changed,
+    message_cost,
+    message_s,
+    pass_times,
+    slowdowns,
+)
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
 from elaswave.core.speeds import SPARES_WORDS, Speeds, spares_report
@@ -77,7 +85,7 @@ class Pacing(Speeds):
     # -- plans -------------------------------------------------------------------------------------------------
 
     def plan(self, before: View | None, view: View) -> Plan:
-        self._agreed = freeze(self.agreed)
+        self._agreed = fix_for_plan(self.agreed)
         if self.agreed.costs is not None:
             self.stage.layers.weigh(self.agreed.costs)
         profile = self.profile()
@@ -88,7 +96,7 @@ class Pacing(Speeds):
     def profile(self) -> Profile:
         stage = self.stage
         limit = layers_gib_of(self._memory, stage.weights.dtype.itemsize + stage.gradients.dtype.itemsize)
-        return replace(stage.layers.profile(), message=message_of(self.agreed), limit_gib=limit)
+        return replace(stage.layers.profile(), message=message_cost(self.agreed), limit_gib=limit)
 
     def version(self) -> list[int]:
         """See `Speeds.version`; with this worker's device memory."""
@@ -105,7 +113,7 @@ class Pacing(Speeds):
 
     def better_plan(self, member: Member) -> Plan | None:
         """A better plan, after a member became slow or ceased to be; the same on all members. None: not worth it."""
-        if member.view is None or self._agreed is None or not has_news(self.agreed):
+        if member.view is None or self._agreed is None or not have_slowdowns_changed(self.agreed):
             return None
         if self._config.planner.policy is not PolicyName.ELASWAVE:
             return None

@@ -86,8 +86,8 @@ def load_checkpoint(engine: "LayersEngine", holding: Holding, folder: Path) -> t
     engine.member.checkpoints.origin = folder
     choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
     changed = folders.check_manifest(manifest, engine.member.config, folder)
-    if manifest.corpus != engine.member.corpus:
-        changed = (*changed, f"data.corpus = {engine.member.corpus!r}, was {manifest.corpus!r}")
+    if manifest.corpus != engine.member.data_identity:
+        changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
     for text in changed if holding.index == 0 else ():
         engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
     target = holding.optimizer.staging()
@@ -130,8 +130,8 @@ class Origin:
         source: this worker's part of the layout, if it has one.
         announced: digest of the whole state at its commit; None until it is known.
         moved: the new layout is filled already.
-        calm: no member was lost and nothing is damaged: all members are at this version, and have all weights of the
-            layout.
+        is_intact: no member was lost and nothing is damaged: all members are at this version, and have all weights of
+            the layout.
     """
 
     version: int
@@ -144,13 +144,13 @@ class Origin:
     announced: int | None = None
     name: str = "the members"
     moved: bool = False
-    calm: bool = False
+    is_intact: bool = False
 
 
-def choose_origin(engine: "LayersEngine", holding: Holding, calm: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
+def choose_origin(engine: "LayersEngine", holding: Holding, is_intact: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
     """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
 
-    When all is calm nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
+    When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
     the state differs from its announced digest, and no single part is known to be wrong.
     """
     bad: set[ShardOffer] = set()
@@ -158,9 +158,9 @@ def choose_origin(engine: "LayersEngine", holding: Holding, calm: bool) -> tuple
         survey = gather_survey(engine, holding.number, bad)
         damaged = set[ShardOffer]()
         decision = choose(survey.offers)
-        if calm and survey.calm:
+        if is_intact and survey.is_intact:
             assert isinstance(decision, RestorePlan)
-            return survey, replace(_origin_in_members(engine, decision, survey), calm=True), engine.state.truth
+            return survey, replace(_origin_in_members(engine, decision, survey), is_intact=True), engine.state.truth
         if isinstance(decision, LostState):
             origin = _origin_of_new_job(engine, holding, decision, survey)
         else:
@@ -184,7 +184,7 @@ def choose_origin(engine: "LayersEngine", holding: Holding, calm: bool) -> tuple
 
 def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState, survey: Survey) -> Origin:
     """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
-    if lost.layout_epoch is not None and engine.member.began:
+    if lost.layout_epoch is not None and engine.member.has_committed_step:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
             engine.member.world().barrier()
         why = f"more members died at once than snapshot.copies = {engine.member.config.snapshot.copies} can make up for"
@@ -194,7 +194,7 @@ def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState
             f"shards {list(lost.shards)} of step {lost.version} are gone with all their copies; {why}. "
             f"{engine.member.checkpoints.advice()}"
         )
-    if engine.member.began:
+    if engine.member.has_committed_step:
         raise Unrecoverable(f"every worker that held state is gone. {engine.member.checkpoints.advice()}")
     version = 0
     total = None
@@ -287,7 +287,7 @@ class Restored:
     Attributes:
         source: this worker's part of the layout that the state comes from, if it has one.
         commits: a loss has interrupted the restored step after its vote, and this recovery commits it on some member.
-        calm: members need not wait for each other, as all come to the same result.
+        is_intact: members need not wait for each other, as all come to the same result.
     """
 
     holding: Holding
@@ -298,7 +298,7 @@ class Restored:
     migration: Migration
     salvage: Salvage
     commits: bool
-    calm: bool
+    is_intact: bool
 
     @property
     def bytes_moved(self) -> int:
@@ -332,19 +332,19 @@ def _make_holding(engine: "LayersEngine") -> Holding:
     )
 
 
-def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
+def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
     """Give this worker everything that it needs to continue in the new layout.
 
-    When all is `calm`, no digests are computed here, as the next vote proves the whole state in any case.
+    When all is intact, no digests are computed here, as the next vote proves the whole state in any case.
     """
     member = engine.member
     stage = engine.stage
     holding = _make_holding(engine)
     for earlier in engine.state.holdings():
         earlier.catch_up(engine.plan.worker_ids)
-    survey, origin, truth = choose_origin(engine, holding, calm)
+    survey, origin, truth = choose_origin(engine, holding, is_intact)
     index = member.index
-    spoiled = not origin.calm and discard_damaged_weights(engine, origin.version, truth)
+    spoiled = not origin.is_intact and discard_damaged_weights(engine, origin.version, truth)
     scales = Scales.from_scalars(origin.scalars)
     salvaged = salvage(
         engine.plan,
@@ -371,7 +371,7 @@ def restore(engine: "LayersEngine", *, calm: bool = False) -> Restored:
         migration=_migrate(engine, holding, origin, set_aside, weight_bytes),
         salvage=salvaged,
         commits=survey.lags_behind(origin.version),
-        calm=origin.calm,
+        is_intact=origin.is_intact,
     )
 
 

@@ -115,7 +115,7 @@ class Survey:
         layouts: by number of a layout that some member holds, its buckets.
         totals, scalars: digest of the whole state, and state that is not per element, at each version that is known.
         damaged: shards that members have found damaged and left out, in words.
-        calm: all members have the last step completely, with all copies, and have computed nothing of the next one.
+        is_intact: all members have the last step completely, with all copies, and have computed nothing of the next.
     """
 
     offers: Mapping[str, Sequence[ShardOffer]]
@@ -125,7 +125,7 @@ class Survey:
     done: tuple[ComputedWork, ...]
     damaged: tuple[str, ...]
     buffer_reports: tuple[BufferReport, ...]
-    calm: bool
+    is_intact: bool
 
     def lags_behind(self, version: int) -> bool:
         """Whether a member that has state, unlike a newcomer, has not committed this step."""
@@ -135,7 +135,7 @@ class Survey:
 def gather_survey(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
     """Report what this worker holds, except known bad shards, and gather the same from all."""
     rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout, bad))
-    engine.member.began = engine.member.began or any(row["began"] for row in rows)
+    engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
     engine.governor.set_offers([row["clocks"] for row in rows])
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
     if denormals := next((row["same"][DENORMALS] for row in rows if DENORMALS in row["same"]), None):
@@ -166,7 +166,7 @@ def gather_survey(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> 
         buffer_reports=tuple(
             (is_frozen, digest, loaded) for is_frozen, digest, loaded in (row["given"] for row in rows)
         ),
-        calm=all(row["calm"] for row in rows),
+        is_intact=all(row["is_intact"] for row in rows),
     )
 
 
@@ -230,8 +230,8 @@ def _own_report(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> di
         "done": {str(micro_batch): spans for micro_batch, spans in engine.stage.gradients.spans().items()},
         "spent": passes_to_json(engine.open_step.spent),
         "scales": engine.open_step.scales.to_scalars(),
-        "began": engine.member.began,
-        "calm": engine.state.entered
+        "began": engine.member.has_committed_step,
+        "is_intact": engine.state.entered
         and engine.state.holding.is_complete(engine.member.step)
         and not engine.stage.gradients.layers,
         "clocks": engine.governor.offer(),

@@ -82,7 +82,7 @@ class ShardedEngine(LoopEngine):
         member.client.wait_for_local_rank(until=lambda: began(member.run_folder))
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
         torch_fsdp.make_group(JobGroup(self, rank, size))
-        if member.training == 0 and not isinstance(member.client, SoloClient):
+        if member.training_index == 0 and not isinstance(member.client, SoloClient):
             gc.freeze()  # a recovery looks for sharded tensors among all objects, most of which are of imports
         torch_patches.distribute_alone()
         torch_patches.draw_as_one()
@@ -328,7 +328,7 @@ class ShardedEngine(LoopEngine):
     @property
     def is_live(self) -> bool:
         """Whether the others compute the same now."""
-        return self.has_begun and not self.is_lost and not self.loop.is_catching_up and not self.member.done
+        return self.has_begun and not self.is_lost and not self.loop.is_catching_up and not self.member.has_finished
 
     def group_along(self, axes: str) -> Group:
         has_all = self.grid.stride(axes)[0] == self.grid.size
@@ -373,7 +373,7 @@ class ShardedEngine(LoopEngine):
             self.exchange(lambda: self.loop.workers.gather(activity, None))
 
     def check_not_ended(self, what: str) -> None:
-        if self.member.done and self.grid.size > 1:
+        if self.member.has_finished and self.grid.size > 1:
             why = "needs the other workers, but the job has ended: do it within `with ew.join() as job:`"
             raise ConfigError("a sharded model", what, why)
 

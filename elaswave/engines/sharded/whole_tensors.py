@@ -108,7 +108,7 @@ class WholeTensors:
             return [[*chain(*numbers)] for numbers in zip(*reports, strict=True)]
 
         engine.check_not_ended("the norm or sum of a sharded tensor")
-        return own_numbers() if engine.member.done else self._surviving(work)
+        return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         parts = [own_rows(tensor) if is_sharded(tensor) else tensor for tensor in tensors if self._kept.counts(tensor)]
@@ -146,7 +146,7 @@ class WholeTensors:
                 self.writes = False
 
         engine.check_not_ended("dcp.save")
-        return write() if engine.member.done else self._surviving(attempt)
+        return write() if engine.member.has_finished else self._surviving(attempt)
 
     def _surviving(self, work: Callable[[], Result]) -> Result:
         """Do something together with the others; outside of steps again and again, until no member is lost in it."""

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 from elaswave.config import ENGINE, Config, Numerics
 from elaswave.core import session
-from elaswave.core.ending import leave_job
+from elaswave.core.ending import leave_with_block
 from elaswave.core.joining import connect
 from elaswave.core.member import Member
 from elaswave.core.step import begin_attempt, end_attempt, offer_steps
@@ -39,7 +39,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     """
     known = read(settings)
     check_engine(known)
-    session.prepare()
+    session.connect_to_launcher()
     engine.warm_up()
     config = config or Config()
     batch = batch_of(known, launched.workers())
@@ -90,7 +90,7 @@ class Job(Handle):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        leave_job(self.member, error)
+        leave_with_block(self.member, error)
 
 
 class Attempt:

@@ -214,14 +214,14 @@ class ServerPool:
     def _report_wait(self) -> None:
         """Tell the node that this worker doesn't hang."""
         if self._job is not None and threading.current_thread() is threading.main_thread():
-            self._job.member.liveness.loads(self._job.step)
+            self._job.member.liveness.note_loading(self._job.step)
             self._has_reported_wait = True
 
     def _end_wait(self) -> None:
         if self._job is not None and self._has_reported_wait and threading.current_thread() is threading.main_thread():
             self._has_reported_wait = False
             part = StepPart.FORWARD if loop_of(self._job).is_computing else StepPart.SNAPSHOT
-            self._job.member.liveness.reached(self._job.step, part)
+            self._job.member.liveness.note_point(self._job.step, part)
 
     def _lose(self, server: Server, loss: ServerLost) -> None:
         if server.loss is None:

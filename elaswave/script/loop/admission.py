@@ -75,7 +75,7 @@ class Admission:
         for peer in self._new_members():
             if world.members[peer] not in self.ready_signals:
                 self.ready_signals[world.members[peer]] = world.irecv(_signal(), peer, READY_TAG)
-        if not (self._member.began or self._member.training):  # all begin together
+        if not (self._member.has_committed_step or self._member.training_index):  # all begin together
             world.wait(list(self.ready_signals.values()))
         elif self._expects_signals:
             self._wait_for_signals()
@@ -155,7 +155,7 @@ class Admission:
         replay = self._loop.replay
         world = self._member.world()
         own_progress = MemberProgress(
-            replay.journal.count, can_join, replay.has_run or replay.was_resumed, self._member.began
+            replay.journal.count, can_join, replay.has_run or replay.was_resumed, self._member.has_committed_step
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]

@@ -60,7 +60,7 @@ class Boundaries:
             except Dismissed:
                 raise LaunchError(
                     f"other workers have ended their scripts, and that of rank {member.rank} begins training "
-                    f"{member.training + 1}: the number of trainings must be the same on every worker"
+                    f"{member.training_index + 1}: the number of trainings must be the same on every worker"
                 ) from None
             self._begins_later_training = True
 
@@ -68,7 +68,7 @@ class Boundaries:
         """All members with the state begin a later training; returns the loop that it goes on from."""
         loop = self._loop
         workers = self._workers
-        training = f"training {self._member.training + 1}"
+        training = f"training {self._member.training_index + 1}"
         self._start_on_first_worker()
         rows = workers.gather(f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited)])
         loop_index, first_identity, is_resumed = rows[0]
@@ -151,7 +151,7 @@ class Boundaries:
             if workers.agree():
                 complete_handover()
         elif change_members(member):
-            if member.departed:
+            if member.has_left:
                 self._end_script()
         elif are_new_members_ready and len(workers.ids) < len(engine.able_to_compute(member.world().members)):
             self._loop.admission.welcome()
@@ -163,7 +163,7 @@ class Boundaries:
         """This worker has left. If Ctrl-C has stopped the job, its script may still save the model, which is whole."""
         member = self._member
         if member.has_stopped and member.client.is_interrupted and self._loop.engine.computes_alone:
-            member.done = True
+            member.has_finished = True
             raise Interrupted(exit_status(member))
         sys.exit(exit_status(member))
 
@@ -199,16 +199,16 @@ class Boundaries:
             ready_signals=loop.admission.ready_signals,
         )
         stay = Stay(
-            training=member.training + 1,
+            training_index=member.training_index + 1,
             client=member.client,
             mesh=member.mesh,
-            course=member.course,
+            views=member.views,
             offer=member.prepare_offer(),
             last_recovery=member.last_recovery,
-            lasting=lasting,
+            engine_state=lasting,
             has_state=workers.has_state,
             is_main=workers.is_first,
             successors=(loop.main_id, *workers.ids),
         )
         begin_stay(stay)
-        member.stays = member.done = True
+        member.stays_in_job = member.has_finished = True

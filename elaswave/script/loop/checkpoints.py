@@ -42,7 +42,7 @@ class StateSaver:
         self._kept = kept
         self._state = state
         self.informs_user = True
-        member.checkpoints.set_training(member.training)
+        member.checkpoints.set_training(member.training_index)
 
     def is_unsaved(self, group: Group) -> bool:
         """Whether the last step is still to be saved; the same on all members, which all call it."""
@@ -160,7 +160,9 @@ class StateSaver:
             return None
         if wanted == folders.AUTO:
             why_other = partial(self._why_other_training, script_seed)
-            origin = folders.find_resumable(member.config, member.run_folder, why_other, member.training, report_damage)
+            origin = folders.find_resumable(
+                member.config, member.run_folder, why_other, member.training_index, report_damage
+            )
             if self.informs_user:
                 print_origin(origin)
         else:

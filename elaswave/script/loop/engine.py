@@ -8,7 +8,7 @@ import torch
 
 from elaswave.base.topology import View
 from elaswave.core.engine import Engine, StepResult
-from elaswave.core.identity import everything
+from elaswave.core.identity import job_identity
 from elaswave.core.member import Member
 from elaswave.errors import Dismissed, is_failure
 from elaswave.links.group import Group, GroupSpec
@@ -43,7 +43,7 @@ class LoopEngine(Engine):
     # -- for the core ------------------------------------------------------------------------------------------
 
     def identity(self) -> dict[str, str]:
-        return everything(self.member.config, self.member.corpus, self.loop.kept.training_identity())
+        return job_identity(self.member.config, self.member.data_identity, self.loop.kept.training_identity())
 
     @property
     def is_main(self) -> bool | None:
@@ -75,7 +75,7 @@ class LoopEngine(Engine):
     def describe_plan(self) -> str:
         return f"{len(self.loop.workers.ids)} workers share the batches of a step"
 
-    def restore(self, times: dict[str, float], *, calm: bool) -> RecoveryFields | None:
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> RecoveryFields | None:
         return self.loop.workers.restore(times)
 
     def group_with_state(self, world: Group) -> Group:
@@ -97,14 +97,14 @@ class LoopEngine(Engine):
     def leave(self, member: Member, error: BaseException | None) -> None:
         try:
             if not is_failure(error):
-                if member.broken is not None:
-                    raise member.broken
+                if member.error_at_loop_exit is not None:
+                    raise member.error_at_loop_exit
                 self.loop.end()
         except BaseException as late_error:
             error = late_error
             raise
         finally:
-            if error is not None and not member.done:
+            if error is not None and not member.has_finished:
                 member.fail(error)
             member.close()
 

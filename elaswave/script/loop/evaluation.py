@@ -131,7 +131,7 @@ class Evaluation(SharedBatches):
 
 
 def share(loop: "Loop", loader: Any) -> Evaluation:
-    if loop.index < 0 or loop.member.done:
+    if loop.index < 0 or loop.member.has_finished:
         why = "use it between two steps, or after the loop but within `with ew.join() as job:`"
         raise ConfigError("job.share", "no other workers here", why)
     loop.close_left_step()

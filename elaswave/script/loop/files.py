@@ -48,7 +48,7 @@ class Files:
         self._check_place("job.on_main", name)
         loop = self._loop
         workers = self._loop.workers
-        if loop.member.done:
+        if loop.member.has_finished:
             return work() if loop.is_main else None
         if loop.replay.follows:
             value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
@@ -90,7 +90,7 @@ class Files:
         if value is None:
             if not self._loop.is_catching_up:
                 self._due.append(path)  # the state includes what the script still does in this step
-        elif self._loop.is_catching_up and not self._loop.member.done:
+        elif self._loop.is_catching_up and not self._loop.member.has_finished:
             if not self._loop.step_is_abandoned:
                 self._missed = path
                 self._missed_saves += 1
@@ -195,7 +195,7 @@ class Files:
             ),
             path,
         )
-        if loop.member.done:
+        if loop.member.has_finished:
             if workers.is_first:
                 write(path)
             return None

@@ -109,7 +109,7 @@ class Loop:
             replay = Replay(script_state)
             lasting = Lasting(replay=replay, changes=Changes(script_state), standing=KnownWorkers(), ready_signals={})
         else:
-            lasting = member.stay.lasting
+            lasting = member.stay.engine_state
         self.member = member
         self.engine = engine
         self.kept = kept
@@ -180,7 +180,7 @@ class Loop:
                 self._join_loop(position)
                 yield from self._train()
             self.replay.resume()
-            if not self.member.inside:  # otherwise `with job:` ends the job
+            if not self.member.is_in_with_block:  # otherwise `with job:` ends the job
                 self.end()
         except Dismissed as dismissed:
             note_dismissal(self.member, dismissed)
@@ -253,7 +253,7 @@ class Loop:
             yield step
         except GeneratorExit:
             self.is_left = True
-            if not self.member.inside and is_left_by_choice(_frame_of_script()):
+            if not self.member.is_in_with_block and is_left_by_choice(_frame_of_script()):
                 with errors_end_worker(self.member):
                     self.end(is_early=True)
             raise
@@ -279,7 +279,7 @@ class Loop:
         if not step.whole:
             why = "was left before all its batches were computed; run `for batch in step` to its end"
             raise ConfigError("job.steps", f"step {step.number}", why)
-        self.member.liveness.reached(step.number, StepPart.COMMIT)  # the device may still compute
+        self.member.liveness.note_point(step.number, StepPart.COMMIT)  # the device may still compute
         self.comparison.commit()
         self.comparison.count_writes()
         self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
@@ -321,7 +321,7 @@ class Loop:
             self.script_seed = torch.initial_seed()
         self.index = max(self._first_index, self.index + 1)
         self.request = request
-        if self.member.done:
+        if self.member.has_finished:
             why = "has ended with its first loop; write `with ew.join() as job:` around several loops"
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
@@ -348,7 +348,7 @@ class Loop:
             register_optimizer_step_pre_hook(self._before_optimizer),
             register_optimizer_step_post_hook(self._after_optimizer),
         ]
-        member.corpus = self.batches.identity()
+        member.data_identity = self.batches.identity()
         num_steps = self.epochs.last - self.epochs.before  # differs if workers have loaded different states
         self.reports.describe(self.index, self.epochs, num_steps)
         member.prepare_offer()
@@ -452,7 +452,7 @@ class Loop:
         """End the job with all others, or raise LaunchError; `is_early`: the script has left its last loop too soon."""
         member = self.member
         self.is_ending = True
-        if not member.is_in_job or self.index < 0 or member.done or member.departed:
+        if not member.is_in_job or self.index < 0 or member.has_finished or member.has_left:
             return
         self.is_left = True
         self.replay.pause()
@@ -474,9 +474,9 @@ class Loop:
             hook.remove()
         if self.workers.has_state:  # also if the replay of a resumed run has failed
             self.replay.end()
-            if self.member.done:
+            if self.member.has_finished:
                 self.once.store.clear()
-        self.replay.end_training(is_last=not self.member.stays)
+        self.replay.end_training(is_last=not self.member.stays_in_job)
         openings.note_until_batches(is_on=True)
         release_freed_memory()
 
@@ -496,7 +496,7 @@ class Loop:
     def is_between_batches(self) -> bool:
         """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
         is_along = self.replay.follows or not self.is_catching_up
-        return self.index >= 0 and is_along and not (self.member.done or self.is_computing)
+        return self.index >= 0 and is_along and not (self.member.has_finished or self.is_computing)
 
     @property
     def is_main(self) -> bool:
@@ -508,7 +508,7 @@ class Loop:
 
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
-        is_training = self.main_id and not (self.is_catching_up or self.member.done)
+        is_training = self.main_id and not (self.is_catching_up or self.member.has_finished)
         return self.script.answered(is_main) if is_training else is_main
 
     def set_members(self, batches_done: Mapping[str, Any]) -> None:

@@ -114,9 +114,9 @@ class Once:
             return work()
 
         def marked_work() -> tuple[Any, bool]:
-            loop.member.liveness.loads(loop.member.step)  # a server may be slow for all, as storage may
+            loop.member.liveness.note_loading(loop.member.step)  # a server may be slow for all, as storage may
             result = work()
-            loop.member.liveness.reached(loop.member.step, StepPart.FORWARD)
+            loop.member.liveness.note_point(loop.member.step, StepPart.FORWARD)
             return result, result is computation.batch
 
         result, is_batch = self.get(marked_work)
@@ -127,7 +127,7 @@ class Once:
     # -- samples for replays -----------------------------------------------------------------------------------
 
     def _key(self, line: str) -> str:
-        return f"{self._loop.member.training} {self._loop.index} {line}"
+        return f"{self._loop.member.training_index} {self._loop.index} {line}"
 
     def _note_sample(self, samples: Samples, key: str, result: Any) -> None:
         replay = self._loop.replay

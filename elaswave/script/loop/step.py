@@ -237,7 +237,7 @@ class Step(SharedBatches):
             member.recorder.flush_deferred()
         member.mesh.poll()
         member.keep_pace()
-        member.liveness.loads(self.number - 1)
+        member.liveness.note_loading(self.number - 1)
         batch = loop.batches.get((self.epoch, self.batches[number]))
         is_kept = loop.batches.stream is not None  # and the script may change it in place
         return copy.deepcopy(batch) if is_kept and loop.rechecks.is_checked else batch
@@ -254,7 +254,7 @@ class Step(SharedBatches):
         """Let the script compute a batch."""
         loop = self._loop
         loop.seed_generators(self.number, self.passes, number)
-        loop.member.liveness.begins(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
+        loop.member.liveness.note_batch_shape(tuple(getattr(leaf, "shape", ()) for leaf in tree_leaves(batch)))
         self._has_handed_out = True
         with (
             loop.member.part(StepPart.FORWARD, micro_batch=number),

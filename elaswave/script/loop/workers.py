@@ -83,11 +83,11 @@ class ActiveWorkers:
     def loop_index(self) -> int:
         """Loop that they are in; -1 if they have not begun this training."""
         training, loop_index = self._training_and_loop
-        return loop_index if training == self._member.training else -1
+        return loop_index if training == self._member.training_index else -1
 
     @loop_index.setter
     def loop_index(self, loop_index: int) -> None:
-        self._training_and_loop = self._member.training, loop_index
+        self._training_and_loop = self._member.training_index, loop_index
 
     @property
     def group(self) -> Group:
@@ -215,7 +215,7 @@ class ActiveWorkers:
         loop.rechecks.referee.going_back.follow_others()
         with_state = tuple(worker_id for worker_id, report in reports.items() if report["has_state"])
         self.all_begin = not any(reports[worker_id]["outlives_loss"] for worker_id in with_state)
-        has_trained = member.began or (member.training and not with_state)
+        has_trained = member.has_committed_step or (member.training_index and not with_state)
         if self.all_begin and has_trained:
             raise Unrecoverable(f"every worker that held state is gone. {member.checkpoints.advice()}")
         active = loop.engine.founders(tuple(reports)) if self.all_begin else with_state

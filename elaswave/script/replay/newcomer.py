@@ -68,7 +68,7 @@ class Newcomer:
         if self._is_waiting_spare:
             self._hear_node(0.0)
         elif member.view is not None:
-            member.liveness.reached(0, StepPart.SNAPSHOT)
+            member.liveness.note_point(0, StepPart.SNAPSHOT)
             if not self._workers.has_state:
                 with self._at_step_zero():
                     self._loop.admission.follow_views()

@@ -143,7 +143,7 @@ class Arithmetic(Engine):
         member, step = self._member, self._member.step + 1
         exchange_reports(member, member.world(), [], lambda row: [*self._tell(f"commit {step}", row).values()])
         self._state.before = None
-        member.began = self._worker.world.began = True
+        member.has_committed_step = self._worker.world.began = True
         return StepResult(number=step, loss=0.0, seconds=self._worker.world.step_s)
 
     def report_step(self, result: StepResult) -> None:
@@ -189,19 +189,26 @@ class Arithmetic(Engine):
 
     # -- into a view -------------------------------------------------------------------------------------------
 
-    def restore(self, times: dict[str, float], *, calm: bool) -> Mapping[str, Any]:
+    def restore(self, times: dict[str, float], *, is_intact: bool) -> Mapping[str, Any]:
         """Agree on a version and begin to bring it into the new layout, as `layers.restore` does."""
         worker, member, state = self._worker, self._member, self._state
         view = member.view
         assert view is not None
         members = view.worker_ids()
         number = max(view.epoch << GENERATION_BITS, max((held.number for held in state.holdings()), default=0) + 1)
-        row = ([offer for held in state.holdings() for offer in held.offers()], member.began, number, member.step)
+        row = (
+            [offer for held in state.holdings() for offer in held.offers()],
+            member.has_committed_step,
+            number,
+            member.step,
+        )
         rows = self._tell("survey", row)
         assert len({row[2] for row in rows.values()}) == 1, "members disagree about the number of the new layout"
-        member.began = member.began or any(row[1] for row in rows.values()) or worker.world.began
+        member.has_committed_step = (
+            member.has_committed_step or any(row[1] for row in rows.values()) or worker.world.began
+        )
         decision = choose({peer: row[0] for peer, row in rows.items()})
-        if not isinstance(decision, RestorePlan) and member.began:
+        if not isinstance(decision, RestorePlan) and member.has_committed_step:
             self._tell("lost")
             raise Unrecoverable(f"shards {decision.shards} of step {decision.version} are gone")
         version = decision.version if isinstance(decision, RestorePlan) else 0

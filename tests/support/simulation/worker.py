@@ -18,7 +18,7 @@ from support.simulation.requests import Request, Sleep, Wait, WaitControl
 
 from elaswave.control.detector import Evidence
 from elaswave.control.protocol.messages import Bye, Message, Pulse
-from elaswave.core.views import Course
+from elaswave.core.views import WorkerViews
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.launch.exit_report import this_worker
 from elaswave.links.inbox import LEFT_BEHIND_S
@@ -86,14 +86,14 @@ class SimWorker(Process):
         return self.member.step
 
     @property
-    def course(self) -> Course:
+    def course(self) -> WorkerViews:
         """Its way through the views."""
-        return self.member.course
+        return self.member.views
 
     @property
     def finished(self) -> bool:
         """It has seen the last step to its end."""
-        return self.member.done
+        return self.member.has_finished
 
     def _beat(self) -> None:
         if not self.dead:

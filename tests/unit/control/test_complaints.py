@@ -4,7 +4,7 @@ from support.virtual import World
 
 from elaswave.control.primary.failures import RECONNECTS_MAX
 from elaswave.control.protocol.messages import Suspect
-from elaswave.core.views import Course
+from elaswave.core.views import WorkerViews
 
 
 def complain(world, by, about):
@@ -27,8 +27,8 @@ def test_living_members_are_told_to_connect_anew():
     assert took_s < world.timeouts.suspicion_s
     assert after.worker_ids() == before.worker_ids()
     assert (after.relinks, after.reason) == (1, "connections to rank 2 broke")
-    course = Course(view=before, entered_epoch=before.epoch, settled=True)
-    assert course.received(after) == after.epoch, "everybody enters it at once"
+    course = WorkerViews(current=before, entered_epoch=before.epoch, is_recovered=True)
+    assert course.note_received(after) == after.epoch, "everybody enters it at once"
 
 
 def test_who_is_about_to_be_found_dead_is_lost_and_nothing_else():

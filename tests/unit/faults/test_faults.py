@@ -65,7 +65,7 @@ def test_bad_scenarios(tmp_path: Path, text: str, match: str) -> None:
         load(path)
 
 
-JOB = cast(Member, SimpleNamespace(began=False, drag=None, step=0))
+JOB = cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None, step=0))
 """Only some faults look at more of it."""
 
 
@@ -88,18 +88,18 @@ def test_probe_strikes_at_its_point_only_once(tmp_path: Path) -> None:
 
 
 def test_a_slow_worker_is_slow_from_step_to_step_and_only_once(tmp_path: Path) -> None:
-    memory, job = Memory(), cast(Member, SimpleNamespace(began=False, drag=None))
+    memory, job = Memory(), cast(Member, SimpleNamespace(has_committed_step=False, slow_down=None))
     scenario = Scenario(fault=(Fault(what=What.SLOW, ranks=(1,), step=3, until=4, factor=2.5),))
     probe = Injector(scenario, tmp_path, lambda: 1, Recorder((memory,)))
     dragged = []
     for step in (2, 3, 4, 5):
         probe(step, "forward", job)
         probe(step, "backward", job)
-        dragged.append(job.drag is not None)
+        dragged.append(job.slow_down is not None)
     assert dragged == [False, True, True, False]
     assert [(event["what"], event["more"]) for event in memory.events] == [("slow", {"factor": 2.5, "until": 4})]
     Injector(scenario, tmp_path, lambda: 1, Recorder())(3, "forward", job)
-    assert job.drag is None, "whoever takes its place is spared"
+    assert job.slow_down is None, "whoever takes its place is spared"
 
 
 def test_a_fault_has_a_last_step(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_a_newcomer_is_hurt_before_it_has_a_step(tmp_path: Path) -> None:
     injector = Injector(scenario, tmp_path, lambda: 1, Recorder())
     for step in (1, 7, 8):
         injector(step, "restore", JOB)
-    job = cast(Member, SimpleNamespace(began=True, drag=None, step=0))
+    job = cast(Member, SimpleNamespace(has_committed_step=True, slow_down=None, step=0))
     injector(8, "restore", job)
     with pytest.raises(RuntimeError, match="injected"):
         injector(1, "restore", job)

@@ -296,11 +296,18 @@ def test_one_operation_is_meant(tmp_path: Path) -> None:
     fault = Fault(what=What.ERROR, ranks=(1,), step=3, phase="backward", micro_batch=5)
     probe = Injector(Scenario(fault=(fault,)), tmp_path, lambda: 1, Recorder())
     for micro_batch in (0, 4):
-        job = SimpleNamespace(began=False, drag=None, step=2, operation={"micro_batch": micro_batch})
+        job = SimpleNamespace(
+            has_committed_step=False, slow_down=None, step=2, part_fields={"micro_batch": micro_batch}
+        )
         probe(3, "backward", cast(Member, job))
     with pytest.raises(RuntimeError, match="injected"):
         probe(
-            3, "backward", cast(Member, SimpleNamespace(began=False, drag=None, step=2, operation={"micro_batch": 5}))
+            3,
+            "backward",
+            cast(
+                Member,
+                SimpleNamespace(has_committed_step=False, slow_down=None, step=2, part_fields={"micro_batch": 5}),
+            ),
         )
 
 

@@ -229,7 +229,7 @@ def test_without_a_server_the_worker_waits_and_tells_its_node(only, worker_of, m
         if len(worker.events) == 2 and only.process.poll() is not None:
             only.start()
 
-    monkeypatch.setattr(worker.job.member.liveness, "loads", loads)
+    monkeypatch.setattr(worker.job.member.liveness, "note_loading", loads)
     worker.ask()
     assert waits
     assert worker.events[1:] == [

@@ -36,15 +36,15 @@ def test_a_slow_batch_is_no_hang_where_its_time_is_not_known():
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
     for _ in range(2):
-        liveness.stepped(0.1)
+        liveness.note_step(0.1)
     for shape in [4, 4, 2, 2, *range(5, 12), 99]:
-        liveness.begins(shape)
-        liveness.reached(4, StepPart.FORWARD)
+        liveness.note_batch_shape(shape)
+        liveness.note_point(4, StepPart.FORWARD)
     assert limits(heard) == [300, 8, 300, 8, *[300] * 6, 8, 8], "after some shapes, a new one is nothing special"
-    liveness.loads(4)
+    liveness.note_loading(4)
     assert limits(heard) == [300]
     liveness.is_last = True
-    liveness.reached(4, StepPart.FORWARD)
+    liveness.note_point(4, StepPart.FORWARD)
     assert limits(heard) == [300], "with it the state would be lost"
 
 
@@ -52,10 +52,10 @@ def test_who_repeats_a_step_that_others_were_too_slow_for_gets_more_time():
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
     for _ in range(2):
-        liveness.stepped(0.1)
+        liveness.note_step(0.1)
     for step in (4, 4, 4, 5):
-        liveness.lost_again(min(step, 4))
-        liveness.reached(step, StepPart.FORWARD)
+        liveness.count_loss(min(step, 4))
+        liveness.note_point(step, StepPart.FORWARD)
     assert limits(heard) == [32, 128, 300, 8]
 
 
@@ -83,7 +83,7 @@ def test_long_waits_are_told_with_those_that_are_waited_for():
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
     liveness.goes_on()
-    liveness.reached(4, StepPart.REDUCE)
+    liveness.note_point(4, StepPart.REDUCE)
     liveness.waits(["a"], "group world", 1.0)
     liveness.waits(["a"], "group world", 3.9)
     assert heard.said == [("at", 4, "reduce", 300), ("waiting", True)]
@@ -96,17 +96,17 @@ def test_long_waits_are_told_with_those_that_are_waited_for():
 def test_a_step_that_costs_members_again_and_again_ends_the_job():
     liveness = Liveness(Elasticity(tries=3), Heard())
     for step in (4, 4, 5, 5):
-        liveness.lost_again(step)
+        liveness.count_loss(step)
     with pytest.raises(LaunchError, match=r"in step 6, 3 times in a row"):
-        liveness.lost_again(5)
+        liveness.count_loss(5)
 
 
 def test_other_layers_may_take_another_time():
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
     for _ in range(2):
-        liveness.stepped(0.1)
-    liveness.reached(4, StepPart.FORWARD)
-    liveness.changed()
-    liveness.reached(4, StepPart.FORWARD)
+        liveness.note_step(0.1)
+    liveness.note_point(4, StepPart.FORWARD)
+    liveness.forget_step_times()
+    liveness.note_point(4, StepPart.FORWARD)
     assert [said[3] for said in heard.said] == [8, 300]

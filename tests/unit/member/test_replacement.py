@@ -10,10 +10,10 @@ from support.planning import view_of
 from elaswave.base.topology import View, ViewMember
 from elaswave.core import views
 from elaswave.core.choice import Choice
-from elaswave.core.views import Replacements, Seen, choose, merge, wait
+from elaswave.core.views import MedianTimings, Timings, choose_replacement, merge_timings, wait_for_replacements
 from elaswave.errors import DeadlineExceeded
 
-SEEN = Seen(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
+SEEN = MedianTimings(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
 
 
 class Watch:
@@ -42,42 +42,42 @@ BEFORE, LOST, BACK = view([0, 1, 2, 3], 2), view([0, 1, 3], 3, (2,)), with_newco
 
 def test_arrivals_are_timed_from_the_loss_and_medians_are_told():
     watch = Watch()
-    mine = Replacements(watch)
+    mine = Timings(watch)
     assert mine.row(7) == [7, -1, -1, -1, -1]
     for seconds in (2.0, 4.0):
-        mine.received(BEFORE)
-        mine.received(LOST)
+        mine.note_view(BEFORE)
+        mine.note_view(LOST)
         watch.at += seconds / 2
-        mine.received(replace(LOST, epoch=4))
+        mine.note_view(replace(LOST, epoch=4))
         watch.at += seconds / 2
-        mine.received(BACK)
-    mine.stepped(0.25)
-    mine.recovered(0.5, BEFORE, LOST)
-    mine.recovered(0.125, LOST, BACK)
+        mine.note_view(BACK)
+    mine.note_step(0.25)
+    mine.note_recovery(0.5, BEFORE, LOST)
+    mine.note_recovery(0.125, LOST, BACK)
     for before in (None, BACK):
-        mine.recovered(9.0, before, BACK)
+        mine.note_recovery(9.0, before, BACK)
     assert mine.row(7) == [7, 250_000, 500_000, 125_000, 3_000_000]
 
 
 def test_a_spare_that_is_there_at_once_is_no_arrival():
-    mine = Replacements(Watch())
-    mine.received(BEFORE)
-    mine.received(with_newcomer([0, 1, 3], 2, 3))
+    mine = Timings(Watch())
+    mine.note_view(BEFORE)
+    mine.note_view(with_newcomer([0, 1, 3], 2, 3))
     assert mine.row(0)[-1] == -1
 
 
 def test_all_members_see_the_median_of_what_any_has_seen():
     rows = [[6, 2_000_000, -1, -1, 9_000_000], [7, 4_000_000, -1, 500_000, 7_000_000], [0, -1, -1, -1, -1]]
-    assert merge(rows, 10) == Seen(steps_left=3, step_s=3.0, shrink_s=None, admit_s=0.5, arrival_s=8.0)
+    assert merge_timings(rows, 10) == MedianTimings(steps_left=3, step_s=3.0, shrink_s=None, admit_s=0.5, arrival_s=8.0)
 
 
 def test_the_last_step_is_not_the_end_of_a_loop_that_was_left_before():
     """It may be taken back, and is then done again by all; who has left its loop does none."""
-    mine = Replacements(Watch())
-    last = merge([mine.row(10), mine.row(9)], 10)
-    assert (last.steps_left, last.over) == (0, False)
-    mine.over = True
-    assert merge([mine.row(4), Replacements(Watch()).row(4)], 10).over
+    mine = Timings(Watch())
+    last = merge_timings([mine.row(10), mine.row(9)], 10)
+    assert (last.steps_left, last.is_loop_left) == (0, False)
+    mine.is_loop_left = True
+    assert merge_timings([mine.row(4), Timings(Watch()).row(4)], 10).is_loop_left
 
 
 @pytest.mark.parametrize(
@@ -91,15 +91,15 @@ def test_the_last_step_is_not_the_end_of_a_loop_that_was_left_before():
         (SEEN, view([0, 1, 3], 3), None, ""),
     ],
 )
-def test_what_is_done_about_a_loss(seen: Seen, now: View, expected: Choice | None, why: str):
-    choice, reason = choose(seen, BEFORE, now)
+def test_what_is_done_about_a_loss(seen: MedianTimings, now: View, expected: Choice | None, why: str):
+    choice, reason = choose_replacement(seen, BEFORE, now)
     assert choice is expected
     assert why in reason
 
 
 def test_one_that_has_just_come_decides_as_the_others_do():
     for seen in (SEEN, replace(SEEN, arrival_s=0.3)):
-        assert choose(seen, None, LOST) == choose(seen, BEFORE, LOST)
+        assert choose_replacement(seen, None, LOST) == choose_replacement(seen, BEFORE, LOST)
 
 
 def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
@@ -121,32 +121,38 @@ def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
 
 def test_the_view_is_entered_once_all_have_it(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3, 3, 3, 4], monkeypatch)
-    assert wait(job, LOST, limit_s=10.0) == BACK
+    assert wait_for_replacements(job, LOST, limit_s=10.0) == BACK
     assert job.agreed_epoch == 4
 
 
 def test_nobody_waits_for_ever(monkeypatch: pytest.MonkeyPatch):
     job = job_of([3] * 99, monkeypatch)
-    assert wait(job, LOST, limit_s=2.0) is None
+    assert wait_for_replacements(job, LOST, limit_s=2.0) is None
 
 
 def test_waiting_is_weighed_against_steps_that_are_longer_by_the_share_of_the_missing():
-    seen = Seen(steps_left=3, step_s=3.0, arrival_s=50.0)
-    assert choose(seen, BEFORE, LOST)[1] == "shrink: 3 steps are done in 12 s (stay never, swap never, wait 59 s)"
+    seen = MedianTimings(steps_left=3, step_s=3.0, arrival_s=50.0)
+    assert (
+        choose_replacement(seen, BEFORE, LOST)[1]
+        == "shrink: 3 steps are done in 12 s (stay never, swap never, wait 59 s)"
+    )
     priced = replace(seen, shrink_s=2.0, admit_s=4.0)
-    assert choose(priced, BEFORE, LOST)[1] == "shrink: 3 steps are done in 14 s (stay never, swap never, wait 63 s)"
+    assert (
+        choose_replacement(priced, BEFORE, LOST)[1]
+        == "shrink: 3 steps are done in 14 s (stay never, swap never, wait 63 s)"
+    )
 
 
 def test_several_places_that_are_taken_at_once_are_named():
     successors = [replace(member, worker_id=f"new{member.rank}") for member in BEFORE.members[2:]]
     swapped = replace(BEFORE, epoch=3, members=(*BEFORE.members[:2], *successors))
-    assert choose(SEEN, BEFORE, swapped) == (Choice.SWAP, "swap: the places of rank 2, 3 are taken at once")
+    assert choose_replacement(SEEN, BEFORE, swapped) == (Choice.SWAP, "swap: the places of rank 2, 3 are taken at once")
 
 
 def test_only_the_last_measurements_count():
-    replacements = Replacements(Watch())
+    replacements = Timings(Watch())
     for seconds in [9.0] * 3 * views.REMEMBERED + [1.0] * views.REMEMBERED:
-        replacements.stepped(seconds)
+        replacements.note_step(seconds)
     assert replacements.row(0)[1] == 1_000_000
 
 
@@ -160,5 +166,5 @@ def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit
         return [row, [3, waits_of_other.pop(0)]]
 
     monkeypatch.setattr(views, "gather_rows", gather_rows)
-    assert wait(job, LOST, limit_s=2.0) is None
+    assert wait_for_replacements(job, LOST, limit_s=2.0) is None
     assert [waited_us for _, waited_us in rows] == [0, 100_000, 200_000]

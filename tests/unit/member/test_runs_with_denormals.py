@@ -167,16 +167,16 @@ def test_checkpoints_of_a_script_have_only_what_torch_puts_there(tmp_path: Path)
 
 
 def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monkeypatch: pytest.MonkeyPatch):
-    able = identity.lacking(Config())
+    able = identity.cpu_limits(Config())
     for module in (denormals, identity):
         monkeypatch.setattr(module, "can_flush", lambda: False)
-    unable, told = identity.lacking(Config()), []
+    unable, told = identity.cpu_limits(Config()), []
     member: Any = SimpleNamespace(
         config=Config(),
         rank=0,
         client=SimpleNamespace(newest=SimpleNamespace(ranks=lambda: [0, 1])),
         recorder=SimpleNamespace(emit=lambda kind, message: told.append(message)),
-        flushes=False,
+        flushes_denormals=False,
     )
     choose_denormals(member, Denormals.FLUSH)
     assert member.config.training.denormals is Denormals.KEEP
@@ -187,4 +187,4 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
     assert "the processor of worker a can flush denormals to zero, those in the job can't" in told[1]
     assert all("training.denormals = 'keep'" in one for one in told)
     assert mismatch(b, b, "b") is None
-    assert identity.lacking(from_mapping({"training": {"denormals": "keep"}})) == {}
+    assert identity.cpu_limits(from_mapping({"training": {"denormals": "keep"}})) == {}

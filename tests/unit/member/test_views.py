@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.core.views import Course, at_boundary, chain, interrupting
+from elaswave.core.views import WorkerViews, at_boundary, end_of_interruptions, first_interrupting
 from elaswave.errors import Dismissed, Fenced
 
 
@@ -17,30 +17,30 @@ def view(epoch: int, ids: str, *, departed: str = "", term: int = 0, paused: boo
 
 
 def test_a_death_interrupts_a_step() -> None:
-    assert interrupting(view(1, "abc"), [view(2, "ab")], settled=True) == view(2, "ab")
+    assert first_interrupting(view(1, "abc"), [view(2, "ab")], is_recovered=True) == view(2, "ab")
 
 
 def test_a_join_waits_for_the_boundary() -> None:
     now, joined = view(1, "ab"), view(2, "abc")
-    assert interrupting(now, [joined], settled=True) is None
+    assert first_interrupting(now, [joined], is_recovered=True) is None
     assert at_boundary(now, [joined], agreed_epoch=1) is None
     assert at_boundary(now, [joined], agreed_epoch=2) == joined
 
 
 def test_a_planned_leave_interrupts_a_recovery_but_not_a_step() -> None:
     left = view(2, "ab", departed="c")
-    assert interrupting(view(1, "abc"), [left], settled=True) is None
-    assert interrupting(view(1, "abc"), [left], settled=False) == left
+    assert first_interrupting(view(1, "abc"), [left], is_recovered=True) is None
+    assert first_interrupting(view(1, "abc"), [left], is_recovered=False) == left
 
 
 def test_a_new_coordinator_restarts_a_recovery() -> None:
     again = view(2, "ab", term=1)
-    assert interrupting(view(1, "ab"), [again], settled=True) is None
-    assert interrupting(view(1, "ab"), [again], settled=False) == again
+    assert first_interrupting(view(1, "ab"), [again], is_recovered=True) is None
+    assert first_interrupting(view(1, "ab"), [again], is_recovered=False) == again
 
 
 def test_a_paused_view_is_left_for_any_later_one() -> None:
-    assert interrupting(view(1, "a", paused=True), [view(2, "ab")], settled=False) == view(2, "ab")
+    assert first_interrupting(view(1, "a", paused=True), [view(2, "ab")], is_recovered=False) == view(2, "ab")
 
 
 def test_joiner_and_survivors_meet() -> None:
@@ -52,18 +52,18 @@ def test_joiner_and_survivors_meet() -> None:
 
 def test_joiner_that_died_before_it_was_let_in_is_skipped() -> None:
     seen = [view(2, "abc"), view(3, "ab"), view(4, "abd")]
-    assert interrupting(view(1, "ab"), seen, settled=True) is None
+    assert first_interrupting(view(1, "ab"), seen, is_recovered=True) is None
     assert at_boundary(view(1, "ab"), seen, agreed_epoch=4) == view(3, "ab")
 
 
 def test_members_follow_one_that_has_missed_a_view() -> None:
     """b's node was away when view 2 was published: b knows view 3 alone, and enters it while a enters view 2."""
-    a = Course(view=view(1, "ab"), entered_epoch=1, settled=True)
+    a = WorkerViews(current=view(1, "ab"), entered_epoch=1, is_recovered=True)
     for coming in (view(2, "abc"), view(3, "abcd")):
-        assert a.received(coming) is None
+        assert a.note_received(coming) is None
     a.enter(view(2, "abc"))
-    assert a.next("a", ahead=2) is None, "whoever is where the others are waits for a newer view"
-    assert a.next("a", ahead=3) == view(3, "abcd")
+    assert a.next_to_enter("a", epoch_of_peers=2) is None, "whoever is where the others are waits for a newer view"
+    assert a.next_to_enter("a", epoch_of_peers=3) == view(3, "abcd")
 
 
 @st.composite
@@ -85,27 +85,27 @@ def histories(draw: st.DrawFn) -> list[View]:
 @given(histories(), st.data())
 def test_whoever_sees_more_only_goes_further_along_the_same_path(views: list[View], data: st.DataObject) -> None:
     shorter = data.draw(st.integers(1, len(views)))
-    early = chain(views[0], views[:shorter])
-    assert chain(early, views) == chain(views[0], views)
+    early = end_of_interruptions(views[0], views[:shorter])
+    assert end_of_interruptions(early, views) == end_of_interruptions(views[0], views)
 
 
 def test_members_can_choose_a_view_that_only_adds_one() -> None:
-    a, larger = Course(view=view(1, "ab"), entered_epoch=1), view(2, "abc")
-    a.received(larger)
-    assert a.next("a", ahead=0) is None
+    a, larger = WorkerViews(current=view(1, "ab"), entered_epoch=1), view(2, "abc")
+    a.note_received(larger)
+    assert a.next_to_enter("a", epoch_of_peers=0) is None
     a.chosen = larger
-    assert a.next("a", ahead=0) == larger
-    a.received(view(3, "ab"))
-    assert a.next("a", ahead=0) == view(3, "ab")
+    assert a.next_to_enter("a", epoch_of_peers=0) == larger
+    a.note_received(view(3, "ab"))
+    assert a.next_to_enter("a", epoch_of_peers=0) == view(3, "ab")
 
 
 def test_a_worker_begins_with_the_first_view_that_has_it_and_never_enters_a_paused_one() -> None:
-    course = Course()
+    course = WorkerViews()
     for coming in (view(1, "b"), view(2, "ab", paused=True)):
-        assert course.received(coming) is None
-    assert course.next("a", ahead=0) is None
-    course.received(view(3, "abc"))
-    assert course.next("a", ahead=0) == view(3, "abc")
+        assert course.note_received(coming) is None
+    assert course.next_to_enter("a", epoch_of_peers=0) is None
+    course.note_received(view(3, "abc"))
+    assert course.next_to_enter("a", epoch_of_peers=0) == view(3, "abc")
 
 
 def test_a_view_that_ends_the_job_or_lacks_the_worker_ends_the_worker() -> None:
@@ -113,31 +113,31 @@ def test_a_view_that_ends_the_job_or_lacks_the_worker_ends_the_worker() -> None:
         (replace(view(2, "a"), finished=True), Dismissed, "the job was done"),
         (view(2, "b"), Fenced, "view 2 does not contain this worker"),
     ):
-        course = Course()
+        course = WorkerViews()
         course.enter(view(1, "ab"))
-        assert course.received(last) == 2
+        assert course.note_received(last) == 2
         with pytest.raises(error, match=words):
-            course.next("a", ahead=0)
+            course.next_to_enter("a", epoch_of_peers=0)
 
 
 def test_after_a_recovery_only_later_views_count_and_a_planned_leave_waits_for_the_boundary() -> None:
-    course = Course(chosen=view(2, "ab"))
-    course.received(view(2, "ab"))
+    course = WorkerViews(chosen=view(2, "ab"))
+    course.note_received(view(2, "ab"))
     course.enter(view(2, "ab"))
     course.note_recovered()
-    assert (course.seen, course.chosen, course.newest_epoch) == ([], None, 2)
+    assert (course.newer, course.chosen, course.newest_epoch) == ([], None, 2)
     left = view(3, "a", departed="b")
-    assert course.received(left) is None
+    assert course.note_received(left) is None
     assert (course.at_boundary(2), course.at_boundary(3)) == (None, left)
 
 
 def test_views_up_to_the_present_one_interrupt_nothing_and_new_connections_do() -> None:
     now, relinked = view(2, "ab"), replace(view(3, "ab"), relinks=1)
-    assert interrupting(now, [view(1, "a"), view(2, "a"), relinked], settled=True) == relinked
+    assert first_interrupting(now, [view(1, "a"), view(2, "a"), relinked], is_recovered=True) == relinked
     assert at_boundary(now, [now], agreed_epoch=2) is None
-    assert chain(now, [view(3, "a", departed="b")]).epoch == 3
+    assert end_of_interruptions(now, [view(3, "a", departed="b")]).epoch == 3
 
 
 def test_a_member_follows_only_one_that_is_ahead_and_only_into_a_view_that_it_has() -> None:
-    course = Course(view=view(2, "ab"), entered_epoch=2, seen=[view(3, "abc"), view(4, "abcd")])
-    assert [course.next("a", ahead) for ahead in (2, 3, 4, 5)] == [None, view(3, "abc"), view(4, "abcd"), None]
+    course = WorkerViews(current=view(2, "ab"), entered_epoch=2, newer=[view(3, "abc"), view(4, "abcd")])
+    assert [course.next_to_enter("a", ahead) for ahead in (2, 3, 4, 5)] == [None, view(3, "abc"), view(4, "abcd"), None]

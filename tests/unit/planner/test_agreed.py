@@ -15,9 +15,9 @@ from elaswave.core.cost_model import (
     CostReport,
     SlownessRules,
     add_reports,
-    freeze,
-    has_news,
-    message_of,
+    fix_for_plan,
+    have_slowdowns_changed,
+    message_cost,
     slowdowns,
 )
 from elaswave.engines.layers.planner.scheduler import make_plan, step_time
@@ -62,7 +62,7 @@ def test_uneven_lengths_and_noise_are_no_news(seed: int, noise: float):
     agreed = fresh()
     for _ in range(12):
         agreed = after(agreed, 1, random.Random(seed), {}, noise=noise)
-        assert not has_news(agreed)
+        assert not have_slowdowns_changed(agreed)
 
 
 @settings(max_examples=25, deadline=None)
@@ -71,23 +71,23 @@ def test_one_odd_report_is_no_news(seed: int, factor: float):
     rng = random.Random(seed)
     agreed = after(fresh(), 3, rng, {})
     agreed = after(agreed, RULES.steps - 1, rng, {"w1": factor})
-    assert not has_news(after(agreed, 1, rng, {}))
-    assert has_news(after(agreed, 1, rng, {"w1": factor}))
+    assert not have_slowdowns_changed(after(agreed, 1, rng, {}))
+    assert have_slowdowns_changed(after(agreed, 1, rng, {"w1": factor}))
 
 
 def test_news_is_told_once_and_again_when_it_is_over():
     rng = random.Random(1)
     agreed = after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 2.1})
     assert slowdowns(agreed) == {"w1": pytest.approx(2.1, abs=0.25)}
-    agreed = freeze(agreed)
-    assert not has_news(after(agreed, 5, rng, {"w1": 2.1}))
-    assert has_news(after(agreed, 3, rng, {}))
+    agreed = fix_for_plan(agreed)
+    assert not have_slowdowns_changed(after(agreed, 5, rng, {"w1": 2.1}))
+    assert have_slowdowns_changed(after(agreed, 3, rng, {}))
     assert slowdowns(after(agreed, 3, rng, {})) == {}
 
 
 def test_a_slow_member_without_work_is_tried_again():
     rng = random.Random(2)
-    agreed = freeze(after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 20.0}))
+    agreed = fix_for_plan(after(after(fresh(), 3, rng, {}), 3, rng, {"w1": 20.0}))
     for _ in range(40):
         idle = [r if r.worker_id != "w1" else CostReport(worker_id="w1", rows=()) for r in reports(rng, {})]
         agreed = add_reports(agreed, agreed.step + 8, idle, RULES)
@@ -98,20 +98,20 @@ def test_whoever_has_had_the_same_reports_knows_the_same_and_can_tell():
     one, other = (after(fresh(), 5, random.Random(3), {"w2": 3.0}) for _ in range(2))
     assert one == other
     assert one.token == other.token
-    assert freeze(freeze(one)) == freeze(one)
-    told = from_json(AgreedCosts, json.loads(json.dumps(to_json(freeze(one)))))
-    assert told == freeze(one)
+    assert fix_for_plan(fix_for_plan(one)) == fix_for_plan(one)
+    told = from_json(AgreedCosts, json.loads(json.dumps(to_json(fix_for_plan(one)))))
+    assert told == fix_for_plan(one)
     assert told.token != one.token != after(one, 1, random.Random(4), {}).token
 
 
 def test_plans_go_by_measured_costs_once_they_are_known_and_not_by_their_noise():
     rng = random.Random(5)
-    assert freeze(fresh()).costs is None
-    assert freeze(after(fresh(), 1, rng, {}, workers=1)).costs is None
-    known = freeze(after(fresh(), 4, rng, {}))
+    assert fix_for_plan(fresh()).costs is None
+    assert fix_for_plan(after(fresh(), 1, rng, {}, workers=1)).costs is None
+    known = fix_for_plan(after(fresh(), 4, rng, {}))
     assert known.costs is not None
     assert known.costs[3] / known.costs[0] == pytest.approx(4, rel=0.05)
-    assert freeze(after(known, 10, rng, {})).costs == known.costs
+    assert fix_for_plan(after(known, 10, rng, {})).costs == known.costs
 
 
 def test_a_message_is_told_in_the_unit_of_the_costs():
@@ -120,11 +120,11 @@ def test_a_message_is_told_in_the_unit_of_the_costs():
         return add_reports(agreed, agreed.step + 8, [replace(r, messages=(3_500_000 * 10, 10)) for r in found], RULES)
 
     once = timed(fresh())
-    assert message_of(fresh()) == 0
-    known = freeze(timed(once))
+    assert message_cost(fresh()) == 0
+    known = fix_for_plan(timed(once))
     assert known.costs is not None
-    assert message_of(known) / known.costs[0] == pytest.approx(3.5), "a pass through that layer takes 1 ms"
-    assert message_of(replace(known, costs=None)) == pytest.approx(3.5 * 4 / 7), "of the mean layer's 1.75 ms"
+    assert message_cost(known) / known.costs[0] == pytest.approx(3.5), "a pass through that layer takes 1 ms"
+    assert message_cost(replace(known, costs=None)) == pytest.approx(3.5 * 4 / 7), "of the mean layer's 1.75 ms"
 
 
 def test_members_that_are_gone_are_forgotten():

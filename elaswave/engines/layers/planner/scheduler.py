@@ -12,7 +12,7 @@ from elaswave.base.formatting import number_ranges
 from elaswave.base.plugins import Registry
 from elaswave.base.topology import View, absent_from, failure_domains
 from elaswave.config import Config, Parallelism, Schedule
-from elaswave.core.profile import WHOLE, Profile
+from elaswave.core.profile import SINGLE_LAYER, Profile
 from elaswave.engines.layers.planner import dataflow
 from elaswave.engines.layers.planner.dataflow import Groups, assign, pass_costs, route
 from elaswave.engines.layers.planner.plan import (
@@ -255,7 +255,7 @@ def make_plan(
     config: Config,
     previous: View | None,
     view: View,
-    profile: Profile = WHOLE,
+    profile: Profile = SINGLE_LAYER,
     slowdowns: Mapping[str, float] | None = None,
 ) -> Plan:
     """Re-plan the job for the members of `view`; `slowdowns`, by worker id, must be equal on every worker.
