@@ -25,9 +25,9 @@ EXPORTS = {
     "recheck.schedule": "Checks NO_CHECKS chance_of_check",
     "recheck.verdict": "Cause FEW_ELEMENTS Verdict count_compared disputed_batch judge_unproved outvoted wrong_shares",
     "recovery": "LOST rearrange recover report_recovery",
+    "replacements": "wait_for_replacements",
     "session": "FIRST_RUN_FOLDER check_resume connect_to_launcher open_recorder",
     "speeds": "SPARES_WORDS Speeds spares_report",
     "step": "begin_attempt change_members commit_step end_attempt exchange_reports finish_step offer_steps "
     "record_commit",
-    "views": "wait_for_replacements",
 }

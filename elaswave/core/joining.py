@@ -162,7 +162,7 @@ def leave_at_exit() -> None:
 SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longer than it does
 
 
-def _patience_s(config: Config) -> float:
+def patience_for_others_s(config: Config) -> float:
     """How long a worker waits for others, which may be missing, and may then take long to start."""
     return config.elasticity.wait_for_workers_s + config.elasticity.start_timeout_s + SLACK_S
 
@@ -239,7 +239,7 @@ def take_rank(member: Member) -> None:
     if member.view is None:
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **facts}
-        deadline = Deadline(_patience_s(config))
+        deadline = Deadline(patience_for_others_s(config))
         client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
@@ -262,10 +262,3 @@ def take_rank(member: Member) -> None:
         memory=client.memory,
         listeners=mesh.listeners(),
     )
-
-
-def next_view(member: Member) -> View:
-    deadline = Deadline(_patience_s(member.config), member.recorder.clock)
-    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.ahead)) is None:
-        member.client.wait_view(member.newest_epoch(), deadline)
-    return target

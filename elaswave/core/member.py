@@ -21,7 +21,8 @@ from elaswave.core.engine import Engine
 from elaswave.core.finish_line import FinishLine
 from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
-from elaswave.core.views import Timings, WorkerViews
+from elaswave.core.replacements import Timings
+from elaswave.core.views import WorkerViews
 from elaswave.errors import ConfigError, Dismissed
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED

@@ -7,12 +7,13 @@ import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, all_on_one_machine, lost_between
-from elaswave.core import views
 from elaswave.core.carrier import gather_rows
 from elaswave.core.choice import Choice
-from elaswave.core.joining import next_view
+from elaswave.core.joining import patience_for_others_s
 from elaswave.core.member import WORLD, Member
+from elaswave.core.replacements import PATIENCE, choose_replacement, merge_timings, wait_for_replacements
 from elaswave.errors import PeerLost
 from elaswave.launch import bootstrap
 from elaswave.links.group import GroupSpec
@@ -71,7 +72,7 @@ def _enter_view(
         engine.release()
     with member.phase(Phase.AGREE, phases_s):
         is_same_view = target is not None and target.epoch == member.entered_epoch
-        view = target or next_view(member)
+        view = target or _next_view(member)
         member.views.enter(view)
     with member.phase(Phase.PLAN, phases_s):
         groups = engine.make_plan(recovery.before, view)
@@ -92,6 +93,13 @@ def _enter_view(
     return None
 
 
+def _next_view(member: Member) -> View:
+    deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
+    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.ahead)) is None:
+        member.client.wait_view(member.newest_epoch(), deadline)
+    return target
+
+
 def _relink(member: Member, view: View, groups: Mapping[str, GroupSpec], *, is_same_view: bool) -> None:
     all_groups = {WORLD: GroupSpec(view.worker_ids()), **groups}
     if is_same_view:
@@ -108,13 +116,13 @@ def _compare_measurements(member: Member, recovery: Recovery, view: View) -> Vie
     engine = member.engine
     own_version = engine.costs_version()
     rows = gather_rows(member.world(), [*own_version, *member.timings.row(member.step)])
-    timings = views.merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
+    timings = merge_timings([row[len(own_version) :] for row in rows], member.config.training.steps)
     is_plan_stale = engine.share_costs([row[: len(own_version)] for row in rows])
     if recovery.before is None and timings.is_loop_left:
         member.timings.is_loop_left = True
-    recovery.choice, recovery.reason_of_choice = views.choose_replacement(timings, recovery.before, view)
+    recovery.choice, recovery.reason_of_choice = choose_replacement(timings, recovery.before, view)
     if recovery.choice is Choice.WAIT:
-        newer_view = views.wait_for_replacements(member, view, views.PATIENCE * (timings.arrival_s or 0.0))
+        newer_view = wait_for_replacements(member, view, PATIENCE * (timings.arrival_s or 0.0))
         if newer_view is not None:
             return newer_view
     if is_plan_stale:

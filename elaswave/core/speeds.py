@@ -14,7 +14,7 @@ from elaswave.core.choice import Choice, Outlook, decide
 from elaswave.core.cost_model import AgreedCosts, CostReport, SlownessRules, add_reports, slowdowns
 from elaswave.core.member import Member
 from elaswave.core.profile import Profile
-from elaswave.core.views import MedianTimings, merge_timings
+from elaswave.core.replacements import MedianTimings, merge_timings
 from elaswave.run.event_fields import Slow
 
 ADMIT_S = 1.0  # assumed duration of admitting a spare, until one was measured
@@ -59,8 +59,8 @@ class Speeds:
     def add_reports(
         self, member: Member, step: int, spares: Sequence[Sequence[int]], reports: Sequence[CostReport]
     ) -> None:
-        seen = merge_timings([row[1:] for row in spares], member.config.training.steps)
-        self.standby = seen, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
+        timings = merge_timings([row[1:] for row in spares], member.config.training.steps)
+        self.standby = timings, {report.worker_id: row[0] for report, row in zip(reports, spares, strict=True)}
         self._agreed = add_reports(self.agreed, step, reports, self._rules)
 
     def version(self) -> list[int]:
@@ -92,8 +92,8 @@ class Speeds:
         the best plan.
         """
         view = member.view
-        seen, spares = self.standby or (None, {})
-        if not member.config.planner.relieve or seen is None or seen.step_s is None or view is None:
+        timings, spares = self.standby or (None, {})
+        if not member.config.planner.relieve or timings is None or timings.step_s is None or view is None:
             return None
         slow = slowdowns(self.agreed)
         tried = self.agreed.relieved
@@ -103,10 +103,10 @@ class Speeds:
             return None
         worker_id = max(waiting, key=lambda worker: (slow[worker], worker))
         others = {worker: times for worker, times in slow.items() if worker != worker_id}
-        unit_s = seen.step_s / now(slow)
-        known_s = [seconds for seconds in (seen.admit_s, seen.shrink_s) if seconds is not None]
+        unit_s = timings.step_s / now(slow)
+        known_s = [seconds for seconds in (timings.admit_s, timings.shrink_s) if seconds is not None]
         outlook = Outlook(
-            steps_left=seen.steps_left,
+            steps_left=timings.steps_left,
             arrival_s=0.0,
             step_full_s=best(others) * unit_s,
             step_now_s=min(now(slow), best(slow)) * unit_s,

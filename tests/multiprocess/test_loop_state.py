@@ -126,7 +126,7 @@ def test_all_members_agree_on_whether_the_last_step_is_still_to_be_saved():
     def body(me: Rank) -> list[bool]:
         group, found = me.enter(), []
         checkpoints = SimpleNamespace(are_on=True, poll=lambda: None, set_training=lambda number: None)
-        job = SimpleNamespace(step=4, training=0, checkpoints=checkpoints)
+        job = SimpleNamespace(step=4, training_index=0, checkpoints=checkpoints)
         mine = StateSaver(job, Kept(), dict)  # type: ignore[arg-type]
         for saved in (2, 4):
             checkpoints.saved_step = saved if me.rank == 0 else 2

@@ -6,7 +6,7 @@
 import os
 import runpy
 
-from elaswave.core.views import NOT_MEASURED, Timings
+from elaswave.core.replacements import NOT_MEASURED, Timings
 
 MODULE = "GIVEN_TIMES_MODULE"
 KNOWN_AT_START = "GIVEN_TIMES_KNOWN_AT_START"  # else the arrival is known once a replacement has arrived

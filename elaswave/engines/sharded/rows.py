@@ -12,7 +12,7 @@ import torch.distributed as dist
 from elaswave.base.device import CPU, finish_reads
 from elaswave.core.carrier import gather_json
 from elaswave.core.ending import note_departure
-from elaswave.core.views import wait_for_replacements
+from elaswave.core.replacements import wait_for_replacements
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.grid import Grid
@@ -257,11 +257,11 @@ class CommittedRows:
         member = self._member
         settings = member.config.elasticity
         assert member.view is not None
-        member.views.chosen = wait_for_replacements(
+        member.views.agreed_next = wait_for_replacements(
             member, member.view, settings.wait_for_workers_s + settings.start_timeout_s
         )
-        if member.views.chosen is not None:
-            raise PeerLost(member.views.chosen.epoch)
+        if member.views.agreed_next is not None:
+            raise PeerLost(member.views.agreed_next.epoch)
 
     def _as_script_made_it(self) -> ShardVersion:
         """The state with which the job begins, as it is on this worker."""

@@ -8,9 +8,9 @@ import pytest
 from support.planning import view_of
 
 from elaswave.base.topology import View, ViewMember
-from elaswave.core import views
+from elaswave.core import replacements
 from elaswave.core.choice import Choice
-from elaswave.core.views import MedianTimings, Timings, choose_replacement, merge_timings, wait_for_replacements
+from elaswave.core.replacements import MedianTimings, Timings, choose_replacement, merge_timings, wait_for_replacements
 from elaswave.errors import DeadlineExceeded
 
 SEEN = MedianTimings(steps_left=100, step_s=1.0, shrink_s=0.5, admit_s=0.2, arrival_s=20.0)
@@ -105,17 +105,17 @@ def test_one_that_has_just_come_decides_as_the_others_do():
 def job_of(epochs: list[int], monkeypatch: pytest.MonkeyPatch) -> Any:
     """One whose other member has received views up to these epochs, look by look; each look takes 0.1 s."""
     watch, told = Watch(), iter(epochs)
-    job = SimpleNamespace(seen=[], world=lambda: None, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
-    job.newest_epoch = lambda: job.seen[-1].epoch if job.seen else 3
+    job = SimpleNamespace(newer_views=[], world=lambda: None, recorder=SimpleNamespace(clock=watch), agreed_epoch=0)
+    job.newest_epoch = lambda: job.newer_views[-1].epoch if job.newer_views else 3
 
     def look(newer_than: int, deadline: object) -> None:
         watch.at += 0.1
-        job.seen.append(BACK) if not job.seen and watch.at > 100.15 else None
-        if not job.seen:
+        job.newer_views.append(BACK) if not job.newer_views and watch.at > 100.15 else None
+        if not job.newer_views:
             raise DeadlineExceeded("not yet")
 
     job.client = SimpleNamespace(wait_view=look)
-    monkeypatch.setattr(views, "gather_rows", lambda group, row: [row, [next(told), 0]])
+    monkeypatch.setattr(replacements, "gather_rows", lambda group, row: [row, [next(told), 0]])
     return job
 
 
@@ -150,10 +150,10 @@ def test_several_places_that_are_taken_at_once_are_named():
 
 
 def test_only_the_last_measurements_count():
-    replacements = Timings(Watch())
-    for seconds in [9.0] * 3 * views.REMEMBERED + [1.0] * views.REMEMBERED:
-        replacements.note_step(seconds)
-    assert replacements.row(0)[1] == 1_000_000
+    timings = Timings(Watch())
+    for seconds in [9.0] * 3 * replacements.REMEMBERED + [1.0] * replacements.REMEMBERED:
+        timings.note_step(seconds)
+    assert timings.row(0)[1] == 1_000_000
 
 
 def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit(monkeypatch: pytest.MonkeyPatch):
@@ -165,6 +165,6 @@ def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit
         rows.append(row)
         return [row, [3, waits_of_other.pop(0)]]
 
-    monkeypatch.setattr(views, "gather_rows", gather_rows)
+    monkeypatch.setattr(replacements, "gather_rows", gather_rows)
     assert wait_for_replacements(job, LOST, limit_s=2.0) is None
     assert [waited_us for _, waited_us in rows] == [0, 100_000, 200_000]

@@ -93,7 +93,7 @@ def test_members_can_choose_a_view_that_only_adds_one() -> None:
     a, larger = WorkerViews(current=view(1, "ab"), entered_epoch=1), view(2, "abc")
     a.note_received(larger)
     assert a.next_to_enter("a", epoch_of_peers=0) is None
-    a.chosen = larger
+    a.agreed_next = larger
     assert a.next_to_enter("a", epoch_of_peers=0) == larger
     a.note_received(view(3, "ab"))
     assert a.next_to_enter("a", epoch_of_peers=0) == view(3, "ab")
@@ -121,11 +121,11 @@ def test_a_view_that_ends_the_job_or_lacks_the_worker_ends_the_worker() -> None:
 
 
 def test_after_a_recovery_only_later_views_count_and_a_planned_leave_waits_for_the_boundary() -> None:
-    course = WorkerViews(chosen=view(2, "ab"))
+    course = WorkerViews(agreed_next=view(2, "ab"))
     course.note_received(view(2, "ab"))
     course.enter(view(2, "ab"))
     course.note_recovered()
-    assert (course.newer, course.chosen, course.newest_epoch) == ([], None, 2)
+    assert (course.newer, course.agreed_next, course.newest_epoch) == ([], None, 2)
     left = view(3, "a", departed="b")
     assert course.note_received(left) is None
     assert (course.at_boundary(2), course.at_boundary(3)) == (None, left)

@@ -1,0 +1,137 @@
+"""Whether members wait for the replacement of a lost worker, by what they have measured of steps and recoveries."""
+
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from statistics import median
+from typing import TYPE_CHECKING
+
+from elaswave.base.clock import SYSTEM, Clock, Deadline
+from elaswave.base.topology import View, absent_from, lost_between
+from elaswave.core.carrier import gather_rows
+from elaswave.core.choice import Choice, Outlook, decide
+from elaswave.core.views import at_boundary
+from elaswave.errors import DeadlineExceeded
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+REMEMBERED = 8  # number of last steps, recoveries and arrivals whose median is taken
+NOT_MEASURED = -1
+LOOP_LEFT = 1 << 40  # in place of a step number, and larger than any real one
+PATIENCE = 2.0  # stop waiting after this multiple of the expected time
+POLL_S = 0.02
+
+
+@dataclass(frozen=True, slots=True)
+class MedianTimings:
+    """Medians over all members, in seconds; None where nothing was measured yet."""
+
+    steps_left: int
+    step_s: float | None = None
+    shrink_s: float | None = None  # duration of a recovery in which a member was lost
+    admit_s: float | None = None  # the same where a member was added
+    arrival_s: float | None = None  # time from a loss until the replacement was a member
+    is_loop_left: bool = False  # some script has left its loop, so the job ends even if steps of the config are left
+
+
+class Timings:
+    """What one worker has measured; see `MedianTimings`."""
+
+    def __init__(self, clock: Clock = SYSTEM) -> None:
+        self._now = clock.monotonic
+        self._steps_s = deque[float](maxlen=REMEMBERED)
+        self._shrinks_s = deque[float](maxlen=REMEMBERED)
+        self._admits_s = deque[float](maxlen=REMEMBERED)
+        self._arrivals_s = deque[float](maxlen=REMEMBERED)
+        self._vacant_since_s: dict[int, float] = {}  # by rank
+        self._newest_view: View | None = None
+        self.is_loop_left = False
+
+    def note_step(self, seconds: float) -> None:
+        self._steps_s.append(seconds)
+
+    def note_view(self, view: View) -> None:
+        """A view has arrived: note which ranks became free and which were taken again."""
+        before = self._newest_view
+        self._newest_view = view
+        if before is None:
+            return
+        now_s = self._now()
+        taken_ranks = set(view.ranks())
+        for member in lost_between(before, view):
+            if member.rank not in taken_ranks:
+                self._vacant_since_s[member.rank] = now_s
+        for member in absent_from(view, before):
+            if member.rank in self._vacant_since_s:
+                self._arrivals_s.append(now_s - self._vacant_since_s.pop(member.rank))
+
+    def note_recovery(self, seconds: float, before: View | None, view: View) -> None:
+        if before is not None and lost_between(before, view):
+            self._shrinks_s.append(seconds)
+        elif before is not None and absent_from(view, before):
+            self._admits_s.append(seconds)
+
+    def row(self, step: int) -> list[int]:
+        """What this worker tells the others: its last committed step, and its medians in microseconds."""
+        series = (self._steps_s, self._shrinks_s, self._admits_s, self._arrivals_s)
+        medians_us = [round(1e6 * median(times_s)) if times_s else NOT_MEASURED for times_s in series]
+        return [LOOP_LEFT if self.is_loop_left else step, *medians_us]
+
+
+def merge_timings(rows: Sequence[Sequence[int]], last_step: int) -> MedianTimings:
+    """From the `Timings.row` of every member."""
+    committed_steps, *columns = zip(*rows, strict=True)
+    newest_step = max(committed_steps)
+    medians_s = map(_median_s, columns)
+    return MedianTimings(max(0, last_step - newest_step), *medians_s, is_loop_left=newest_step == LOOP_LEFT)
+
+
+def _median_s(times_us: Sequence[int]) -> float | None:
+    measured_us = [time_us for time_us in times_us if time_us != NOT_MEASURED]
+    return median(measured_us) / 1e6 if measured_us else None
+
+
+def choose_replacement(timings: MedianTimings, before: View | None, view: View) -> tuple[Choice | None, str]:
+    """What to do in a view in which members are lost, and why; nothing if none is lost or being replaced.
+
+    Each choice is rated by when the run would end, from what members have measured so far: the first time nobody is
+    waited for. A step with fewer members is assumed to take longer in proportion.
+    """
+    lost = lost_between(before, view) if before is not None else ()
+    retaken_ranks = {member.rank for member in lost} & set(view.ranks())
+    ranks = ", ".join(map(str, view.coming or sorted(retaken_ranks)))
+    if not view.coming:
+        places = f"the places of rank {ranks} are" if len(retaken_ranks) > 1 else f"the place of rank {ranks} is"
+        return (Choice.SWAP, f"swap: {places} taken at once") if retaken_ranks else (None, "")
+    if timings.arrival_s is None or timings.step_s is None:
+        return Choice.SHRINK, f"shrink: rank {ranks} will be replaced, but it is not known when"
+    num_members = len(view.members)
+    outlook = Outlook(
+        steps_left=timings.steps_left,
+        arrival_s=timings.arrival_s,
+        step_full_s=timings.step_s,
+        step_now_s=float("inf"),
+        step_shrunk_s=timings.step_s * (num_members + len(view.coming)) / num_members,
+        shrink_s=timings.shrink_s or 0.0,
+        admit_s=timings.admit_s or 0.0,
+    )
+    return decide(outlook)
+
+
+def wait_for_replacements(member: "Member", view: View, limit_s: float) -> View | None:
+    """Wait, together with all members, for the view with the replacements; None if they don't come in time."""
+    limit_us = round(1e6 * limit_s)
+    began_s = member.recorder.clock.monotonic()
+    while True:
+        waited_us = round(1e6 * (member.recorder.clock.monotonic() - began_s))
+        rows = gather_rows(member.world(), [member.newest_epoch(), waited_us])
+        member.agreed_epoch = min(row[0] for row in rows)
+        target = at_boundary(view, member.newer_views, member.agreed_epoch)
+        if target is not None and not target.paused:
+            return target
+        if max(row[1] for row in rows) > limit_us:
+            return None
+        with suppress(DeadlineExceeded):
+            member.client.wait_view(member.newest_epoch(), Deadline(POLL_S, member.recorder.clock))
