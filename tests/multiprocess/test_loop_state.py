@@ -45,7 +45,7 @@ class Trained:
     def boundary(self, leaving: int = 0) -> None:
         """As between two steps: the last members leave."""
         ids = self.workers.ids
-        adopt = self.holders.replace(ids, ids[: len(ids) - leaving])
+        adopt = self.holders.reassign(ids, ids[: len(ids) - leaving])
         self.workers.group.barrier()
         if adopt is not None:
             adopt()
@@ -82,7 +82,7 @@ def test_an_optimizer_that_rests_outlives_one_loss_after_the_other():
             return None
         me.tell(ready=True)
         mine.enter(me)
-        with mine.holders.whole():
+        with mine.holders.whole_state_on_first():
             mine.step()
             return held, mine.state()
 
@@ -109,7 +109,7 @@ def test_parameters_that_an_optimizer_gets_later_leave_the_state_of_others_where
         mine.boundary()
         mine.step()
         mine.step()
-        with mine.holders.whole():
+        with mine.holders.whole_state_on_first():
             return mine.state()
 
     with start(4, body) as ranks:

@@ -19,8 +19,8 @@ from elaswave.engines.deepspeed.state import (
     copy_into_engine,
     layout_from,
     parameters_of,
-    set_numbers,
-    single_numbers,
+    scalar_state,
+    set_scalars,
 )
 from elaswave.errors import ConfigError
 from elaswave.links.group import Group
@@ -43,7 +43,7 @@ def check_folder(config: Config, run_folder: Path | None) -> None:
         raise ConfigError("checkpoint.folder", config.checkpoint.folder, why)
 
 
-def source(member: Member, engine: Any) -> str | None:
+def find_origin(member: Member, engine: Any) -> str | None:
     """The checkpoint that the job starts from, if any; all members call this together and get the same one."""
     wanted = member.config.checkpoint.resume
     config = member.config
@@ -59,12 +59,12 @@ def source(member: Member, engine: Any) -> str | None:
     elif run_folder is None:
         raise ConfigError(RESUME_SETTING, wanted, "this job has no run folder; name the place in checkpoint.folder")
     else:
-        origin = find_undamaged(member.world(), partial(_of_earlier_run, run_folder, shapes))
+        origin = find_undamaged(member.world(), partial(_newest_of_earlier_runs, run_folder, shapes))
     origin = agree_on_origin(member, origin)
     return None if origin is None else str(origin)
 
 
-def _of_earlier_run(
+def _newest_of_earlier_runs(
     run_folder: Path, shapes: Mapping[str, tuple[int, ...]], damage: folders.DamageCheck
 ) -> Path | None:
     newest = (export.newest(run, damage) for run in folders.runs_before(run_folder, same_name=True))
@@ -85,9 +85,9 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     group = member.world()
     step = member.step
     parameters = parameters_of(engine.optimizer)
-    by_parameter = _whole_parameters(kept.layout, parameters, group.size)
+    by_parameter = _layout_by_parameter(kept.layout, parameters, group.size)
     ranges = by_parameter.ranges(group.rank)
-    block = TensorBlock(kept.own.building.kinds, count(ranges))
+    block = TensorBlock(kept.own_shard.building.kinds, count(ranges))
     plan = route(kept.layout, by_parameter, [(worker,) for worker in group.members], group.members)
     target = Part(ranges=ranges, tensors=block.tensors)
     Remap(group, plan, {kept.rank: kept.part(kept.rank, step)}, target).start().finish()
@@ -104,18 +104,21 @@ def save(member: Member, engine: Any, kept: KeptLayout) -> None:
     if group.rank == 0 and problem is not None:
         member.checkpoints.report(Outcome(step=step, problem=problem))
     elif group.rank == 0:
-        member.checkpoints.write(step, lambda _: _finish(unfinished, parameters, engine, kept.numbers[step], step))
+        scalars = kept.scalars[step]
+        member.checkpoints.write(step, lambda _: _write_common_state(unfinished, parameters, engine, scalars, step))
 
 
-def _finish(unfinished: Path, parameters: Parameters, engine: Any, numbers: Mapping[str, Any], step: int) -> Outcome:
+def _write_common_state(
+    unfinished: Path, parameters: Parameters, engine: Any, scalars: Mapping[str, Any], step: int
+) -> Outcome:
     """Write state that is not kept per parameter; this completes the checkpoint."""
     common = export.CommonState(
         step=step,
         samples=engine.global_samples,
         shapes={name: shape for name, shape, _ in parameters},
         module=engine.module.state_dict(),
-        groups=[group["settings"] for group in numbers["groups"]],
-        scheduler=numbers["scheduler"],
+        groups=[group["settings"] for group in scalars["groups"]],
+        scheduler=scalars["scheduler"],
         clip_norm=engine.optimizer.clip_grad,
     )
     folder = export.finish(unfinished, common)
@@ -136,15 +139,16 @@ def _write_parameters(
 
 
 def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
-    """Load this member's part of the newest complete checkpoint into an engine; every member calls it.
+    """Load this member's part of the newest complete checkpoint, and return its step; every member calls it.
 
     The path is that of a checkpoint, universal or native; of a folder of checkpoints; or of a run.
     """
     by_step = {}
-    native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST, _is_whole))
-    for is_native, folder in ((True, native), (False, find_undamaged(group, partial(export.newest, path)))):
+    native = find_undamaged(group, partial(folders.newest_by_pointer, path, LATEST_FILE, _is_whole))
+    universal = find_undamaged(group, partial(export.newest, path))
+    for is_native, folder in ((True, native), (False, universal)):
         if folder is not None:
-            model_states = _load(folder / MODEL) if is_native else export.model_states(folder)
+            model_states = _load(folder / MODEL_FILE) if is_native else export.model_states(folder)
             by_step[int(model_states["global_steps"])] = is_native, folder, model_states
     if not by_step:
         raise ConfigError(RESUME_SETTING, path, "holds no whole checkpoint of DeepSpeed, universal or its own")
@@ -154,9 +158,9 @@ def resume(path: str, engine: Any, layout: Layout, group: Group) -> int:
     is_native, folder, model_states = by_step[step]
     zero = engine.optimizer
     read = _read_native if is_native else _read_universal
-    block, numbers = read(folder, zero, layout, group.rank, step)
+    block, scalars = read(folder, zero, layout, group.rank, step)
     copy_into_engine(zero, layout, group.rank, block)
-    set_numbers(zero, numbers)
+    set_scalars(zero, scalars)
     zero.update_lp_params()
     with torch.no_grad():
         for name, buffer in engine.module.named_buffers():
@@ -181,14 +185,16 @@ def _read_universal(
     return target, [{"settings": settings, "state": state} for settings in export.settings_of(folder)]
 
 
-def _whole_parameters(layout: Layout, parameters: Parameters, size: int) -> Layout:
+def _layout_by_parameter(layout: Layout, parameters: Parameters, size: int) -> Layout:
     """Another partition of the same elements, in about equal parts, which splits no parameter."""
     ranges: list[list[Range]] = [[] for _ in range(size)]
     total = sum(math.prod(shape) for _, shape, _ in parameters)
     before = 0
     for _, shape, start in parameters:
         length = math.prod(shape)
-        ranges[min(size - 1, (before + length // 2) * size // max(1, total))].append((start, start + length))
+        middle = before + length // 2
+        rank = min(size - 1, middle * size // max(1, total))
+        ranges[rank].append((start, start + length))
         before += length
     return layout_from(layout.unit_sizes, ranges)
 
@@ -197,49 +203,53 @@ def _whole_parameters(layout: Layout, parameters: Parameters, size: int) -> Layo
 # ranks have written their files. If a rank dies meanwhile, DeepSpeed fails to load the incomplete checkpoint at every
 # start. So the newest complete one is taken here.
 
-LATEST = "latest"  # has the name of the newest checkpoint
-MODEL = "mp_rank_00_model_states.pt"
-PARTS = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{}_mp_rank_00_optim_states.pt")
+LATEST_FILE = "latest"  # contains the name of the newest checkpoint
+MODEL_FILE = "mp_rank_00_model_states.pt"
+RANK_FILES = ("zero_pp_rank_{}_mp_rank_00_optim_states.pt", "bf16_zero_pp_rank_{}_mp_rank_00_optim_states.pt")
 """Files of a rank, in fp32 and in bf16."""
 
 
 def _read_native(
     folder: Path, zero: Any, layout: Layout, rank: int, step: int
 ) -> tuple[TensorBlock, list[dict[str, Any]]]:
-    """A rank's part of the state, and per parameter group what all ranks have; unpickled, as by DeepSpeed."""
-    parts = _parts(folder)
-    sizes = [sum(len(part["single_partition_of_fp32_groups"][group]) for part in parts) for group in _groups(parts[0])]
+    """A rank's part of the state, and the scalars of each parameter group; unpickled, as DeepSpeed does."""
+    rank_states = _load_rank_states(folder)
+    sizes = [
+        sum(len(rank_state["single_partition_of_fp32_groups"][group]) for rank_state in rank_states)
+        for group in _group_numbers(rank_states[0])
+    ]
     if sizes != list(layout.unit_sizes):
         why = f"has parameter groups of {sizes} elements, this model has {list(layout.unit_sizes)}"
         raise ConfigError(RESUME_SETTING, str(folder), why)
     kinds = {MASTER: torch.float32}
-    kinds |= {name: value.dtype for name, value in _native_state(parts[0], 0).items() if getattr(value, "shape", ())}
+    first_state = _native_state(rank_states[0], 0)
+    kinds |= {name: value.dtype for name, value in first_state.items() if getattr(value, "shape", ())}
     target = TensorBlock(kinds, count(layout.ranges(rank)))
     local = 0
     for first, last in layout.ranges(rank):
         start = 0  # of the stretch that one rank has written of one group
-        for group in _groups(parts[0]):
-            for part in parts:
-                weights = part["single_partition_of_fp32_groups"][group]
+        for group in _group_numbers(rank_states[0]):
+            for rank_state in rank_states:
+                weights = rank_state["single_partition_of_fp32_groups"][group]
                 low = max(first, start)
                 high = min(last, start + len(weights))
                 if low < high:
                     offset = local + low - first
                     for name, target_tensor in target.tensors.items():
-                        values = weights if name == MASTER else _native_state(part, group)[name]
+                        values = weights if name == MASTER else _native_state(rank_state, group)[name]
                         target_tensor[offset : offset + high - low].copy_(values[low - start : high - start])
                 start += len(weights)
         local += last - first
-    return target, _native_numbers(parts[0])
+    return target, _native_scalars(rank_states[0])
 
 
-def _native_numbers(part: Mapping[str, Any]) -> list[dict[str, Any]]:
-    base = part["base_optimizer_state"]
+def _native_scalars(rank_state: Mapping[str, Any]) -> list[dict[str, Any]]:
+    base = rank_state["base_optimizer_state"]
     groups = base["param_groups"] if isinstance(base, Mapping) else [{} for _ in base]
     return [
         {
             "settings": {name: value for name, value in group.items() if name != "params"},
-            "state": single_numbers(_native_state(part, number)),
+            "state": scalar_state(_native_state(rank_state, number)),
         }
         for number, group in enumerate(groups)
     ]
@@ -247,28 +257,28 @@ def _native_numbers(part: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 def _is_whole(folder: Path) -> bool:
     """Whether all ranks have completed their files, all after the same step: folder names may be reused."""
-    if not is_whole_archive(folder / MODEL) or not all(map(is_whole_archive, _files(folder))):
+    if not is_whole_archive(folder / MODEL_FILE) or not all(map(is_whole_archive, _rank_files(folder))):
         return False
-    return len({str(_native_state(part, 0).get("step")) for part in _parts(folder)}) == 1
+    return len({str(_native_state(rank_state, 0).get("step")) for rank_state in _load_rank_states(folder)}) == 1
 
 
-def _files(folder: Path) -> list[Path]:
+def _rank_files(folder: Path) -> list[Path]:
     """The files of all ranks, existing or not."""
-    names = [[name.format(rank) for name in PARTS] for rank in range(_load(folder / MODEL)["dp_world_size"])]
+    names = [[name.format(rank) for name in RANK_FILES] for rank in range(_load(folder / MODEL_FILE)["dp_world_size"])]
     return [folder / (bf16 if (folder / bf16).is_file() else plain) for plain, bf16 in names]
 
 
-def _parts(folder: Path) -> list[Mapping[str, Any]]:
-    return [_load(file)["optimizer_state_dict"] for file in _files(folder)]
+def _load_rank_states(folder: Path) -> list[Mapping[str, Any]]:
+    return [_load(file)["optimizer_state_dict"] for file in _rank_files(folder)]
 
 
-def _groups(part: Mapping[str, Any]) -> range:
-    return range(len(part["single_partition_of_fp32_groups"]))
+def _group_numbers(rank_state: Mapping[str, Any]) -> range:
+    return range(len(rank_state["single_partition_of_fp32_groups"]))
 
 
-def _native_state(part: Mapping[str, Any], group: int) -> Mapping[str, Any]:
+def _native_state(rank_state: Mapping[str, Any], group: int) -> Mapping[str, Any]:
     """State of one parameter group; with `elastic_checkpoint` DeepSpeed stores a list, without padding."""
-    base = part["base_optimizer_state"]
+    base = rank_state["base_optimizer_state"]
     return base["state"].get(group, {}) if isinstance(base, Mapping) else base[group]
 
 

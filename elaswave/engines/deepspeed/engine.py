@@ -28,30 +28,31 @@ if TYPE_CHECKING:
 class EngineProxy:
     """Forwards everything to the current real engine, and is used like that: called, with `backward` and `step`."""
 
-    def __init__(self, seed: int, driver: "Training") -> None:
+    def __init__(self, seed: int, training: "Training") -> None:
         self._seed = seed
-        self._driver = driver
+        self._training = training
         self.real: Any = None
-        self._open = ExitStack()
-        self._weight = 1.0
-        self._expected = 0
-        self._scaled = 0
-        self._stepped = 0
+        self._coalescing = ExitStack()  # open during a step: DeepSpeed reduces the gradients only when it closes
+        self._loss_factor = 1.0  # turns DeepSpeed's mean over ranks into the mean over all micro-batches
+        self._num_micro_batches = 0
+        self._num_backward_calls = 0
+        self._num_step_calls = 0
         self.loss_sum = 0.0
         self._script_tensors: list[weakref.ref[torch.Tensor]] = []
 
     @property
     def zero(self) -> Any:
+        """DeepSpeed's ZeRO optimizer."""
         return self.real.optimizer
 
-    def use(self, real: Any) -> None:
+    def set_real(self, real: Any) -> None:
         if not hasattr(getattr(real, "optimizer", None), "single_partition_of_fp32_groups"):
             kind = type(getattr(real, "optimizer", None)).__name__
             why = "the engine that was built is not of ZeRO stage 1 or 2: set zero_optimization.stage"
             raise ConfigError("zero_optimization.stage", kind, why)
         self.real = real
 
-    def drop(self) -> None:
+    def drop_real(self) -> None:
         """Free the current real engine, whatever it is doing, without communication.
 
         The script may still hold a loss or an output whose graph refers to weights and hooks of the engine; these are
@@ -62,7 +63,7 @@ class EngineProxy:
         if real is None:
             return
         real._flush_coalesced_reduction_zero12 = lambda optimizer: None
-        self._open.close()
+        self._coalescing.close()
         real.destroy()
         for hook in (real.module_forward_pre_hook, real.module_forward_post_hook):
             hook.remove()
@@ -79,28 +80,30 @@ class EngineProxy:
                 tensor.detach_()
         self._script_tensors.clear()
 
-    def _remember(self, values: Any) -> None:
+    def _remember_script_tensors(self, values: Any) -> None:
         """Remember tensors that the script holds, to detach them when the engine is dropped."""
         tensors = [value for value in tree_leaves(values) if isinstance(value, torch.Tensor)]
         self._script_tensors += [weakref.ref(tensor) for tensor in tensors if tensor.grad_fn is not None]
 
-    def offer(self, step: int, micro_batches: Sequence[int], total: int, ranks: int) -> Iterator[int]:
-        """Yield this rank's micro-batches, each with its own random stream; `ranks` is what DeepSpeed averages over."""
-        ids = micro_batches or [0]  # an engine needs a gradient: this one gets weight 0
-        self._weight = ranks / total if micro_batches else 0.0
-        self._expected = len(ids)
-        self._scaled = 0
-        self._stepped = 0
+    def offer_micro_batches(
+        self, step: int, micro_batches: Sequence[int], batches_per_step: int, num_ranks: int
+    ) -> Iterator[int]:
+        """Yield this rank's micro-batches, each with its own random stream."""
+        ids = micro_batches or [0]  # DeepSpeed needs a gradient on every rank, so an idle one computes with factor 0
+        self._loss_factor = num_ranks / batches_per_step if micro_batches else 0.0
+        self._num_micro_batches = len(ids)
+        self._num_backward_calls = 0
+        self._num_step_calls = 0
         self.loss_sum = 0.0
         self._script_tensors = [reference for reference in self._script_tensors if reference() is not None]
-        self._open.enter_context(self.real.coalesce_grad_reduction())
+        self._coalescing.enter_context(self.real.coalesce_grad_reduction())
         for number in ids:
             torch.manual_seed(key_of(self._seed, step, number))
             yield number
 
     def __call__(self, *inputs: Any, **named: Any) -> Any:
         outputs = self.real(*inputs, **named)
-        self._remember(outputs)
+        self._remember_script_tensors(outputs)
         return outputs
 
     def __getattr__(self, name: str) -> Any:
@@ -110,34 +113,34 @@ class EngineProxy:
 
     def backward(self, loss: torch.Tensor) -> torch.Tensor:
         """Add the gradient of a micro-batch's mean loss."""
-        self._remember(loss)
-        self._driver.on_backward()
-        self._scaled += 1
-        if self._weight:
+        self._remember_script_tensors(loss)
+        self._training.on_backward()
+        self._num_backward_calls += 1
+        if self._loss_factor:
             self.loss_sum += float(loss.detach())
-        self.real.backward(loss * self._weight, scale_wrt_gas=False)
+        self.real.backward(loss * self._loss_factor, scale_wrt_gas=False)
         return loss
 
     def step(self) -> None:
         """After the last micro-batch: reduce, update and commit; before that it does nothing."""
-        self._stepped += 1
-        self._driver.on_micro_batch()
-        if self._stepped == self._expected:
-            self._driver.on_step()
+        self._num_step_calls += 1
+        self._training.on_micro_batch()
+        if self._num_step_calls == self._num_micro_batches:
+            self._training.on_step()
 
     @property
-    def complete(self) -> bool:
+    def is_step_complete(self) -> bool:
         """Whether the current step has been committed."""
-        return self._stepped == self._scaled == self._expected
+        return self._num_step_calls == self._num_backward_calls == self._num_micro_batches
 
     def reduce_and_update(self) -> None:
-        self._open.close()
+        self._coalescing.close()
         self.real.step()
 
 
 BACKEND = "elaswave"
-ALONE = "alone"  # group that contains only this worker
-BUILT_AT_START = "deepspeed_shm_comm"  # extension that DeepSpeed compiles on CPUs for inference
+ALONE = "alone"  # name of the group that contains only this worker
+INFERENCE_EXTENSION = "deepspeed_shm_comm"  # extension that DeepSpeed compiles on CPUs for inference
 IMPORTED_LATE = (  # modules that DeepSpeed imports only when it creates an engine
     "deepspeed.ops.op_builder.all_ops",
     "deepspeed.module_inject.auto_ep_layer",
@@ -153,7 +156,7 @@ def import_deepspeed() -> Any:
         import deepspeed
     except ImportError as error:
         raise ConfigError("--deepspeed", "", "needs the package: pip install 'elaswave[deepspeed]'") from error
-    deepspeed.ops.__compatible_ops__[BUILT_AT_START] = False
+    deepspeed.ops.__compatible_ops__[INFERENCE_EXTENSION] = False
     return deepspeed
 
 
@@ -180,7 +183,7 @@ def connect(mesh: Mesh, rank: int, size: int) -> None:
     deepspeed = import_deepspeed()
     _mesh = mesh
     if BACKEND not in dist.Backend.backend_list:
-        dist.Backend.register_backend(BACKEND, _make, extended_api=True, devices=["cpu"])
+        dist.Backend.register_backend(BACKEND, _make_process_group, extended_api=True, devices=["cpu"])
     os.environ |= {"RANK": str(rank), "WORLD_SIZE": str(size)}
     os.environ.setdefault("LOCAL_RANK", str(rank))
     dist.init_process_group(BACKEND, store=dist.HashStore(), rank=rank, world_size=size)
@@ -204,11 +207,11 @@ def disconnect() -> None:
             setattr(groups, name, None)
 
 
-def _make(options: Any, _: Any) -> ElasticProcessGroup:
+def _make_process_group(options: Any, _: Any) -> ElasticProcessGroup:
     assert _mesh is not None
     size = options.group_size
-    everyone = _mesh.group(WORLD).size
-    if size not in (1, everyone):
-        why = f"DeepSpeed asks for a group of {size} of {everyone} ranks; only data parallelism is elastic here"
+    num_members = _mesh.group(WORLD).size
+    if size not in (1, num_members):
+        why = f"DeepSpeed asks for a group of {size} of {num_members} ranks; only data parallelism is elastic here"
         raise ConfigError("--deepspeed", size, why)
-    return ElasticProcessGroup(_mesh, WORLD if size == everyone else ALONE)
+    return ElasticProcessGroup(_mesh, WORLD if size == num_members else ALONE)

@@ -14,8 +14,8 @@ from elaswave.base.encoding import read_text
 from elaswave.engines.deepspeed.engine import import_deepspeed
 from elaswave.errors import ConfigError
 
-ENGINE_NEEDS = "use 1 or 2: a stock engine is elastic with ZeRO stage 1 and 2"
-REFUSED_OF_ENGINES = {  # by dotted key: why it is refused, and what to do
+STAGE_ADVICE = "use 1 or 2: a stock engine is elastic with ZeRO stage 1 and 2"
+REFUSED_KEYS = {  # by dotted key: why it is refused, and what to do
     "fp16.enabled": "its loss scale has a history of its own; use bf16",
     "pipeline.stages": "list the layers of a PipelineModule on ElasWave's trainer instead",
     "sequence_parallel_size": "only data parallelism is elastic here",
@@ -30,7 +30,7 @@ def read(settings: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     if isinstance(settings, Mapping):
         return dict(settings)
     try:
-        parsed = _parsed(read_text(path_or_bundled(settings)))
+        parsed = _parse_json(read_text(path_or_bundled(settings)))
     except (OSError, ValueError, RecursionError) as error:
         raise ConfigError("--deepspeed", str(settings), f"cannot be read as JSON: {error}") from error
     if not isinstance(parsed, dict):
@@ -38,7 +38,7 @@ def read(settings: str | Path | Mapping[str, Any]) -> dict[str, Any]:
     return parsed
 
 
-def _parsed(text: str) -> Any:
+def _parse_json(text: str) -> Any:
     """Parse JSON as DeepSpeed does: comments and trailing commas are allowed if its parser is installed."""
     try:
         import hjson
@@ -76,8 +76,8 @@ def check_engine(settings: Mapping[str, Any]) -> None:
     """Refuse what a stock engine can't do elastically."""
     stage = look_up(settings, "zero_optimization.stage")
     if stage not in (1, 2):
-        raise ConfigError("zero_optimization.stage", stage, ENGINE_NEEDS)
-    for key, why in REFUSED_OF_ENGINES.items():
+        raise ConfigError("zero_optimization.stage", stage, STAGE_ADVICE)
+    for key, why in REFUSED_KEYS.items():
         if not is_off(value := look_up(settings, key)):
             raise ConfigError(key, value, why)
 
@@ -85,7 +85,7 @@ def check_engine(settings: Mapping[str, Any]) -> None:
 # DeepSpeed no longer reads an `elasticity` block. Here it still means what it did: the batch that is divisible by the
 # most numbers of ranks. With other numbers of ranks, the shares of the batch are uneven.
 
-SIZES = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps")
+SIZE_KEYS = ("train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps")
 ELASTIC_MAX = 1_000_000  # for ranks and batch sizes, as numbers of ranks are tried one by one
 # fmt: off
 HIGHLY_COMPOSITE = (
@@ -122,25 +122,35 @@ def batch_of(settings: Mapping[str, Any], num_ranks: int) -> Batch:
     if not isinstance(elastic, Mapping):
         raise ConfigError("elasticity", elastic, "must be an object")
     if elastic.get("enabled"):
-        return solve(elastic)
-    total, micro, steps = (settings.get(name) for name in SIZES)
-    for name in SIZES:
+        return solve_elasticity(elastic)
+    total, micro_batch_size, accumulation_steps = (settings.get(name) for name in SIZE_KEYS)
+    for name in SIZE_KEYS:
         value = settings.get(name)
         if value is not None and (not isinstance(value, int) or isinstance(value, bool) or value < 1):
             raise ConfigError(name, value, "use a positive number")
-    if total is None and micro is None:
-        raise ConfigError(SIZES[0], None, f"give it, or {SIZES[1]}")
+    if total is None and micro_batch_size is None:
+        raise ConfigError(SIZE_KEYS[0], None, f"give it, or {SIZE_KEYS[1]}")
     if total is None:
-        total = micro * (steps or 1) * num_ranks
-    elif micro is None:
-        micro = max(1, total // (num_ranks * (steps or 1)))
-    if total % (micro * (steps or 1)):
-        why = f"is no multiple of {SIZES[1]} = {micro}" + (f" times {SIZES[2]} = {steps}" if steps else "")
-        raise ConfigError(SIZES[0], total, why)
-    return Batch(train_batch_size=total, micro_batch_size=micro)
+        total = micro_batch_size * (accumulation_steps or 1) * num_ranks
+    elif micro_batch_size is None:
+        micro_batch_size = max(1, total // (num_ranks * (accumulation_steps or 1)))
+    if total % (micro_batch_size * (accumulation_steps or 1)):
+        why = f"is no multiple of {SIZE_KEYS[1]} = {micro_batch_size}"
+        if accumulation_steps:
+            why += f" times {SIZE_KEYS[2]} = {accumulation_steps}"
+        raise ConfigError(SIZE_KEYS[0], total, why)
+    return Batch(train_batch_size=total, micro_batch_size=micro_batch_size)
 
 
-def solve(elastic: Mapping[str, Any]) -> Batch:
+def settings_for_ranks(settings: Mapping[str, Any], batch: Batch, num_ranks: int) -> dict[str, Any]:
+    """The config that DeepSpeed gets: one micro-batch per rank and step, as `EngineProxy` accumulates them."""
+    sizes = batch.micro_batch_size * num_ranks, batch.micro_batch_size, 1
+    without_elasticity = {name: value for name, value in settings.items() if name != "elasticity"}
+    return without_elasticity | dict(zip(SIZE_KEYS, sizes, strict=True))
+
+
+def solve_elasticity(elastic: Mapping[str, Any]) -> Batch:
+    """The batch of an `elasticity` block: the one that the most numbers of ranks can divide evenly."""
     batch_size_max = elastic.get("max_train_batch_size", 2000)
     sizes = elastic.get("micro_batch_sizes", [2, 4, 6])
     ranks_min = elastic.get("min_gpus", 1)
@@ -152,19 +162,19 @@ def solve(elastic: Mapping[str, Any]) -> Batch:
         raise ConfigError("elasticity.micro_batch_sizes", sizes, "list positive numbers")
     if max(sizes) > batch_size_max:
         raise ConfigError("elasticity.max_train_batch_size", batch_size_max, f"is below a micro-batch of {max(sizes)}")
-    larger = 1 if elastic.get("prefer_larger_batch", True) else -1
+    preference = 1 if elastic.get("prefer_larger_batch", True) else -1
     candidates = {
         _largest_multiple(base, batch_size_max) for base in (*sizes, math.lcm(*sizes)) if base <= batch_size_max
     }
     best = max(
-        candidates, key=lambda total: (len(fitting_rank_counts(total, sizes, ranks_min, ranks_max)), larger * total)
+        candidates, key=lambda total: (len(fitting_rank_counts(total, sizes, ranks_min, ranks_max)), preference * total)
     )
     fitting = [size for size in sizes if best % size == 0]
     if not fitting_rank_counts(best, sizes, ranks_min, ranks_max):
         raise ConfigError(
             "elasticity.min_gpus", ranks_min, f"no batch of at most {batch_size_max} samples fits so many ranks"
         )
-    return Batch(train_batch_size=best, micro_batch_size=max(fitting) if larger > 0 else min(fitting))
+    return Batch(train_batch_size=best, micro_batch_size=max(fitting) if preference > 0 else min(fitting))
 
 
 def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_max: int) -> tuple[int, ...]:
@@ -180,14 +190,14 @@ def fitting_rank_counts(total: int, sizes: Sequence[int], ranks_min: int, ranks_
 
 
 def _largest_multiple(base: int, limit: int) -> int:
-    """`base` times the largest highly composite number that fits into `most`, as that has many divisors."""
+    """`base` times the largest highly composite number that fits into `limit`, as that has many divisors."""
     return base * max(number for number in HIGHLY_COMPOSITE if base * number <= limit)
 
 
 Overrides = list[str]
 SCHEDULERS = "deepspeed.runtime.lr_schedules"  # learning-rate schedulers, which are used as they are
-IGNORED = {  # keys that don't change the result
-    *SIZES,
+IGNORED_KEYS = {  # keys that don't change the result
+    *SIZE_KEYS,
     "comms_logger",
     "communication_data_type",
     "dump_state",
@@ -199,8 +209,14 @@ IGNORED = {  # keys that don't change the result
     "zero_allow_untested_optimizer",
     "zero_force_ds_cpu_optimizer",
 }
-ZERO_REFUSED = ("offload_optimizer", "offload_param", "zenflow", "zero_quantized_weights", "zero_quantized_gradients")
-TORCH_ONLY = {"adam_w_mode", "torch_adam", "fused", "foreach", "bias_correction"}  # only choose an implementation
+REFUSED_ZERO_KEYS = (
+    "offload_optimizer",
+    "offload_param",
+    "zenflow",
+    "zero_quantized_weights",
+    "zero_quantized_gradients",
+)
+IMPLEMENTATION_PARAMS = {"adam_w_mode", "torch_adam", "fused", "foreach", "bias_correction"}  # choose a kernel
 
 
 def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
@@ -216,8 +232,8 @@ def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
         raise ConfigError("optimizer", None, "name one, such as {'type': 'AdamW', 'params': {'lr': 1e-3}}")
     for key, value in settings.items():
         if key in BLOCKS:
-            overrides += _translated(key, value)
-        elif key not in IGNORED and key != "gradient_clipping" and not is_off(value):
+            overrides += _translate_block(key, value)
+        elif key not in IGNORED_KEYS and key != "gradient_clipping" and not is_off(value):
             understood = ", ".join(sorted(BLOCKS))
             raise ConfigError(key, value, f"has no counterpart here; remove it. Understood are {understood}")
     if "scheduler" not in settings:
@@ -225,7 +241,7 @@ def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
     return overrides
 
 
-def _translated(key: str, block: Any) -> Overrides:
+def _translate_block(key: str, block: Any) -> Overrides:
     try:
         return BLOCKS[key](block)
     except ConfigError:
@@ -234,46 +250,46 @@ def _translated(key: str, block: Any) -> Overrides:
         raise ConfigError(key, block, f"is not valid for DeepSpeed: {error}") from error
 
 
-def _zero(block: Mapping[str, Any]) -> Overrides:
+def _zero_overrides(block: Mapping[str, Any]) -> Overrides:
     """Stages 0 to 2 are the same here: optimizer state is always sharded, and gradients are reduced to their owners."""
     stage = block.get("stage", 0)
     if stage not in (0, 1, 2):
         why = "use 0, 1 or 2: weights are whole on every worker of a stage"
         raise ConfigError("zero_optimization.stage", stage, why)
-    for key in ZERO_REFUSED:
+    for key in REFUSED_ZERO_KEYS:
         if not is_off(block.get(key)):
             raise ConfigError(f"zero_optimization.{key}", block[key], "has no counterpart here; remove it")
     return []
 
 
-def _optimizer(block: Mapping[str, Any]) -> Overrides:
+def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
     kind = str(block.get("type", ""))
-    given = dict(block.get("params", {}))
-    plain = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
-    if plain in ("adam", "adamw"):
-        if plain == "adam" and not given.get("adam_w_mode", True):
-            return _torch_optimizer("Adam", given)
-        beta1, beta2 = given.get("betas", (0.9, 0.999))
-        decay = given.get("weight_decay", 0.01 if given.get("torch_adam") else 0.0)
-        overrides = [f"--optimizer.lr={given.get('lr', 1e-3)}", f"--optimizer.eps={given.get('eps', 1e-8)}"]
+    params = dict(block.get("params", {}))
+    algorithm = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
+    if algorithm in ("adam", "adamw"):
+        if algorithm == "adam" and not params.get("adam_w_mode", True):
+            return _torch_optimizer_overrides("Adam", params)
+        beta1, beta2 = params.get("betas", (0.9, 0.999))
+        decay = params.get("weight_decay", 0.01 if params.get("torch_adam") else 0.0)
+        overrides = [f"--optimizer.lr={params.get('lr', 1e-3)}", f"--optimizer.eps={params.get('eps', 1e-8)}"]
         overrides += [f"--optimizer.beta1={beta1}", f"--optimizer.beta2={beta2}", f"--optimizer.weight_decay={decay}"]
         understood = {"lr", "eps", "betas", "weight_decay"}
-        for name in given.keys() - understood - TORCH_ONLY:
-            raise ConfigError(f"optimizer.params.{name}", given[name], f"unknown; use {', '.join(sorted(understood))}")
+        for name in params.keys() - understood - IMPLEMENTATION_PARAMS:
+            raise ConfigError(f"optimizer.params.{name}", params[name], f"unknown; use {', '.join(sorted(understood))}")
         return ["--optimizer.name=adamw", *overrides]
-    if plain in ("sgd", "adagrad", "rmsprop"):
-        return _torch_optimizer({"sgd": "SGD", "adagrad": "Adagrad", "rmsprop": "RMSprop"}[plain], given)
+    if algorithm in ("sgd", "adagrad", "rmsprop"):
+        return _torch_optimizer_overrides({"sgd": "SGD", "adagrad": "Adagrad", "rmsprop": "RMSprop"}[algorithm], params)
     raise ConfigError("optimizer.type", kind, "use Adam, AdamW, SGD, Adagrad or RMSprop; state of others cannot be cut")
 
 
-def _torch_optimizer(kind: str, given: Mapping[str, Any]) -> Overrides:
+def _torch_optimizer_overrides(kind: str, params: Mapping[str, Any]) -> Overrides:
     """An optimizer of torch with its arguments. DeepSpeed has the same defaults, except for the learning rate."""
-    options = {name: value for name, value in given.items() if name not in ("lr", *TORCH_ONLY)}
+    options = {name: value for name, value in params.items() if name not in ("lr", *IMPLEMENTATION_PARAMS)}
     overrides = [f"--optimizer.options.{name}={json.dumps(value)}" for name, value in options.items()]
-    return [f"--optimizer.name=torch.optim:{kind}", f"--optimizer.lr={given.get('lr', 1e-3)}", *overrides]
+    return [f"--optimizer.name=torch.optim:{kind}", f"--optimizer.lr={params.get('lr', 1e-3)}", *overrides]
 
 
-def _scheduler(block: Mapping[str, Any]) -> Overrides:
+def _scheduler_overrides(block: Mapping[str, Any]) -> Overrides:
     kind = str(block.get("type", ""))
     if not kind.isidentifier():
         raise ConfigError("scheduler.type", kind, "name a scheduler of DeepSpeed, such as WarmupLR")
@@ -282,17 +298,17 @@ def _scheduler(block: Mapping[str, Any]) -> Overrides:
     return [f"--optimizer.scheduler={SCHEDULERS}:{kind}", *overrides]
 
 
-def _bf16(block: Mapping[str, Any]) -> Overrides:
+def _bf16_overrides(block: Mapping[str, Any]) -> Overrides:
     return ["--training.precision=bf16"] if block.get("enabled") else []
 
 
-def _fp16(block: Mapping[str, Any]) -> Overrides:
+def _fp16_overrides(block: Mapping[str, Any]) -> Overrides:
     if block.get("enabled"):
         raise ConfigError("fp16.enabled", True, "has too small a range for exact sums; use bf16")
     return []
 
 
-def _activation_checkpointing(block: Mapping[str, Any]) -> Overrides:
+def _checkpointing_overrides(block: Mapping[str, Any]) -> Overrides:
     for key in ("partition_activations", "cpu_checkpointing"):
         if block.get(key):
             why = "use false: inputs of layers stay where they are"
@@ -300,7 +316,7 @@ def _activation_checkpointing(block: Mapping[str, Any]) -> Overrides:
     return ["--training.activation_checkpointing=true"]
 
 
-def _pipeline(block: Mapping[str, Any]) -> Overrides:
+def _pipeline_overrides(block: Mapping[str, Any]) -> Overrides:
     """The planner decides how layers are divided; `partition` only asks for an even division."""
     stages = block.get("stages", "auto")
     overrides = [] if stages == "auto" else [f"--parallelism.stages={stages}"]
@@ -310,13 +326,13 @@ def _pipeline(block: Mapping[str, Any]) -> Overrides:
 
 
 BLOCKS: Mapping[str, Callable[[Any], Overrides]] = {
-    "activation_checkpointing": _activation_checkpointing,
-    "bf16": _bf16,
-    "fp16": _fp16,
-    "optimizer": _optimizer,
-    "pipeline": _pipeline,
-    "scheduler": _scheduler,
-    "zero_optimization": _zero,
+    "activation_checkpointing": _checkpointing_overrides,
+    "bf16": _bf16_overrides,
+    "fp16": _fp16_overrides,
+    "optimizer": _optimizer_overrides,
+    "pipeline": _pipeline_overrides,
+    "scheduler": _scheduler_overrides,
+    "zero_optimization": _zero_overrides,
 }
 
 
@@ -330,15 +346,11 @@ def validate(settings: Mapping[str, Any], batch: Batch, sizes: Iterable[int]) ->
     level = logger.level
     size = 0
     logger.setLevel(logging.ERROR)
-    without_elasticity = {name: value for name, value in settings.items() if name != "elasticity"}
     try:
         for size in sizes:
             # without a process group DeepSpeed would assume a single rank
             deepspeed_config.dist = SimpleNamespace(get_rank=lambda *_: 0, get_world_size=lambda *_, size=size: size)
-            micro = batch.micro_batch_size
-            deepspeed_config.DeepSpeedConfig(
-                without_elasticity | dict(zip(SIZES, (micro * size, micro, 1), strict=True))
-            )
+            deepspeed_config.DeepSpeedConfig(settings_for_ranks(settings, batch, size))
     except Exception as error:  # assertions, type errors and errors of its own
         raise ConfigError("--deepspeed", f"{size} ranks", f"DeepSpeed refuses it: {error}") from error
     finally:

@@ -20,7 +20,8 @@ from elaswave.state.zero.pool import Copy, Pool
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 
-# DeepSpeed concatenates the parameters of a group, pads them, and splits them into equal parts, one per rank.
+# `zero` is always DeepSpeed's ZeRO optimizer. It concatenates the parameters of a group, pads them, and splits them
+# into equal parts, one per rank.
 
 
 def layout_of(zero: Any, num_ranks: int) -> Layout:
@@ -31,10 +32,10 @@ def layout_of(zero: Any, num_ranks: int) -> Layout:
     ]
     shards: list[list[tuple[int, int]]] = [[] for _ in range(num_ranks)]
     start = 0
-    for size, part in zip(sizes, zero.partition_size, strict=True):
+    for size, partition_size in zip(sizes, zero.partition_size, strict=True):
         for rank, ranges in enumerate(shards):
-            first = min(rank * part, size)
-            last = min((rank + 1) * part, size)
+            first = min(rank * partition_size, size)
+            last = min((rank + 1) * partition_size, size)
             if first < last:
                 ranges.append((start + first, start + last))
         start += size
@@ -42,7 +43,7 @@ def layout_of(zero: Any, num_ranks: int) -> Layout:
 
 
 def layout_from(unit_sizes: Sequence[int], shards: Sequence[Sequence[Sequence[int]]]) -> Layout:
-    """A layout in which every rank has a part of all units: these ranges."""
+    """A layout with a single bucket, in which each rank owns the ranges that `shards` lists for it."""
     return Layout(
         unit_sizes=tuple(unit_sizes),
         num_shards=len(shards),
@@ -60,8 +61,8 @@ def parameters_of(zero: Any) -> list[tuple[str, tuple[int, ...], int]]:
     for group, offsets, shapes in zip(
         zero.round_robin_bit16_groups, zero.round_robin_bit16_offsets, zero.round_robin_bit16_meta, strict=True
     ):
-        for parameter, offset, like in zip(group, offsets, shapes, strict=True):
-            parameters.append((zero.param_names[parameter], tuple(like.shape), start + offset))
+        for parameter, offset, meta in zip(group, offsets, shapes, strict=True):
+            parameters.append((zero.param_names[parameter], tuple(meta.shape), start + offset))
         start += offsets[-1] + shapes[-1].numel()
     return parameters
 
@@ -70,7 +71,7 @@ def kinds_of(zero: Any) -> dict[str, torch.dtype]:
     """Dtypes of all state per element, the weights first; only the weights before the first step."""
     master = zero.single_partition_of_fp32_groups[0]
     kinds = {MASTER: master.dtype}
-    for name, value in _state(zero, 0).items():
+    for name, value in _optimizer_state(zero, 0).items():
         if isinstance(value, torch.Tensor) and value.shape == master.shape:
             kinds[name] = value.dtype
         elif isinstance(value, torch.Tensor) and value.dim():
@@ -82,35 +83,37 @@ def kinds_of(zero: Any) -> dict[str, torch.dtype]:
 def copy_from_engine(zero: Any, layout: Layout, rank: int, target: TensorBlock) -> None:
     """Copy a rank's part of the state into a block of `kinds_of`."""
     weights = zero.single_partition_of_fp32_groups
-    for group, first, last in _stretches(layout, rank):
+    for group, first, last in _group_spans(layout, rank):
         for name, tensor in target.tensors.items():
-            source = weights[group] if name == MASTER else _state(zero, group)[name]
+            source = weights[group] if name == MASTER else _optimizer_state(zero, group)[name]
             tensor[first:last].copy_(source.detach()[: last - first])
 
 
 def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) -> None:
     """The inverse of `copy_from_engine`; creates missing optimizer state. Weights must be gathered afterwards."""
     with torch.no_grad():
-        for group, first, last in _stretches(layout, rank):
+        for group, first, last in _group_spans(layout, rank):
             weights = zero.single_partition_of_fp32_groups[group]
             for name, values in source.tensors.items():
                 if name == MASTER:
                     tensor = weights
                 else:
-                    tensor = _state(zero, group).setdefault(name, torch.zeros_like(weights, dtype=values.dtype))
+                    tensor = _optimizer_state(zero, group).setdefault(
+                        name, torch.zeros_like(weights, dtype=values.dtype)
+                    )
                 tensor[: last - first].copy_(values[first:last])
 
 
-def numbers_of(zero: Any) -> list[dict[str, Any]]:
+def scalars_of(zero: Any) -> list[dict[str, Any]]:
     """Per parameter group, state that is equal on all ranks, as JSON values: settings, and scalar state."""
     by_group = []
     for number, group in enumerate(zero.optimizer.param_groups):
         settings = {name: value for name, value in group.items() if _is_json(value)}
-        by_group.append({"settings": settings, "state": single_numbers(_state(zero, number))})
+        by_group.append({"settings": settings, "state": scalar_state(_optimizer_state(zero, number))})
     return by_group
 
 
-def single_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
+def scalar_state(state: Mapping[str, Any]) -> dict[str, Any]:
     """Optimizer state that is not per element; tensors of one number as [dtype, number]."""
     return {
         name: [str(value.dtype).removeprefix("torch."), value.item()] if isinstance(value, torch.Tensor) else value
@@ -119,17 +122,19 @@ def single_numbers(state: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def set_numbers(zero: Any, numbers: Sequence[Mapping[str, Any]]) -> None:
-    for number, (group, stored) in enumerate(zip(zero.optimizer.param_groups, numbers, strict=True)):
+def set_scalars(zero: Any, scalars: Sequence[Mapping[str, Any]]) -> None:
+    for number, (group, stored) in enumerate(zip(zero.optimizer.param_groups, scalars, strict=True)):
         for name, value in stored["settings"].items():
             group[name] = tuple(value) if isinstance(group.get(name), tuple) else value
         for name, value in stored["state"].items():
-            tensor = isinstance(value, list)
-            _state(zero, number)[name] = torch.tensor(value[1], dtype=getattr(torch, value[0])) if tensor else value
+            if isinstance(value, list):  # a tensor, see `scalar_state`
+                dtype, item = value
+                value = torch.tensor(item, dtype=getattr(torch, dtype))
+            _optimizer_state(zero, number)[name] = value
 
 
-def _stretches(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
-    """For each parameter group of which a rank owns a part: its number, and its place in the shard."""
+def _group_spans(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
+    """For each parameter group of which a rank owns a part: its number, and its start and stop in the shard."""
     stretches = []
     local = 0
     ends = [sum(layout.unit_sizes[: number + 1]) for number in range(len(layout.unit_sizes))]
@@ -140,7 +145,7 @@ def _stretches(layout: Layout, rank: int) -> list[tuple[int, int, int]]:
     return stretches
 
 
-def _state(zero: Any, group: int) -> dict[str, Any]:
+def _optimizer_state(zero: Any, group: int) -> dict[str, Any]:
     return zero.optimizer.state[zero.single_partition_of_fp32_groups[group]]
 
 
@@ -156,25 +161,25 @@ class KeptLayout:
     """The last two versions of this member's part of the state in one layout, and copies of others' parts.
 
     Attributes:
-        number: of the layout; later layouts have larger numbers.
-        numbers: by version, state that is equal on all members, as JSON values.
+        epoch: of the view that the layout was made for.
+        scalars: by version, the state that is not per element, as JSON values; equal on all members.
         digests: by version, of the whole state; missing if a loss came before all members had sent their part.
     """
 
     layout: Layout
-    number: int
+    epoch: int
     rank: int
-    own: Copy
+    own_shard: Copy
     pool: Pool
-    numbers: dict[int, Any] = field(default_factory=dict)
+    scalars: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
     def offers(self) -> tuple[ring.ShardOffer, ...]:
         """Every complete shard that this worker can serve: its own, and copies."""
-        return self.pool.holdings([version for version in self.own.versions if version in self.numbers])
+        return self.pool.holdings([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
-        copy = self.own if shard == self.rank else self.pool.copies[shard]
+        copy = self.own_shard if shard == self.rank else self.pool.copies[shard]
         return Part(ranges=self.layout.ranges(shard), tensors=copy.state(version).tensors)
 
     def own_digest(self, slot: ShardSlot) -> int:
@@ -186,56 +191,60 @@ class NewestState:
     """The newest state that the members have together.
 
     Attributes:
+        epoch: of the layout that has this version.
         holders: per shard of that layout, the workers that have it; owners first.
         digest: of the whole state; None when no member knows it.
     """
 
     version: int
-    number: int
+    epoch: int
     holders: Sequence[Sequence[str]]
     layout: Layout
     kinds: Mapping[str, torch.dtype]
-    numbers: Any
+    scalars: Any
     digest: int | None
 
 
-def find_newest_state(kept: Sequence[KeptLayout], group: Group, began: bool) -> NewestState | None:
-    """Find the newest version that the members have completely; None if there is no state, and no member `began`."""
-    rows = gather_json(group, [began, [asdict(offer) for layout_state in kept for offer in layout_state.offers()]])
-    offers = {worker: [ring.ShardOffer(**row) for row in rows[n][1]] for n, worker in enumerate(group.members)}
+def find_newest_state(kept: Sequence[KeptLayout], group: Group, has_begun: bool) -> NewestState | None:
+    """Find the newest version that the members have completely; None if the training has not begun on any member."""
+    rows = gather_json(group, [has_begun, [asdict(offer) for kept_layout in kept for offer in kept_layout.offers()]])
+    offers = {
+        worker: [ring.ShardOffer(**fields) for fields in offered]
+        for worker, (_, offered) in zip(group.members, rows, strict=True)
+    }
     decision = ring.choose(offers)
     if isinstance(decision, ring.LostState):
-        if not any(row[0] for row in rows):
+        if not any(member_has_begun for member_has_begun, _ in rows):
             return None
         raise Unrecoverable(f"shards {decision.shards} of the engine's state are lost: no remaining member has them")
-    own_state = next((candidate for candidate in kept if candidate.number == decision.layout_epoch), None)
-    reports = gather_json(group, None if own_state is None else _describe_version(own_state, decision.version))
+    own_layout = next((candidate for candidate in kept if candidate.epoch == decision.layout_epoch), None)
+    reports = gather_json(group, None if own_layout is None else _describe_version(own_layout, decision.version))
     first = next(row for row in reports if row is not None)
     digests = [row["digest"] for row in reports if row is not None and row["digest"] is not None]
-    layout = own_state.layout if own_state is not None else layout_from(*first["layout"])
+    layout = own_layout.layout if own_layout is not None else layout_from(*first["layout"])
     return NewestState(
         version=decision.version,
-        number=decision.layout_epoch,
+        epoch=decision.layout_epoch,
         holders=decision.holders,
         layout=layout,
         kinds={name: getattr(torch, dtype) for name, dtype in first["kinds"]},
-        numbers=first["numbers"],
+        scalars=first["numbers"],
         digest=int(digests[0]) if digests else None,
     )
 
 
-def fetch(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> ShardSlot:
+def fetch_shard(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, group: Group) -> ShardSlot:
     """Fill this member's part of a new layout with the version that `find_newest_state` found; every member calls it.
 
     If a member is lost meanwhile, the kept state is unchanged.
     """
     plan = route(newest.layout, new.layout, newest.holders, group.members)
-    old = next((candidate for candidate in kept if candidate.number == newest.number), None)
+    old = next((candidate for candidate in kept if candidate.epoch == newest.epoch), None)
     sources = {}
     if old is not None:
         shards = {offer.shard for offer in old.offers() if offer.version == newest.version}
         sources = {shard: old.part(shard, newest.version) for shard in shards}
-    slot = new.own.building
+    slot = new.own_shard.building
     target = Part(ranges=new.layout.ranges(new.rank), tensors=slot.tensors)
     Remap(group, plan, sources, target, kinds=newest.kinds).start().finish()
     total = combine(unsigned(row[0]) for row in gather_rows(group, [signed(new.own_digest(slot))]))
@@ -243,19 +252,19 @@ def fetch(newest: NewestState, kept: Sequence[KeptLayout], new: KeptLayout, grou
         raise CorruptState(
             f"step {newest.version} was committed with digest {newest.digest}, but restored with {total}"
         )
-    new.own.accept(newest.version, {})
-    new.numbers[newest.version] = newest.numbers
+    new.own_shard.accept(newest.version, {})
+    new.scalars[newest.version] = newest.scalars
     new.digests[newest.version] = total
     return slot
 
 
 def _describe_version(kept: KeptLayout, version: int) -> dict[str, Any] | None:
-    if version not in kept.numbers:
+    if version not in kept.scalars:
         return None
     return {
         "layout": [kept.layout.unit_sizes, kept.layout.shards],
-        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own.building.kinds.items()],
-        "numbers": kept.numbers[version],
+        "kinds": [[name, str(dtype).removeprefix("torch.")] for name, dtype in kept.own_shard.building.kinds.items()],
+        "numbers": kept.scalars[version],
         "digest": None if version not in kept.digests else str(kept.digests[version]),
     }
 
@@ -275,67 +284,67 @@ class EngineState:
 
     def __init__(self, engine: EngineProxy, copies: int) -> None:
         self._engine = engine
-        self._copies = copies
-        self.kept: list[KeptLayout] = []  # the newest layout first
+        self._num_copies = copies
+        self.layouts: list[KeptLayout] = []  # the newest layout first
         self._buffers: dict[int, list[torch.Tensor]] = {}
 
-    def finish(self) -> None:
+    def wait_for_copies(self) -> None:
         """Wait until the copies of the last step are complete."""
-        if self.kept:
-            self.kept[0].pool.finish()
+        if self.layouts:
+            self.layouts[0].pool.finish()
 
     def stop_transfers(self) -> None:
         """A member was lost: stop waiting for copies; those that have arrived count."""
-        for kept in self.kept:
+        for kept in self.layouts:
             kept.pool.stop_transfer()
 
-    def keep(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
+    def commit(self, step: int, loss: float, samples: int, view: View, group: Group) -> int:
         """Copy the engine's state after a step; when this returns, the step is committed on all members.
 
         If a member is lost meanwhile, `restore` finds out whether the step counts.
         """
         zero = self._engine.zero
-        if not self.kept:
-            self.kept = [self._new_layout(kinds_of(zero), view, group)]
-        kept = self.kept[0]
-        slot = kept.own.building
+        if not self.layouts:
+            self.layouts = [self._new_layout(kinds_of(zero), view, group)]
+        kept = self.layouts[0]
+        slot = kept.own_shard.building
         slot.version = None
         copy_from_engine(zero, kept.layout, kept.rank, slot)
         self._engine.real.global_samples = samples
-        kept.numbers[step] = {"loss": loss, **self._numbers()}
-        kept.own.accept(step, {})
+        kept.scalars[step] = {"loss": loss, **self._scalars()}
+        kept.own_shard.accept(step, {})
         self._buffers[step] = self._copy_buffers()
         rows = gather_rows(group, [signed(kept.own_digest(slot))])
         kept.digests[step] = combine(unsigned(row[0]) for row in rows)
-        for stored in (kept.numbers, kept.digests, self._buffers):
+        for stored in (kept.scalars, kept.digests, self._buffers):
             stored.pop(step - 2, None)
         return kept.digests[step]
 
     def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
-        kept = self.kept[0]
-        kept.pool.start(kept.own.state(step))
+        kept = self.layouts[0]
+        kept.pool.start(kept.own_shard.state(step))
 
-    def restore(self, view: View, group: Group, *, began: bool) -> RestoredStep | None:
+    def restore(self, view: View, group: Group, *, has_begun: bool) -> RestoredStep | None:
         """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
 
         If another member is lost meanwhile, the kept state is unchanged.
         """
-        newest = find_newest_state(self.kept, group, bool(self.kept) or began)
+        newest = find_newest_state(self.layouts, group, bool(self.layouts) or has_begun)
         if newest is None:
             return None
         zero = self._engine.zero
         new = self._new_layout(newest.kinds, view, group)
-        slot = fetch(newest, self.kept, new, group)
+        slot = fetch_shard(newest, self.layouts, new, group)
         copy_into_engine(zero, new.layout, new.rank, slot)
         zero.update_lp_params()
         self._restore_buffers(newest, group)
-        self._set_numbers(newest.numbers)
+        self._set_scalars(newest.scalars)
         older = {version: buffers for version, buffers in self._buffers.items() if version < newest.version}
         self._buffers = older | {newest.version: self._copy_buffers()}
-        self.kept = [new, *(older_state for older_state in self.kept if older_state.number == newest.number)]
+        self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
         new.pool.start(slot)
-        return RestoredStep(step=newest.version, loss=newest.numbers["loss"], digest=new.digests[newest.version])
+        return RestoredStep(step=newest.version, loss=newest.scalars["loss"], digest=new.digests[newest.version])
 
     def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
         layout = layout_of(self._engine.zero, group.size)
@@ -343,25 +352,25 @@ class EngineState:
         def make_copy(shard: int) -> Copy:
             return Copy(layout.ranges(shard), kinds)
 
-        holders = ring.holders(failure_domains(view.members), self._copies)
+        holders = ring.holders(failure_domains(view.members), self._num_copies)
         pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)
-        return KeptLayout(layout=layout, number=view.epoch, rank=group.rank, own=make_copy(group.rank), pool=pool)
+        return KeptLayout(layout=layout, epoch=view.epoch, rank=group.rank, own_shard=make_copy(group.rank), pool=pool)
 
-    def _numbers(self) -> dict[str, Any]:
+    def _scalars(self) -> dict[str, Any]:
         real = self._engine.real
         return {
-            "groups": numbers_of(real.optimizer),
+            "groups": scalars_of(real.optimizer),
             "counters": [getattr(real, name) for name in COUNTERS],
             "scheduler": None if real.lr_scheduler is None else real.lr_scheduler.state_dict(),
         }
 
-    def _set_numbers(self, numbers: Any) -> None:
+    def _set_scalars(self, scalars: Any) -> None:
         real = self._engine.real
-        set_numbers(real.optimizer, numbers["groups"])
-        for name, value in zip(COUNTERS, numbers["counters"], strict=True):
+        set_scalars(real.optimizer, scalars["groups"])
+        for name, value in zip(COUNTERS, scalars["counters"], strict=True):
             setattr(real, name, value)
-        if real.lr_scheduler is not None and numbers["scheduler"] is not None:
-            real.lr_scheduler.load_state_dict(numbers["scheduler"])
+        if real.lr_scheduler is not None and scalars["scheduler"] is not None:
+            real.lr_scheduler.load_state_dict(scalars["scheduler"])
 
     def _copy_buffers(self) -> list[torch.Tensor]:
         return [buffer.clone() for buffer in self._engine.real.module.buffers()]

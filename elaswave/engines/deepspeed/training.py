@@ -24,7 +24,7 @@ from elaswave.core.profile import SINGLE_LAYER
 from elaswave.core.speeds import Speeds
 from elaswave.core.step import exchange_reports, finish_step, record_commit
 from elaswave.engines.deepspeed import checkpoints, engine
-from elaswave.engines.deepspeed.settings import SIZES, Batch, batch_of
+from elaswave.engines.deepspeed.settings import Batch, batch_of, settings_for_ranks
 from elaswave.engines.deepspeed.state import EngineState, layout_of
 from elaswave.errors import Unrecoverable
 from elaswave.links.group import GroupSpec
@@ -38,20 +38,20 @@ class EngineSpeeds(Speeds):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.set_profile(SINGLE_LAYER)
-        self._took_s = 0.0
-        self._computed = 0
+        self._computing_s = 0.0
+        self._num_computed = 0
 
-    def computed(self, seconds: float) -> None:
-        self._took_s = self._took_s + seconds
-        self._computed = self._computed + 1
+    def note_micro_batch(self, seconds: float) -> None:
+        self._computing_s += seconds
+        self._num_computed += 1
 
     def report(self, member: Member, step: int) -> list[int]:
         """This worker's report for the commit of a step; empty in most steps."""
         if not self.due(step):
             return []
-        times = [round(1e9 * self._took_s), self._computed]
-        self._took_s = 0.0
-        self._computed = 0
+        times = [round(1e9 * self._computing_s), self._num_computed]
+        self._computing_s = 0.0
+        self._num_computed = 0
         return [*speeds.spares_report(member, step), *times]
 
     def learn(self, member: Member, step: int, rows: Sequence[Sequence[int]]) -> None:
@@ -97,13 +97,15 @@ class Training(Engine):
         self.speeds = EngineSpeeds(config)
         self.batch: Batch | None = None
         self._tried_saving_step = 0
-        self._voted: tuple[int, list[int]] = (0, [])
-        self._step_began_s = self._micro_batch_began_s = 0.0
+        self._voted_epoch = 0
+        self._voted_share: list[int] = []
+        self._step_began_s = 0.0
+        self._micro_batch_began_s = 0.0
         self._loss = 0.0
         self._speed_reports: list[Sequence[int]] = []
 
     def identity(self) -> dict[str, str]:
-        """The number of workers that the job starts with may differ."""
+        """The settings that decide the results; the number of workers is not among them, as it may differ."""
         settings = {
             f"deepspeed.{name}": json.dumps(value, sort_keys=True, default=str) for name, value in self.settings.items()
         }
@@ -112,19 +114,20 @@ class Training(Engine):
         }
 
     def close(self) -> None:
-        self.engine.drop()
+        self.engine.drop_real()
         engine.disconnect()
 
     # -- called by the engine during a step --------------------------------------------------------------------
 
-    def offer(self) -> Iterator[int]:
+    def offer_micro_batches(self) -> Iterator[int]:
         """Yield this worker's micro-batches of the next step; lost members are detected in between."""
         assert self.batch is not None
         group = self.member.world()
         clock = self.member.recorder.clock
         self._step_began_s = clock.monotonic()
         share = self.batch.share(group.rank, group.size)
-        for number in self.engine.offer(self.member.step + 1, share, self.batch.num_micro_batches, group.size):
+        step = self.member.step + 1
+        for number in self.engine.offer_micro_batches(step, share, self.batch.num_micro_batches, group.size):
             self.member.mesh.poll()
             self.member.part_fields = {"micro_batch": number}
             self.member.reach(StepPart.FORWARD)
@@ -138,7 +141,7 @@ class Training(Engine):
         clock = self.member.recorder.clock
         if self.member.slow_down is not None:
             self.member.slow_down(clock.monotonic() - self._micro_batch_began_s)
-        self.speeds.computed(clock.monotonic() - self._micro_batch_began_s)
+        self.speeds.note_micro_batch(clock.monotonic() - self._micro_batch_began_s)
 
     def on_step(self) -> None:
         finish_step(self.member)
@@ -152,16 +155,17 @@ class Training(Engine):
         group = member.world()
         step = member.step + 1
         member.mesh.poll()
-        self.state.finish()
+        self.state.wait_for_copies()
         share = list(self.batch.share(group.rank, group.size))
-        self._voted = member.entered_epoch, share
+        self._voted_epoch = member.entered_epoch
+        self._voted_share = share
         gradients = [(number, 0, 1) for number in share]
         member.recorder.emit(Ballot, step=step, epoch=member.entered_epoch, losses=share, gradients=gradients)
         member.reach(StepPart.VOTE)
         (loss_bits,) = struct.unpack("<q", struct.pack("<d", self.engine.loss_sum))
         reports = exchange_reports(member, group, [loss_bits, *self.speeds.report(member, step)])
         member.reach(StepPart.REDUCE)
-        del self.state.kept[1:]  # all copies in the newest layout are complete
+        del self.state.layouts[1:]  # all copies in the newest layout are complete
         losses = [struct.unpack("<d", struct.pack("<q", report[0]))[0] for report in reports]
         self._loss = sum(losses) / self.batch.num_micro_batches
         self._speed_reports = [report[1:] for report in reports]
@@ -175,22 +179,21 @@ class Training(Engine):
         assert self.batch is not None
         assert member.view is not None
         member.reach(StepPart.COMMIT)
-        digest = self.state.keep(step, self._loss, step * self.batch.train_batch_size, member.view, member.world())
+        digest = self.state.commit(step, self._loss, step * self.batch.train_batch_size, member.view, member.world())
         return StepResult(number=step, loss=self._loss, seconds=self._step_age_s(), digest=digest)
 
     def _step_age_s(self) -> float:
         return self.member.recorder.clock.monotonic() - self._step_began_s
 
     def report_step(self, result: StepResult) -> None:
-        voted_epoch, share = self._voted
         self.member.recorder.emit(
             Commit,
             step=result.number,
             epoch=self.member.entered_epoch,
-            voted=voted_epoch,
+            voted=self._voted_epoch,
             loss=result.loss,
             digest=f"{result.digest:016x}",
-            micro_batches=share,
+            micro_batches=self._voted_share,
             step_s=result.seconds,
         )
 
@@ -206,7 +209,7 @@ class Training(Engine):
         """Save the current state, unless that was done. A full disk doesn't end the training. Every member calls it."""
         member = self.member
         if member.checkpoints.are_on and member.step != self._tried_saving_step:
-            checkpoints.save(member, self.engine.real, self.state.kept[0])
+            checkpoints.save(member, self.engine.real, self.state.layouts[0])
             self._tried_saving_step = member.step
 
     # -- into a view -------------------------------------------------------------------------------------------
@@ -220,13 +223,13 @@ class Training(Engine):
 
     def describe_plan(self) -> str:
         assert self.batch is not None
-        return _shares(self.batch, self.member.size)
+        return _describe_shares(self.batch, self.member.size)
 
     def costs_version(self) -> list[int]:
         return self.speeds.version()
 
     def share_costs(self, versions: Sequence[Sequence[int]]) -> bool:
-        """An engine's plan does not depend on it."""
+        """Always false: the plan doesn't depend on costs, so it needn't be made again."""
         self.speeds.share_newest(self.member, versions)
         return False
 
@@ -235,37 +238,36 @@ class Training(Engine):
         with self.member.phase(Phase.RESTORE, times):
             if (interrupted := sys.exception()) is not None:
                 traceback.clear_frames(interrupted.__traceback__)  # they hold on to the engine
-            self.engine.drop()
+            self.engine.drop_real()
             self.member.liveness.forget_step_times()  # the next steps may compile something
             engine.connect(self.member.mesh, group.rank, group.size)
-            self._build()
-            self._restore()
+            self._build_engine()
+            self._restore_state()
         with self.member.phase(Phase.RESUME, times):
             group.barrier()
         return {}
 
-    def _build(self) -> None:
+    def _build_engine(self) -> None:
         """Build an engine for the current number of ranks. Its config keeps only the micro-batch size."""
         group = self.member.world()
-        agreed = next(filter(None, gather_json(group, self.batch and asdict(self.batch))), None)
-        self.batch = Batch(**agreed) if agreed else batch_of(self.settings, group.size)
-        micro = self.batch.micro_batch_size
-        settings = {name: value for name, value in self.settings.items() if name != "elasticity"}
-        self.engine.use(self.build(settings | dict(zip(SIZES, (micro * group.size, micro, 1), strict=True))))
+        batches = gather_json(group, None if self.batch is None else asdict(self.batch))
+        job_batch = next(filter(None, batches), None)  # newcomers take over the batch that the job began with
+        self.batch = Batch(**job_batch) if job_batch else batch_of(self.settings, group.size)
+        self.engine.set_real(self.build(settings_for_ranks(self.settings, self.batch, group.size)))
 
-    def _restore(self) -> None:
+    def _restore_state(self) -> None:
         """Restore the newest state, of the members or a checkpoint; if there is none, the engine starts as built."""
         member = self.member
         group = self.member.world()
-        newcomer = not self.state.kept
+        is_newcomer = not self.state.layouts
         assert member.view is not None
         try:
-            restored = self.state.restore(member.view, group, began=member.has_committed_step)
+            restored = self.state.restore(member.view, group, has_begun=member.has_committed_step)
         except Unrecoverable as error:
             raise Unrecoverable(f"{error}. {self.member.checkpoints.advice()}") from error
         if restored is not None:
             member.has_committed_step = True
-            if not newcomer and restored.step == member.step + 1:  # a loss came between the step and its commit
+            if not is_newcomer and restored.step == member.step + 1:  # a loss came between the step and its commit
                 result = StepResult(
                     number=restored.step,
                     loss=restored.loss,
@@ -276,7 +278,7 @@ class Training(Engine):
                 record_commit(member, result)
             member.step = restored.step
             member.loss = restored.loss
-        elif (path := checkpoints.source(member, self.engine.real)) is not None:
+        elif (path := checkpoints.find_origin(member, self.engine.real)) is not None:
             member.step = checkpoints.resume(path, self.engine.real, layout_of(self.engine.zero, group.size), group)
             self._tried_saving_step = member.step
         else:
@@ -288,7 +290,7 @@ class Training(Engine):
     # -- between two steps -------------------------------------------------------------------------------------
 
     def wait_for_copies(self) -> None:
-        self.state.finish()
+        self.state.wait_for_copies()
 
     def worker_to_relieve(self) -> str | None:
         assert self.batch is not None
@@ -307,6 +309,6 @@ class Training(Engine):
         self.save()
 
 
-def _shares(batch: Batch, size: int) -> str:
-    shares = [len(batch.share(member, size)) for member in range(size)]
+def _describe_shares(batch: Batch, size: int) -> str:
+    shares = [len(batch.share(rank, size)) for rank in range(size)]
     return f"{sum(shares)} micro-batches over {size} workers: {', '.join(map(str, shares))}"

@@ -78,7 +78,7 @@ class ReplicatedEngine(LoopEngine):
         """The first worker borrows the state of optimizers that others hold."""
         with ExitStack() as stack:
             for holders in self._holders:
-                stack.enter_context(holders.whole())
+                stack.enter_context(holders.whole_state_on_first())
             yield
 
     @property
@@ -91,7 +91,7 @@ class ReplicatedEngine(LoopEngine):
     # -- members come and go -----------------------------------------------------------------------------------
 
     def hand_over(self, staying: tuple[str, ...]) -> Callable[[], None] | None:
-        handovers = [holders.replace(self.loop.workers.ids, staying) for holders in self._holders]
+        handovers = [holders.reassign(self.loop.workers.ids, staying) for holders in self._holders]
         completions = [complete for complete in handovers if complete is not None]
 
         def complete_all() -> None:

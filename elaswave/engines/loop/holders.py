@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 Table = list[tuple[str, ...]]  # per parameter, the worker ids of its holders
 
 
-def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequence[str] = ()) -> Table:
+def assign(costs: Sequence[int], ids: Sequence[str], num_holders: int, domains: Sequence[str] = ()) -> Table:
     """Choose the holders of each parameter: the most expensive parameter first, each to the least loaded workers.
 
     If possible, the holders of a parameter are in more than one failure domain; by default each worker has its own.
@@ -32,9 +32,9 @@ def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequ
     load: dict[str, int] = dict.fromkeys(ids, 0)
     table: Table = [() for _ in costs]
     for number in sorted(range(len(costs)), key=lambda index: (-costs[index], index)):
-        free = sorted(ids, key=lambda worker: (load[worker], worker))
-        chosen = free[:holders]
-        others = free[holders:]
+        by_load = sorted(ids, key=lambda worker: (load[worker], worker))
+        chosen = by_load[:num_holders]
+        others = by_load[num_holders:]
         if len(chosen) > 1 and len({domain_of[worker] for worker in chosen}) == 1:
             elsewhere = [worker for worker in others if domain_of[worker] != domain_of[chosen[0]]]
             chosen[-1:] = elsewhere[:1] or chosen[-1:]
@@ -44,7 +44,7 @@ def assign(costs: Sequence[int], ids: Sequence[str], holders: int, domains: Sequ
     return table
 
 
-def _beside(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str, Any]:
+def _to_device_of(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str, Any]:
     """Move a received state to the device of its parameter; scalars stay on the host, as in torch."""
     return {
         name: value.to(parameter.device) if isinstance(value, torch.Tensor) and value.dim() else value
@@ -53,18 +53,18 @@ def _beside(parameter: nn.Parameter, state: Mapping[str, Any]) -> dict[str, Any]
 
 
 class Holders:
-    """Which workers hold the state of which parameter of an optimizer; `copies`: besides that of its first holder."""
+    """Which workers hold the state of which parameter of an optimizer; each parameter has `copies` + 1 holders."""
 
     def __init__(self, workers: "ActiveWorkers", optimizer: torch.optim.Optimizer, copies: int) -> None:
         self._workers = workers
         self._optimizer = optimizer
-        self._holders = copies + 1
+        self._num_holders = copies + 1
         self._table: Table = []
-        self._listed: list[nn.Parameter] = []  # those of the table
-        self._assigned: tuple[str, ...] = ()
-        self._aside: list[tuple[nn.Parameter, torch.Tensor]] = []
-        optimizer.register_step_pre_hook(self._before)
-        optimizer.register_step_post_hook(self._after)
+        self._table_parameters: list[nn.Parameter] = []  # the parameter of each row
+        self._table_workers: tuple[str, ...] = ()  # the workers that the table was made for
+        self._hidden_gradients: list[tuple[nn.Parameter, torch.Tensor]] = []  # of parameters that others step
+        optimizer.register_step_pre_hook(self._before_step)
+        optimizer.register_step_post_hook(self._after_step)
 
     @property
     def _parameters(self) -> list[nn.Parameter]:
@@ -73,146 +73,153 @@ class Holders:
     def _assign(self, parameters: Sequence[nn.Parameter], ids: Sequence[str]) -> Table:
         # some optimizers multiply matrices with themselves
         costs = [parameter.numel() * (min(parameter.shape) if parameter.dim() == 2 else 1) for parameter in parameters]
-        return assign(costs, ids, self._holders, self._workers.domains_of(ids))
+        return assign(costs, ids, self._num_holders, self._workers.domains_of(ids))
 
-    def _rows(self) -> list[tuple[str, ...] | None]:
+    def _holders_by_parameter(self) -> list[tuple[str, ...] | None]:
         """Holders of each parameter; None if it was never stepped, so that its state is the same on every worker."""
-        known = dict(zip(map(id, self._listed), self._table, strict=True))
-        return [known.get(id(parameter)) for parameter in self._parameters]
+        holders_by_id = dict(zip(map(id, self._table_parameters), self._table, strict=True))
+        return [holders_by_id.get(id(parameter)) for parameter in self._parameters]
 
     def state_dict(self) -> dict[str, Any]:
-        return {"table": [list(holders) for holders in self._table], "crew": list(self._assigned)}
+        return {"table": [list(holders) for holders in self._table], "crew": list(self._table_workers)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self._table = [tuple(holders) for holders in state["table"]]
-        self._assigned = tuple(state["crew"])
-        self._listed = self._parameters[: len(self._table)]
+        self._table_workers = tuple(state["crew"])
+        self._table_parameters = self._parameters[: len(self._table)]
 
-    def replace(self, ids: tuple[str, ...], staying: tuple[str, ...]) -> Callable[[], None] | None:
+    def reassign(self, ids: tuple[str, ...], staying: tuple[str, ...]) -> Callable[[], None] | None:
         """Replace holders that were lost or are about to leave, whether or not the optimizer steps.
 
-        Returns what each member calls once all have finished, if there is anything to do. State that is lost already
-        ends the job only where it is needed.
+        Returns a function that switches to the new holders, which each member calls once all have moved their states;
+        None if there is nothing to do. State that is lost already ends the job only when it is needed.
         """
-        if not self._table or staying == self._assigned:
+        if not self._table or staying == self._table_workers:
             return None
-        have = self._ranks(ids)
-        if not all(have):
+        holder_ranks = self._holder_ranks(ids)
+        if not all(holder_ranks):
             return None
         table = self._assign(self._parameters, staying)
-        self._move(ids, have, table)
-        return partial(self._adopt, table, staying)
+        self._move_states(ids, holder_ranks, table)
+        return partial(self._adopt_table, table, staying)
 
-    def _adopt(self, table: Table, ids: tuple[str, ...]) -> None:
+    def _adopt_table(self, table: Table, ids: tuple[str, ...]) -> None:
         """Use a new assignment, and free the state of parameters that others hold."""
         self._table = table
-        self._assigned = ids
-        self._listed = self._parameters
-        for parameter, holders in zip(self._listed, table, strict=True):
+        self._table_workers = ids
+        self._table_parameters = self._parameters
+        for parameter, holders in zip(self._table_parameters, table, strict=True):
             if self._workers.own_id not in holders:
                 self._optimizer.state.pop(parameter, None)
 
-    def _before(self, *_: object) -> None:
+    def _before_step(self, *_: object) -> None:
+        """Hide the gradients of parameters that this worker doesn't hold, so that the optimizer skips them."""
         workers = self._workers
-        if workers.has_state and None in self._rows():
-            self._table, self._assigned = workers.together(self._extend)
-            self._listed = self._parameters
-        self._aside = []
-        for parameter, holders in zip(self._listed, self._table, strict=True):
+        if workers.has_state and None in self._holders_by_parameter():
+            self._table, self._table_workers = workers.together(self._extended_table)
+            self._table_parameters = self._parameters
+        self._hidden_gradients = []
+        for parameter, holders in zip(self._table_parameters, self._table, strict=True):
             if workers.own_id not in holders and parameter.grad is not None:
-                self._aside.append((parameter, parameter.grad))
+                self._hidden_gradients.append((parameter, parameter.grad))
                 parameter.grad = None
 
-    def _extend(self) -> tuple[Table, tuple[str, ...]]:
+    def _extended_table(self) -> tuple[Table, tuple[str, ...]]:
         """The assignment with parameters that are new in the optimizer, and the members it is for."""
-        rows = self._rows()
+        rows = self._holders_by_parameter()
         ids = self._workers.ids
         new = [parameter for parameter, row in zip(self._parameters, rows, strict=True) if row is None]
         added = iter(self._assign(new, ids))
-        return [row or next(added) for row in rows], self._assigned or ids
+        return [row or next(added) for row in rows], self._table_workers or ids
 
     @torch.no_grad()
-    def _after(self, *_: object) -> None:
+    def _after_step(self, *_: object) -> None:
         workers = self._workers
-        for parameter, gradient in self._aside:
+        for parameter, gradient in self._hidden_gradients:
             parameter.grad = gradient
-        self._aside = []
+        self._hidden_gradients = []
         if workers.has_state:
-            self._adopt(*workers.together(self._exchange))
+            self._adopt_table(*workers.together(self._exchange_after_step))
 
-    def _exchange(self) -> tuple[Table, tuple[str, ...]]:
+    def _exchange_after_step(self) -> tuple[Table, tuple[str, ...]]:
         """Distribute the new weights; returns the new assignment, and the members it is for."""
         ids = self._workers.ids
         table = self._table
-        have = self._who_has(ids)
-        self._spread(ids, have)
-        if ids != self._assigned:
+        holder_ranks = self._checked_holder_ranks(ids)
+        self._distribute_weights(ids, holder_ranks)
+        if ids != self._table_workers:
             table = self._assign(self._parameters, ids)
-            self._move(ids, have, table)
+            self._move_states(ids, holder_ranks, table)
         return table, ids
 
-    def _ranks(self, ids: Sequence[str]) -> list[list[int]]:
+    def _holder_ranks(self, ids: Sequence[str]) -> list[list[int]]:
         """Per parameter, the ranks of the members that hold its state, and have stepped it."""
-        rows = [ids if row is None else row for row in self._rows()]
+        rows = [ids if row is None else row for row in self._holders_by_parameter()]
         return [[ids.index(worker) for worker in row if worker in ids] for row in rows]
 
-    def _who_has(self, ids: Sequence[str]) -> list[list[int]]:
-        """As `_ranks`; raises Unrecoverable if no remaining member holds the state of some parameter."""
-        ranks = self._ranks(ids)
+    def _checked_holder_ranks(self, ids: Sequence[str]) -> list[list[int]]:
+        """As `_holder_ranks`; raises Unrecoverable if no remaining member holds the state of some parameter."""
+        ranks = self._holder_ranks(ids)
         if not all(ranks):
             raise Unrecoverable(
                 "all workers that held the optimizer's state of some parameter were lost at once; resume from a "
-                f"checkpoint, and keep more copies than {self._holders - 1}"
+                f"checkpoint, and keep more copies than {self._num_holders - 1}"
             )
         return ranks
 
-    def _spread(self, ids: Sequence[str], have: list[list[int]]) -> None:
-        if all(len(ranks) == len(ids) for ranks in have):
+    def _distribute_weights(self, ids: Sequence[str], holder_ranks: list[list[int]]) -> None:
+        """Give all members the weights of each parameter's first holder, in one all-gather per dtype."""
+        if all(len(ranks) == len(ids) for ranks in holder_ranks):
             return  # every member has stepped every parameter
         parameters = self._parameters
         group = self._workers.group
-        me = self._workers.group.rank
-        places = {parameter.device for parameter in parameters}
-        device = places.pop() if len(places) == 1 else CPU
-        for kind in dict.fromkeys(parameter.dtype for parameter in parameters):
-            of_kind = [number for number, parameter in enumerate(parameters) if parameter.dtype == kind]
+        own_rank = self._workers.group.rank
+        devices = {parameter.device for parameter in parameters}
+        device = devices.pop() if len(devices) == 1 else CPU
+        for dtype in dict.fromkeys(parameter.dtype for parameter in parameters):
+            numbers = [number for number, parameter in enumerate(parameters) if parameter.dtype == dtype]
             bounds = dict[int, tuple[int, int]]()
-            at = 0
-            for number in of_kind:
-                bounds[number] = at, at + parameters[number].numel()
-                at += parameters[number].numel()
-            spans = [[bounds[number] for number in of_kind if have[number][0] == rank] for rank in range(len(ids))]
-            everything = torch.empty(at, dtype=kind, device=device)
-            own_weights = [
-                parameters[number].detach().to(device).reshape(-1) for number in of_kind if have[number][0] == me
+            num_elements = 0
+            for number in numbers:
+                bounds[number] = num_elements, num_elements + parameters[number].numel()
+                num_elements += parameters[number].numel()
+            spans = [
+                [bounds[number] for number in numbers if holder_ranks[number][0] == rank] for rank in range(len(ids))
             ]
-            own_part = torch.cat(own_weights) if own_weights else everything[:0]
-            args = own_part, everything, spans
+            all_weights = torch.empty(num_elements, dtype=dtype, device=device)
+            own_weights = [
+                parameters[number].detach().to(device).reshape(-1)
+                for number in numbers
+                if holder_ranks[number][0] == own_rank
+            ]
+            own_part = torch.cat(own_weights) if own_weights else all_weights[:0]
+            args = own_part, all_weights, spans
             self._workers.carrier.carry_on(group, device, lambda via, args=args: via(group).all_gather(*args))
             for number, (start, stop) in bounds.items():
-                if have[number][0] != me:
-                    parameters[number].copy_(everything[start:stop].view_as(parameters[number]))
+                if holder_ranks[number][0] != own_rank:
+                    parameters[number].copy_(all_weights[start:stop].view_as(parameters[number]))
 
-    def _move(self, ids: Sequence[str], have: list[list[int]], table: Table) -> None:
-        me = self._workers.group.rank
-        for parameter, ranks, holders in zip(self._parameters, have, table, strict=True):
+    def _move_states(self, ids: Sequence[str], holder_ranks: list[list[int]], table: Table) -> None:
+        """Send each parameter's state from its first holder to the holders in `table` that lack it."""
+        own_rank = self._workers.group.rank
+        for parameter, ranks, holders in zip(self._parameters, holder_ranks, table, strict=True):
             if all(ids.index(worker) in ranks for worker in holders):
                 continue
-            own_state = dict(self._optimizer.state.get(parameter, {})) if ranks[0] == me else None
+            own_state = dict(self._optimizer.state.get(parameter, {})) if ranks[0] == own_rank else None
             state = states.broadcast(self._workers.group, own_state, ranks[0])
-            if ids[me] in holders and me not in ranks:
-                self._optimizer.state[parameter] = _beside(parameter, state)
+            if ids[own_rank] in holders and own_rank not in ranks:
+                self._optimizer.state[parameter] = _to_device_of(parameter, state)
 
     @contextmanager
-    def whole(self) -> Iterator[None]:
+    def whole_state_on_first(self) -> Iterator[None]:
         """In this context the first member has the state of all parameters; every member with the state enters it."""
         ids = self._workers.ids
-        borrows = self._workers.is_first
-        have = self._who_has(ids)
+        borrows_states = self._workers.is_first
+        holder_ranks = self._checked_holder_ranks(ids)
         try:
-            self._move(ids, have, [ids[:1] for _ in have])
+            self._move_states(ids, holder_ranks, [ids[:1] for _ in holder_ranks])
             yield
         finally:
-            for parameter, ranks in zip(self._parameters, have, strict=True):
-                if borrows and 0 not in ranks:
+            for parameter, ranks in zip(self._parameters, holder_ranks, strict=True):
+                if borrows_states and 0 not in ranks:
                     self._optimizer.state.pop(parameter, None)

@@ -37,12 +37,12 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
         ConfigError: DeepSpeed's config uses something that is not elastic here.
         AuthenticationError, DeadlineExceeded: see `elaswave.join`.
     """
-    known = read(settings)
-    check_engine(known)
+    deepspeed_settings = read(settings)
+    check_engine(deepspeed_settings)
     session.connect_to_launcher()
     engine.warm_up()
     config = config or Config()
-    batch = batch_of(known, launched.workers())
+    batch = batch_of(deepspeed_settings, launched.workers())
     sizes = {**asdict(batch), "steps": steps, "numerics": Numerics.FAST}  # for readers of the run folder
     config = config.model_copy(
         update={
@@ -55,7 +55,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     client, mesh = connect(config)
     recorder = session.open_recorder(config)
     member = Member(config, client, mesh, recorder, open_probe(recorder))
-    member.engine = training = Training(member, known, build)
+    member.engine = training = Training(member, deepspeed_settings, build)
     return Job(training)
 
 
@@ -107,7 +107,7 @@ class Attempt:
     @property
     def micro_batches(self) -> Iterator[int]:
         """Ids of this worker's micro-batches, from 0 to `num_micro_batches` over all workers."""
-        return self._training.offer()
+        return self._training.offer_micro_batches()
 
     def __enter__(self) -> Self:
         begin_attempt(self._training.member)
@@ -117,7 +117,7 @@ class Attempt:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool:
         """Recover when a member was lost; let every other exception through."""
-        if error is None and not self._training.engine.complete:
+        if error is None and not self._training.engine.is_step_complete:
             raise RuntimeError("engine.backward(loss) and engine.step() must follow every micro-batch")
         return end_attempt(self._training.member, error)
 

@@ -10,7 +10,7 @@ from elaswave.engines.deepspeed.settings import (
     fitting_rank_counts,
     overrides_for,
     read,
-    solve,
+    solve_elasticity,
 )
 from elaswave.errors import ConfigError
 
@@ -48,7 +48,7 @@ def test_sizes_that_contradict_are_refused(given, key):
 
 def test_an_elasticity_block_has_the_batch_that_deepspeed_found():
     elastic = {"enabled": True, "max_train_batch_size": 2000, "micro_batch_sizes": [2, 4, 6], "min_gpus": 1}
-    assert solve(elastic) == Batch(train_batch_size=1680, micro_batch_size=6)
+    assert solve_elasticity(elastic) == Batch(train_batch_size=1680, micro_batch_size=6)
     assert len(fitting_rank_counts(1680, [2, 4, 6], 1, 10000)) == 32  # as DeepSpeed 0.19.7 says
     assert batch_of({"elasticity": elastic, TOTAL: 7}, 59).num_micro_batches == 280
 
