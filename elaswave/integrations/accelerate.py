@@ -30,7 +30,7 @@ __all__ = ["Accelerator"]
 if not launched.idle:
     launched.hide()  # before a script asks for a device
 
-REFUSED = {  # arguments that are not elastic, and what to do instead
+REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
     "deepspeed_plugin": "leave it out, or see docs/deepspeed.md",
     "deepspeed_plugins": "leave it out, or see docs/deepspeed.md",
     "fsdp_plugin": launched.NO_FSDP,
@@ -52,7 +52,7 @@ class Accelerator(accelerate.Accelerator):
         if launched.idle:
             launched.hide()
         launched.check()
-        for name, why in REFUSED.items():
+        for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
         launched.refuse_fsdp()
@@ -62,33 +62,35 @@ class Accelerator(accelerate.Accelerator):
             if getattr(config, name):
                 text = "a step has whole batches of the loader; leave it out"
                 raise ConfigError(f"DataLoaderConfiguration.{name}", True, text)
-        self.job = self.__job = launched.hold_job(job, seed)
-        old_seed = 0 if job is None and seed is None else self.__job.member.config.training.seed
+        self.__job = launched.hold_job(job, seed)
+        self.job = self.__job  # for scripts
+        fallback_seed = 0 if job is None and seed is None else self.__job.member.config.training.seed
         self.__training = BatchwiseTraining(
-            self.__job, self.gradient_accumulation_steps, "accelerator.backward", old_seed
+            self.__job, self.gradient_accumulation_steps, "accelerator.backward", fallback_seed
         )
         self.__training.was_step_skipped = lambda: self.optimizer_step_was_skipped
-        self.__trackers: tuple[Any, Any] | None = None
-        role.follow(self.__job, self.__take_over)
+        self.__tracker_arguments: tuple[Any, Any] | None = None
+        role.follow_job(self.__job, self.__take_over)
 
     def __take_over(self) -> None:
         """The main process was lost, and this one is its successor: open the trackers here."""
-        if self.__trackers is not None:
-            super().init_trackers(*self.__trackers[0], **self.__trackers[1])
+        if self.__tracker_arguments is not None:
+            args, more = self.__tracker_arguments
+            super().init_trackers(*args, **more)
 
     def init_trackers(self, *args: Any, **more: Any) -> None:
         """See accelerate. Only the main process opens trackers; its successor opens them when it takes over."""
-        if role.ask():
+        if role.claim_main_task():
             super().init_trackers(*args, **more)
-        self.__trackers = args, more
+        self.__tracker_arguments = args, more
 
     def on_main_process(self, function: Callable[..., Any] | None = None) -> Callable[..., Any]:
         """See accelerate, which would run the function on every worker, as each looks like the only process."""
 
-        def choose(work: Callable[..., Any]) -> Callable[..., Any]:
+        def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
             return wraps(work)(lambda *args, **more: work(*args, **more) if self.is_main_process else None)
 
-        return choose if function is None else choose(function)
+        return decorate if function is None else decorate(function)
 
     on_local_main_process = on_last_process = on_main_process
 
@@ -115,7 +117,7 @@ class Accelerator(accelerate.Accelerator):
         """See accelerate. The job also keeps these objects, so that new workers get their state."""
         prepared = super().prepare(*args, **more)
         kinds = torch.nn.Module | torch.optim.Optimizer | LRScheduler
-        self.__training.keep(*(thing for thing in args if isinstance(thing, kinds)))
+        self.__training.keep(*(argument for argument in args if isinstance(argument, kinds)))
         if self.scaler is not None:
             self.__job.keep(self.scaler)
         return prepared
@@ -147,7 +149,8 @@ class Accelerator(accelerate.Accelerator):
 
     def backward(self, loss: torch.Tensor, **more: Any) -> None:
         """See accelerate. Pass the loss of the batch alone; the step's gradient is the mean over its batches."""
-        (loss if self.scaler is None else self.scaler.scale(loss)).backward(**more)
+        scaled_loss = loss if self.scaler is None else self.scaler.scale(loss)
+        scaled_loss.backward(**more)
         self.__training.after_backward(loss)
         self.gradient_state._set_sync_gradients(self.__training.is_step_complete)
 
@@ -158,12 +161,12 @@ class Accelerator(accelerate.Accelerator):
 
     def gather(self, tensor: Any) -> Any:
         """See accelerate. In an evaluation every worker goes through all batches, so the result is its own tensor."""
-        self.__training.mark_shared()
+        self.__training.note_gather()
         return super().gather(tensor)
 
     def reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
         """See accelerate, and `gather`."""
-        self.__training.mark_shared()
+        self.__training.note_gather()
         return super().reduce(tensor, *args, **more)
 
     def weigh(self, count: float | torch.Tensor) -> None:
@@ -178,11 +181,12 @@ class Accelerator(accelerate.Accelerator):
     def save_state(self, output_dir: str | None = None, *args: Any, **more: Any) -> Any:
         """See accelerate. The main process writes. A new folder appears complete or not at all."""
         if not self.is_main_process:
-            self.project_configuration.iteration += 0 if role.is_hidden else 1
+            if not role.is_in_extra_batch:
+                self.project_configuration.iteration += 1  # the number of the next automatically named folder
             return output_dir
         is_new = output_dir is not None and not os.path.exists(output_dir)
         writing = launched.atomic_folder(Path(output_dir)) if is_new else nullcontext(output_dir)
-        with role.alone(), writing as target:
+        with role.working_alone(), writing as target:
             folder = Path(super().save_state(target and str(target), *args, **more))
             write_position(folder, self.__training.state())
         return Path(output_dir) if is_new else folder
@@ -199,7 +203,7 @@ class Accelerator(accelerate.Accelerator):
 
     def end_training(self) -> None:
         """See accelerate. Also ends the training, so that one worker may take its time with what follows."""
-        role.ask()  # a successor has to open the trackers that it closes
+        role.claim_main_task()  # a successor has to open the trackers that it closes
         super().end_training()
         launched.release_job(self.__job)
 
@@ -218,4 +222,4 @@ class Scheduler(AcceleratedScheduler):
                 super().step(*args, **more)
 
 
-check_releases("accelerate", [Accelerator, Scheduler], new=("weigh",))
+check_releases("accelerate", [Accelerator, Scheduler], own_methods=("weigh",))

@@ -23,7 +23,7 @@ from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
 
 POSITION_FILE = "elaswave.json"  # file with the position of the training, beside the states that a framework saves
-FORMAT = 1  # of that file
+POSITION_FORMAT = 1
 LEFT_TOO_SOON = (
     "ends the function of the training loop, and this worker has a further batch in the step; write the `break` or "
     "`return` on one line of its own, outside of `with` and `finally`"
@@ -35,78 +35,81 @@ class BatchwiseTraining:
 
     Args:
         accumulate: batches per step for each worker that the job starts with.
-        call: name of the script's backward call, for messages.
-        old_seed: of the order of the data, for checkpoints that don't tell it.
+        backward_name: name of the script's backward call, for messages.
+        fallback_seed: seed of the order of the data, for older checkpoints that don't store it.
 
     Attributes:
         is_step_complete: the last backward pass has completed a step, so optimizers may use the gradients.
         was_step_skipped: returns whether an optimizer has left out the step, as a GradScaler may have it do.
     """
 
-    def __init__(self, job: Job, accumulate: int, call: str, old_seed: int = 0) -> None:
+    def __init__(self, job: Job, accumulate: int, backward_name: str, fallback_seed: int = 0) -> None:
         self.job = job
         self.accumulate = accumulate
-        self._call = call
-        self._old_seed = old_seed
+        self._backward_name = backward_name
+        self._fallback_seed = fallback_seed
         self.modules: list[torch.nn.Module] = []
         self.is_step_complete = True
         self.was_step_skipped = lambda: False
-        self.outputs: SharedOutputs | None = None
-        self._epochs = 0
-        self._saved: dict[str, Any] | None = None
+        self.shared_outputs: SharedOutputs | None = None
+        self._epochs_begun = 0
+        self._resumed_state: dict[str, Any] | None = None
         self._is_training = False
         self._awaits_backward = False
         self._step: Step | None = None
         self._batches: Iterator[Any] = iter(())
         self._next_batch: Any = NONE
-        self._script_loop: ScriptLoop | None = None  # while that has a batch
-        self._unfinished: Iterator[Any] | None = None  # the epoch of a loop that the script is about to enter again
+        self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
+        self._unfinished_epoch: Iterator[Any] | None = (
+            None  # the epoch of a loop that the script is about to enter again
+        )
 
-    def keep(self, *things: Any) -> None:
-        self.job.keep(*things)
-        self.modules += [thing for thing in things if isinstance(thing, torch.nn.Module)]
+    def keep(self, *objects: Any) -> None:
+        self.job.keep(*objects)
+        self.modules += [candidate for candidate in objects if isinstance(candidate, torch.nn.Module)]
 
-    def batches(self, loader: DataLoader, skipped: int, move: Callable[[Any], Any]) -> Iterator[Any]:
+    def batches(self, loader: DataLoader, skipped: int, to_device: Callable[[Any], Any]) -> Iterator[Any]:
         """This worker's batches; `skipped`: those that the script leaves out at the start, counted for one worker."""
-        role.meet()
+        role.pass_barrier()
         script_loop = ScriptLoop(sys._getframe())
-        epoch = self._unfinished or self._epoch(loader, skipped)
-        self._unfinished = None
+        epoch = self._unfinished_epoch or self._epoch_batches(loader, skipped)
+        self._unfinished_epoch = None
         for batch in epoch:
             if self._step is not None:
-                script_loop.count(self._batches_before(self._step) - skipped)
+                script_loop.set_count(self._batches_before(self._step) - skipped)
             self._script_loop = script_loop
             try:
-                yield move(batch)
+                yield to_device(batch)
             except GeneratorExit:
                 self._script_loop = None
-                self._unfinished = epoch if script_loop.close() else None
+                self._unfinished_epoch = epoch if script_loop.on_generator_close() else None
                 raise
             self._script_loop = None
-            script_loop.release()
+            script_loop.release_trap()
 
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
         return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.workers()
 
-    def _epoch(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
+    def _epoch_batches(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
+        """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
         job = self.job
         workers = launched.workers()
-        saved = self._saved
-        self._saved = None
-        goes_on = saved is not None and skipped > 0
-        epoch = self._epochs - goes_on
+        saved = self._resumed_state
+        self._resumed_state = None
+        resumes_within_epoch = saved is not None and skipped > 0
+        epoch = self._epochs_begun - 1 if resumes_within_epoch else self._epochs_begun
         start = {"loop": epoch, "before": job.step, "step": job.step, "place": (epoch, skipped * workers)}
         if saved is not None:
-            start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._old_seed)}
-            if goes_on and "place" in saved:
+            start |= {"before": saved["step"], "step": saved["step"], "seed": saved.get("seed", self._fallback_seed)}
+            if resumes_within_epoch and "place" in saved:
                 if saved["counted"] != [workers, self.accumulate]:
                     self._check_skipped(saved["place"][1], skipped)
                 start |= {"place": saved["place"], "stream": saved["stream"]}
         if saved is not None or skipped:
             bookmark.resume(loader, start)
-        self._epochs = epoch + 1
+        self._epochs_begun = epoch + 1
         loop_of(job).script.one_of = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
         self._is_training = True
@@ -139,7 +142,7 @@ class BatchwiseTraining:
 
     @property
     def is_in_loop(self) -> bool:
-        return self._is_training or self.outputs is not None
+        return self._is_training or self.shared_outputs is not None
 
     def _batches_of(self, step: Step) -> Iterator[Any]:
         loop = loop_of(self.job)
@@ -147,36 +150,39 @@ class BatchwiseTraining:
         loop.has_stepped = False
         self._next_batch = next(self._batches, NONE)
         while self._next_batch is not NONE:
-            yield from self._offer(self._next_batch)
+            yield from self._offer_batch(self._next_batch)
         if not loop.has_stepped and not self.was_step_skipped():
-            why = f"no optimizer has used the gradients of the whole step: call step() after every {self._call}"
+            why = (
+                f"no optimizer has used the gradients of the whole step: call step() after every {self._backward_name}"
+            )
             raise ConfigError("optimizer.step", f"step {step.number}", why)
 
-    def _offer(self, batch: Any) -> Iterator[Any]:
+    def _offer_batch(self, batch: Any) -> Iterator[Any]:
         """Let the script compute a batch, and check that it has."""
         self.is_step_complete = False
         self._awaits_backward = True
-        rates = self._rates()
+        rates = self._learning_rates()
         role.is_main()  # a successor takes over here at the latest
         yield batch
-        role.meet()
+        role.pass_barrier()
         if self._awaits_backward:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "
-                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._call}(0 * loss)"
+                f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss)"
             )
-            raise ConfigError(self._call, "not called", why)
-        if self._next_batch is not NONE and self._rates() != rates:
+            raise ConfigError(self._backward_name, "not called", why)
+        if self._next_batch is not NONE and self._learning_rates() != rates:
             why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
             raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
 
-    def _rates(self) -> list[Any]:
+    def _learning_rates(self) -> list[Any]:
         return [group.get("lr") for optimizer in loop_of(self.job).kept.optimizers for group in optimizer.param_groups]
 
     def after_backward(self, loss: torch.Tensor) -> None:
+        """Check the script's backward call, and fetch the next batch: if there is none, the step is complete."""
         if not self._is_training:
             why = "must be in a loop over a loader that the framework has prepared, after model.train()"
-            raise ConfigError(self._call, "not in a training loop", why)
+            raise ConfigError(self._backward_name, "not in a training loop", why)
         if self._step is None:  # the others have finished this loop
             for parameter in loop_of(self.job).kept.parameters():
                 parameter.grad = None
@@ -184,19 +190,19 @@ class BatchwiseTraining:
         self._step.log(loss=loss)
         if not self._awaits_backward:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
-            raise ConfigError(self._call, "called twice", why)
+            raise ConfigError(self._backward_name, "called twice", why)
         self._awaits_backward = False
         self._next_batch = next(self._batches, NONE)
         self.is_step_complete = self._next_batch is NONE
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
-            self._script_loop.hold(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
+            self._script_loop.trap_exit(ConfigError("return", f"step {self._step.number}", LEFT_TOO_SOON))
 
-    def mark_shared(self) -> None:
+    def note_gather(self) -> None:
         """The script gathers something, which it must do on every worker: so all take part in this evaluation."""
-        if self.outputs is not None:
-            self.outputs.all_take_part = True
+        if self.shared_outputs is not None:
+            self.shared_outputs.all_take_part = True
 
     def weigh(self, count: float | torch.Tensor) -> None:
         if self._step is not None:
@@ -205,22 +211,22 @@ class BatchwiseTraining:
     def state(self) -> dict[str, Any]:
         job_state = launched.job_state(self.job)
         position = job_state.pop("position") or {"step": 0}
-        return {"epochs": self._epochs, "counted": [launched.workers(), self.accumulate], **job_state, **position}
+        return {"epochs": self._epochs_begun, "counted": [launched.workers(), self.accumulate], **job_state, **position}
 
     def resume(self, state: dict[str, Any]) -> None:
-        self._saved = state
-        self._epochs = state["epochs"]
+        self._resumed_state = state
+        self._epochs_begun = state["epochs"]
         loop_of(self.job).gradients.resume(state["exponents"])
         loop_of(self.job).trackers.resume(state.get("trackers", {}), logs=role.is_main())
 
 
 def write_position(folder: Path, state: dict[str, Any]) -> None:
-    (folder / POSITION_FILE).write_text(json.dumps({"format": FORMAT, **state}))
+    (folder / POSITION_FILE).write_text(json.dumps({"format": POSITION_FORMAT, **state}))
 
 
 def read_position(folder: Path) -> dict[str, Any]:
     state = json.loads((folder / POSITION_FILE).read_text())
-    if (number := state.get("format", FORMAT)) != FORMAT:
+    if (number := state.get("format", POSITION_FORMAT)) != POSITION_FORMAT:
         why = f"{POSITION_FILE} has format {number}; a newer release of elaswave reads it"
         raise ConfigError("a checkpoint", str(folder), why)
     return state
@@ -233,12 +239,12 @@ class Loader:
     """
 
     def __init__(
-        self, training: BatchwiseTraining, loader: DataLoader, move: Callable[[Any], Any], skipped: int = 0
+        self, training: BatchwiseTraining, loader: DataLoader, to_device: Callable[[Any], Any], skipped: int = 0
     ) -> None:
         vars(self).update(vars(loader))  # Fabric reads the attributes of a loader there
         self.loader = loader
         self._training = training
-        self._move = move
+        self._to_device = to_device
         self._skipped = skipped
 
     def __getattr__(self, name: str) -> Any:
@@ -260,23 +266,24 @@ class Loader:
 
     def skipping(self, batches: int) -> "Loader":
         """The same loader without its first batches, counted as in `len`."""
-        return Loader(self._training, self.loader, self._move, batches)
+        return Loader(self._training, self.loader, self._to_device, batches)
 
     def __iter__(self) -> Iterator[Any]:
         training = self._training
         if any(module.training for module in training.modules):
-            yield from training.batches(self.loader, self._skipped, self._move)
+            yield from training.batches(self.loader, self._skipped, self._to_device)
             return
-        before = training.outputs
-        outputs = SharedOutputs(training.job, training.modules, self._move, all_take_part=False)
-        training.outputs = outputs
+        outer_outputs = training.shared_outputs
+        outputs = SharedOutputs(training.job, training.modules, self._to_device, all_take_part=False)
+        training.shared_outputs = outputs
         try:
-            for raw in outputs.iterate(self.loader):
-                role.meet()
-                batch = self._move(raw)
+            for host_batch in outputs.iterate(self.loader):
+                role.pass_barrier()
+                batch = self._to_device(host_batch)
                 with outputs.for_batch(batch):
                     yield batch
-                if loop_of(training.job).replay.has_run and not loop_of(training.job).replay.follows:
+                replay = loop_of(training.job).replay
+                if replay.has_run and not replay.follows:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
         finally:
-            training.outputs = before
+            training.shared_outputs = outer_outputs

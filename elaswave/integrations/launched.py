@@ -111,7 +111,7 @@ def refuse_fsdp() -> None:
 
 def join(seed: int | None) -> Job:
     """Join the job of this process, with defaults for all other settings; see `elaswave.join`."""
-    role.meet()
+    role.pass_barrier()
     if _held_job is not None and _held_job.member.is_in_job:
         release_job(_held_job)  # the script begins another training, and has not ended this one
     config = Config()
@@ -221,7 +221,7 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     A framework's barrier would be blocked by a lost process, and a new one would wait alone. Here the lock of a file
     decides who works: the kernel frees it if that process dies. The file tells later processes that the work is done.
     """
-    role.meet()
+    role.pass_barrier()
     run = current_run_folder()
     number = next(_numbers)
     if run is None:
@@ -239,7 +239,9 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
                 raise DeadlineExceeded(text)
             time.sleep(LOOK_S)
         if not lock_path.stat().st_size:
-            with role.alone(as_main=True):  # scripts expect the first one to be the main one: `download=is_main`
+            with role.working_alone(
+                as_main=True
+            ):  # scripts expect the first one to be the main one: `download=is_main`
                 yield True
             file.write("done\n")
             return
@@ -269,7 +271,7 @@ def replace_roles(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
     methods that wait for other processes.
     """
     for name in roles:
-        setattr(kind, name, property(lambda _: role.ask()))
+        setattr(kind, name, property(lambda _: role.claim_main_task()))
     for name, method in waiting.items():
         setattr(kind, name, method)
 
@@ -279,5 +281,5 @@ replace_roles(
     ("is_main_process", "is_local_main_process", "is_last_process"),
     local_main_process_first=main_process_first,
     main_process_first=lambda state: main_process_first(state, local=False),
-    wait_for_everyone=lambda _: role.meet(),
+    wait_for_everyone=lambda _: role.pass_barrier(),
 )

@@ -46,19 +46,20 @@ class FabricStrategy(SingleDeviceStrategy):
         self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
         self.__was_optimizer_called = False
         self.__training.was_step_skipped = lambda: self.__was_optimizer_called
-        role.follow(self.job, self.__update_role)
+        role.follow_job(self.job, self.__update_role)
         self.__update_role()
 
     def __update_role(self) -> None:
-        self.local_rank = rank_zero_only.rank = 0 if role.is_main() else 1
+        self.local_rank = 0 if role.is_main() else 1
+        rank_zero_only.rank = self.local_rank
 
     @property
     def is_global_zero(self) -> bool:
         """Whether this worker logs and writes; if it is lost, another one does."""
-        return role.ask()
+        return role.claim_main_task()
 
     def barrier(self, *args: Any, **more: Any) -> None:
-        role.meet()
+        role.pass_barrier()
 
     @property
     def is_whole(self) -> bool:
@@ -91,9 +92,9 @@ class FabricStrategy(SingleDeviceStrategy):
         return module, optimizers, scheduler
 
     def process_dataloader(self, dataloader: DataLoader) -> Any:
-        return Loader(self.__training, dataloader, self.__receive)
+        return Loader(self.__training, dataloader, self.__on_batch)
 
-    def __receive(self, batch: Any) -> Any:
+    def __on_batch(self, batch: Any) -> Any:
         self.__update_role()
         return batch
 
@@ -104,11 +105,11 @@ class FabricStrategy(SingleDeviceStrategy):
         self.__update_role()
 
     def all_gather(self, tensor: torch.Tensor, *args: Any, **more: Any) -> torch.Tensor:
-        self.__training.mark_shared()
+        self.__training.note_gather()
         return super().all_gather(tensor, *args, **more)
 
     def all_reduce(self, tensor: Any, *args: Any, **more: Any) -> Any:
-        self.__training.mark_shared()
+        self.__training.note_gather()
         return super().all_reduce(tensor, *args, **more)
 
     def clip_gradients_norm(self, *args: Any, **more: Any) -> Any:
@@ -153,10 +154,15 @@ def refuse_fsdp(strategy: Any) -> None:
         raise ConfigError("strategy", names[0], launched.NO_FSDP)
 
 
-def devices_here(devices: Any, nodes: int) -> Any:
+def devices_of_worker(devices: Any, nodes: int) -> Any:
     """What a worker passes to Lightning, which sees one device, when a script says how many the whole job has."""
     text = str(devices)
-    count = len(devices) if isinstance(devices, list | tuple) else int(text) if text.lstrip("-").isdecimal() else 1
+    if isinstance(devices, list | tuple):
+        count = len(devices)
+    elif text.lstrip("-").isdecimal():
+        count = int(text)
+    else:
+        count = 1  # "auto"
     if count == -1 or count * nodes in (1, launched.workers()):
         return devices if count == 1 else "auto"
     why = f"the job has {launched.workers()} workers with a device each; start as many, or write devices='auto'"
@@ -173,7 +179,7 @@ def _adapt_connector(connector: Any, kind: type) -> None:
             refuse_fsdp(strategy)
             strategy = elastic_strategy(strategy) if launched.unedited else strategy
             if strategy == NAME or isinstance(strategy, kind):
-                devices = devices_here(devices, num_nodes)
+                devices = devices_of_worker(devices, num_nodes)
                 num_nodes = 1
         plain_init(self, strategy=strategy, devices=devices, num_nodes=num_nodes, **more)
 
@@ -190,6 +196,6 @@ def rank_zero_first(fabric: Fabric, local: bool = False) -> Iterator[None]:
 
 _rank_zero_first = Fabric.rank_zero_first
 Fabric.rank_zero_first = rank_zero_first  # type: ignore[method-assign]
-check_releases("lightning", [TrainerStrategy, FabricStrategy], new=("open_step", "evaluate"))
+check_releases("lightning", [TrainerStrategy, FabricStrategy], own_methods=("open_step", "evaluate"))
 _adapt_connector(accelerator_connector._AcceleratorConnector, TrainerStrategy)
 _adapt_connector(fabric_connector._Connector, FabricStrategy)

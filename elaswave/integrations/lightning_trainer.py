@@ -49,11 +49,9 @@ REFUSED_CALLBACKS: dict[type, str] = {  # not elastic, and what to do
     callbacks.BatchSizeFinder: "run it with another strategy before",
     callbacks.LearningRateFinder: "run it with another strategy before",
 }
-KEPT_BY_JOB = frozenset(
-    {"loops", "optimizer_states", "lr_schedulers"}
-)  # parts of a checkpoint that the job keeps by itself
-KEPT_WEIGHT = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
-SEED = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
+KEPT_BY_JOB = frozenset({"loops", "optimizer_states", "lr_schedulers"})  # parts of a checkpoint
+WEIGHT_REFERENCE = "elaswave.kept"  # key of a dict that stands for a weight of the module, which is kept, too
+SEED_VARIABLE = "PL_GLOBAL_SEED"  # where `seed_everything` stores its seed
 
 
 def device_of(accelerator: Any) -> torch.device:
@@ -63,10 +61,10 @@ def device_of(accelerator: Any) -> torch.device:
 
 
 def seed_of_lightning() -> int | None:
-    return int(os.environ[SEED]) if SEED in os.environ else None
+    return int(os.environ[SEED_VARIABLE]) if SEED_VARIABLE in os.environ else None
 
 
-def refuse(trainer: Any, module: Any) -> None:
+def refuse_inelastic_options(trainer: Any, module: Any) -> None:
     for kind, why in REFUSED_CALLBACKS.items():
         if any(isinstance(callback, kind) for callback in trainer.callbacks):
             raise ConfigError("Trainer(callbacks=...)", kind.__name__, why)
@@ -83,7 +81,7 @@ def refuse(trainer: Any, module: Any) -> None:
         raise ConfigError("Trainer(sync_batchnorm)", True, why)
 
 
-def runs_of(loggers: Sequence[Any]) -> dict[str, str]:
+def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
     """Ids of the runs that loggers have open, by tracker."""
     ids = [logger._run_id for logger in loggers if isinstance(logger, MLFlowLogger) and logger._run_id]
     return {trackers.MLFLOW: ids[0]} if ids else trackers.active()
@@ -110,66 +108,71 @@ class Progress:
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
         self.is_running = False
-        self._loops = dict[str, Any]()
-        self._left_out = set[str]()
-        self._loaded: dict[str, Any] = {"inside": False}
+        self._pending_loop_state = dict[str, Any]()
+        self._unsendable_parts = set[str]()
+        self._loaded_state: dict[str, Any] = {"inside": False}
 
     def state_dict(self) -> dict[str, Any]:
         if not self.is_running:
-            return self._loaded  # a worker that has resumed passes it on, before its Trainer runs
+            return self._loaded_state  # a worker that has resumed passes it on, before its Trainer runs
         loops = self._trainer.fit_loop.state_dict()
         loops.pop("state_dict", None)  # the loader's state; the job knows its position
-        return {"inside": True, "loops": loops, "checkpoint": self._checkpoint()}
+        return {"inside": True, "loops": loops, "checkpoint": self._reduced_checkpoint()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Take the state of a running Trainer; counters within its epoch follow in `resume`."""
         if not state["inside"]:
             return
-        self._loaded = dict(state)
-        self._loops = dict(state["loops"])
+        self._loaded_state = dict(state)
+        self._pending_loop_state = dict(state["loops"])
         _clear_restart_flags(self._trainer.fit_loop)  # it may have loaded an older checkpoint
         epochs = self._trainer.fit_loop.epoch_progress
-        done = self._loops["epoch_progress"]["current"]["processed"]
-        for part in (epochs.total, epochs.current):
-            part.ready = part.started = part.processed = part.completed = done
+        done = self._pending_loop_state["epoch_progress"]["current"]["processed"]
+        for counters in (epochs.total, epochs.current):
+            for stage in ("ready", "started", "processed", "completed"):
+                setattr(counters, stage, done)
         if "checkpoint" in state:
-            self._load(state["checkpoint"])
+            self._restore_checkpoint(state["checkpoint"])
         for callback, saved in zip(self._trainer.callbacks, state.get("callbacks", ()), strict=False):  # an older state
             if saved:
                 callback.load_state_dict(saved)
 
-    def _checkpoint(self) -> dict[str, Any]:
+    def _reduced_checkpoint(self) -> dict[str, Any]:
         """A checkpoint of the Trainer, with the hooks of callbacks, module and data module, without what is kept."""
         checkpoint = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        kept = {_memory_of(weight): name for name, weight in self._trainer.lightning_module.state_dict().items()}
+        kept = {_memory_identity(weight): name for name, weight in self._trainer.lightning_module.state_dict().items()}
 
-        def shortened(value: Any) -> Any:
-            is_kept = isinstance(value, torch.Tensor) and value.numel() and _memory_of(value) in kept
-            return {KEPT_WEIGHT: kept[_memory_of(value)]} if is_kept else value
+        def with_weight_reference(value: Any) -> Any:
+            is_kept = isinstance(value, torch.Tensor) and value.numel() and _memory_identity(value) in kept
+            return {WEIGHT_REFERENCE: kept[_memory_identity(value)]} if is_kept else value
 
-        parts = {name: tree_map(shortened, value) for name, value in checkpoint.items() if name not in KEPT_BY_JOB}
+        parts = {
+            name: tree_map(with_weight_reference, value)
+            for name, value in checkpoint.items()
+            if name not in KEPT_BY_JOB
+        }
         return {name: value for name, value in parts.items() if self._can_send(name, value)}
 
     def _can_send(self, name: str, value: Any) -> bool:
         """Whether new workers can get a part of a checkpoint; otherwise they keep what their own script has set."""
-        if "hyper_parameters" in name or "hparams" in name or name in self._left_out:
+        if "hyper_parameters" in name or "hparams" in name or name in self._unsendable_parts:
             return False
         try:
             storable(value, f"checkpoint[{name!r}]")
         except ConfigError as error:
-            self._left_out.add(name)
+            self._unsendable_parts.add(name)
             if self._trainer.is_global_zero:
                 sys.stderr.write(f"elaswave: new workers keep their own value, as {error}\n")
-        return name not in self._left_out
+        return name not in self._unsendable_parts
 
-    def _load(self, checkpoint: Mapping[str, Any]) -> None:
-        """Restore module, data module and callbacks from `_checkpoint` of another Trainer, as from a file."""
+    def _restore_checkpoint(self, checkpoint: Mapping[str, Any]) -> None:
+        """Restore module, data module and callbacks from `_reduced_checkpoint` of another Trainer, as from a file."""
         connector = self._trainer._checkpoint_connector
         weights = self._trainer.lightning_module.state_dict()
         with_weights = tree_map(
-            lambda value: weights[value[KEPT_WEIGHT]].clone() if isinstance(value, dict) else value,
+            lambda value: weights[value[WEIGHT_REFERENCE]].clone() if isinstance(value, dict) else value,
             dict(checkpoint),
-            is_leaf=lambda value: isinstance(value, dict) and KEPT_WEIGHT in value,
+            is_leaf=lambda value: isinstance(value, dict) and WEIGHT_REFERENCE in value,
         )
         connector._loaded_checkpoint = connector.dump_checkpoint(weights_only=False) | with_weights
         connector.restore_model()
@@ -177,9 +180,9 @@ class Progress:
         connector.restore_callbacks()
         connector._loaded_checkpoint = {}
 
-    def compare(self, job: Job) -> None:
+    def compare_weights(self, job: Job) -> None:
         """Check that all workers have the same weights in callbacks and hooks, such as averaged ones."""
-        leaves, _ = tree_flatten_with_path(self._checkpoint())
+        leaves, _ = tree_flatten_with_path(self._reduced_checkpoint())
         weights = {keystr(path): leaf for path, leaf in leaves if isinstance(leaf, torch.Tensor) and leaf.numel() > 1}
         if not weights:
             return
@@ -195,22 +198,24 @@ class Progress:
     def resume(self) -> None:
         """Restore the counters within the epoch, once this Trainer asks for a step as the others did."""
         fit = self._trainer.fit_loop
-        loops = self._loops
-        self._loops = {}
-        self._loaded = {"inside": False}
+        loops = self._pending_loop_state
+        self._pending_loop_state = {}
+        self._loaded_state = {"inside": False}
         if loops:
             fit.load_state_dict(loops)
             _clear_restart_flags(fit)
             fit._data_fetcher.fetched = fit.epoch_loop.batch_progress.current.ready
 
 
-def _memory_of(tensor: torch.Tensor) -> tuple[Any, ...]:
+def _memory_identity(tensor: torch.Tensor) -> tuple[Any, ...]:
     return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def _clear_restart_flags(loop: Any) -> None:
     """Clear restart flags: the counters are exact, and a restart from a checkpoint would skip or repeat something."""
-    loop._restarting = loop._loaded_from_state_dict = loop._resuming_from_checkpoint = False
+    loop._restarting = False
+    loop._loaded_from_state_dict = False
+    loop._resuming_from_checkpoint = False
     for part in vars(loop).values():
         if hasattr(part, "_resuming_from_checkpoint"):
             _clear_restart_flags(part)
@@ -224,7 +229,8 @@ class TrainerStrategy(SingleDeviceStrategy):
         super().__init__(**more)
         self.job: Any = job
         self.__owns_job = job is None
-        self.accumulate = self.workers = 1
+        self.accumulate = 1
+        self.workers = 1
         self.__error: BaseException | None = None
         self.__sigterm_handler: Any = None
         self.__step: Any = None
@@ -233,7 +239,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
         self.__log_arguments: dict[str, Any] = {}
-        role.meet()
+        role.pass_barrier()
         self.__update_role()
 
     @property
@@ -247,7 +253,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __update_role(self) -> None:
         is_fitting = self.job is not None and self.job.member.is_in_job and not self.job.member.has_finished
         rank_zero_only.rank = 0 if role.is_main() else 1
-        self.local_rank = rank_zero_only.rank if is_fitting else 0  # one prints
+        self.local_rank = rank_zero_only.rank if is_fitting else 0  # so that only one worker prints
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
@@ -256,9 +262,9 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     @property
     def is_global_zero(self) -> bool:
-        """A running Trainer asks at every batch, and leaves its files to the strategy: it needn't wait."""
+        """No waiting for the main worker while the Trainer runs: it asks at every batch, and writes no files itself."""
         is_running = self.lightning_module is not None and self.trainer.state.status == TrainerStatus.RUNNING
-        return role.is_main() if is_running else role.ask()
+        return role.is_main() if is_running else role.claim_main_task()
 
     @property
     def root_device(self) -> torch.device:
@@ -270,11 +276,11 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.trainer._logger_connector.log_eval_end_metrics = self.__log_results
         if not self.__is_fitting:
             return
-        refuse(self.trainer, self.lightning_module)
+        refuse_inelastic_options(self.trainer, self.lightning_module)
         if self.__owns_job:
             self.job = launched.join(seed_of_lightning())
             self.job.__enter__()
-        role.follow(self.job, self.__take_over)
+        role.follow_job(self.job, self.__take_over)
         self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
         self.accumulate = self.trainer.accumulate_grad_batches
         self.trainer.accumulate_grad_batches = 1
@@ -298,9 +304,9 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __log_results(self, metrics: Any) -> None:
         """Replaces the call that logs an evaluation: if the main worker was lost in that, its successor logs it."""
         connector = self.trainer._logger_connector
-        role.ask()
+        role.claim_main_task()
         type(connector).log_eval_end_metrics(connector, metrics)
-        role.meet()
+        role.pass_barrier()
 
     def setup(self, trainer: Any) -> None:
         """A run keeps the size of its steps, on which schedules depend that the module makes here."""
@@ -315,14 +321,13 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def barrier(self, name: str | None = None, *args: Any, **more: Any) -> None:
         """Called when all is restored and the Trainer is about to run: enter the job together with the others."""
-        role.meet()
+        role.pass_barrier()
         if name == "run-stage" and self.__is_fitting:
-            signal.signal(
-                signal.SIGTERM, self.__sigterm_handler
-            )  # the job handles it: this worker leaves after the step
-            self.__begin()
+            # Lightning has installed its own handler. With the job's, this worker leaves after the step.
+            signal.signal(signal.SIGTERM, self.__sigterm_handler)
+            self.__enter_job()
 
-    def __begin(self) -> None:
+    def __enter_job(self) -> None:
         """Enter the job. A new worker then has the state of the others, and continues where they are."""
         trainer = self.trainer
         fit = self.trainer.fit_loop
@@ -353,7 +358,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         )
         self.lightning_module.log = self.__log
         loop_of(job).by_closure = True
-        loop_of(job).trackers.find = partial(runs_of, trainer.loggers)
+        loop_of(job).trackers.find = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)
         self.__update_role()
 
@@ -364,8 +369,13 @@ class TrainerStrategy(SingleDeviceStrategy):
             raise ConfigError("Trainer(accumulate_grad_batches)", self.accumulate, why)
         if not self.job.member.is_in_job:  # later the job also keeps the modules of earlier trainings
             loop_of(self.job).gradients.resume(saved["exponents"])
-        of_older = {"loop": 0, "before": 0, "step": self.trainer.global_step, "seed": int(os.environ.get(SEED, "0"))}
-        return go_on(loop_of(self.job), loader, saved.get("position") or of_older)
+        position_of_older_checkpoint = {
+            "loop": 0,
+            "before": 0,
+            "step": self.trainer.global_step,
+            "seed": int(os.environ.get(SEED_VARIABLE, "0")),
+        }
+        return go_on(loop_of(self.job), loader, saved.get("position") or position_of_older_checkpoint)
 
     def on_train_end(self) -> None:
         launched.check_joined(self.job, "lightning", "Trainer")
@@ -396,15 +406,16 @@ class TrainerStrategy(SingleDeviceStrategy):
         """Start a step, and return the first batch that this worker has in it."""
         self.__step = step
         self.__is_first_pass = True
-        batch = self.__enter(step)
+        batch = self.__begin_pass(step)
         self.__update_role()
         return batch
 
-    def __enter(self, step: Step) -> Any:
+    def __begin_pass(self, step: Step) -> Any:
+        """Begin to go through this worker's batches of a step, and return the first. LBFGS makes several passes."""
         self.__batches = batches_of(loop_of(self.job), step)
         return next(self.__batches)
 
-    def __move(self, batch: Any) -> Any:
+    def __prepare_batch(self, batch: Any) -> Any:
         """Prepare a batch as the Trainer does with the first one of a step."""
         batch = self.precision_plugin.convert_input(batch)
         batch = self.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
@@ -414,7 +425,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         """All batches of a validation; every worker computes some of the forward passes."""
         all_take_part = not self.trainer.sanity_checking  # a new worker does the sanity check alone
         self.__outputs = SharedOutputs(
-            self.job, callable_modules(self.lightning_module), self.__move, all_take_part=all_take_part
+            self.job, callable_modules(self.lightning_module), self.__prepare_batch, all_take_part=all_take_part
         )
         return self.__outputs.iterate(batches)
 
@@ -423,23 +434,23 @@ class TrainerStrategy(SingleDeviceStrategy):
             return super().validation_step(batch, *args, **more)
 
     def training_step(self, *args: Any, **more: Any) -> Any:
-        return super().training_step(
-            *(args if self.__further_batch is NONE else (self.__further_batch, *args[1:])), **more
-        )
+        if self.__further_batch is not NONE:  # the Trainer knows only the first batch of a step
+            args = (self.__further_batch, *args[1:])
+        return super().training_step(*args, **more)
 
     def optimizer_step(self, optimizer: Any, closure: Any, model: Any = None, **more: Any) -> Any:
         """Call the closure, which computes one batch, for each batch that this worker has in the step."""
         step = self.__step
 
         def compute_all_batches() -> torch.Tensor:
-            self.__further_batch = NONE if self.__is_first_pass else self.__move(self.__enter(step))
+            self.__further_batch = NONE if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
             self.__is_first_pass = False
             while True:
                 if (loss := closure()) is not None:
                     step.log(loss=loss)
                 if (batch := next(self.__batches, NONE)) is NONE:
                     break
-                self.__further_batch = self.__move(batch)
+                self.__further_batch = self.__prepare_batch(batch)
             self.__further_batch = NONE
             self.__update_role()
             self.__log_means(step)
@@ -467,23 +478,25 @@ class TrainerStrategy(SingleDeviceStrategy):
 
     def broadcast(self, obj: Any, src: int = 0) -> Any:
         """The main worker's value, such as whether a file exists, or time is up."""
-        is_between = self.job is not None and loop_of(self.job).is_between_batches
-        return self.job.on_main(lambda: obj) if is_between and isinstance(obj, PLAIN) else obj
+        is_between_batches = self.job is not None and loop_of(self.job).is_between_batches
+        return self.job.on_main(lambda: obj) if is_between_batches and isinstance(obj, PLAIN) else obj
 
     def reduce_boolean_decision(self, decision: bool, all: bool = True) -> bool:
         return self.broadcast(decision)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         """The main worker writes for all; if it is lost meanwhile, the next one does."""
-        self.__write(lambda: self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options))
+        self.__write_on_main(
+            lambda: self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options=storage_options)
+        )
 
     def remove_checkpoint(self, filepath: Any) -> None:
-        self.__write(lambda: self.checkpoint_io.remove_checkpoint(filepath))
+        self.__write_on_main(lambda: self.checkpoint_io.remove_checkpoint(filepath))
 
-    def __write(self, work: Any) -> None:
+    def __write_on_main(self, work: Any) -> None:
         if self.job is not None and loop_of(self.job).is_between_batches:
             self.job.on_main(work)
-        elif role.ask():
+        elif role.claim_main_task():
             work()
 
 
@@ -491,7 +504,7 @@ def shared_loader(strategy: TrainerStrategy, loader: DataLoader) -> DataLoader:
     """A validation loader whose batches the job's workers share; otherwise like the script's own."""
     kind = type(loader)
     shared = copy.copy(loader)
-    shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda it: strategy.evaluate(kind.__iter__(it))})
+    shared.__class__ = type(kind.__name__, (kind,), {"__iter__": lambda self: strategy.evaluate(kind.__iter__(self))})
     return shared
 
 
@@ -503,15 +516,15 @@ class StepLoader:
             raise ConfigError("train_dataloader", type(loader).__name__, "use a DataLoader")
         self.loader = loader
         self._strategy = strategy
-        self._size = 0
+        self._steps_per_epoch = 0
         if isinstance(loader.dataset, IterableDataset):
             limit = strategy.trainer.limit_train_batches
-            self._size = limit if isinstance(limit, int) else ENDLESS
-            if self._size == ENDLESS and strategy.trainer.max_steps < 0:
+            self._steps_per_epoch = limit if isinstance(limit, int) else ENDLESS
+            if self._steps_per_epoch == ENDLESS and strategy.trainer.max_steps < 0:
                 why = "does not tell its length; say how many steps an epoch has: Trainer(limit_train_batches=...)"
                 raise ConfigError("train_dataloader", type(loader.dataset).__name__, why)
         self._steps: Iterator[Step] = iter(())
-        self._first: Step | None = None
+        self._first_step: Step | None = None
         self._progress: Progress | None = None
 
     @property
@@ -520,37 +533,39 @@ class StepLoader:
         return self.loader.dataset
 
     def __len__(self) -> int:
-        return self._size or math.ceil(len(self.loader) / (self._strategy.accumulate * self._strategy.workers))
+        return self._steps_per_epoch or math.ceil(
+            len(self.loader) / (self._strategy.accumulate * self._strategy.workers)
+        )
 
     def begin(self, steps: Iterator[Step], progress: Progress) -> None:
         """Set the steps, and wait for the first one together with the other workers."""
         self._steps = steps
         self._progress = progress
-        self._first = next(steps, None)
+        self._first_step = next(steps, None)
 
     def __iter__(self) -> Iterator[Any]:
         assert self._progress is not None
-        if self._first is None:  # an epoch has ended
-            self._compare()
+        if self._first_step is None:  # an epoch has ended
+            self._compare_weights()
         while True:
             self._progress.is_running = True
-            step = self._first or next(self._steps, None)
-            self._first = None
+            step = self._first_step or next(self._steps, None)
+            self._first_step = None
             if step is None:
                 return
             self._progress.resume()
-            done = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
+            step_in_epoch = self._strategy.trainer.fit_loop.epoch_loop.batch_progress.current.ready + 1
             yield self._strategy.open_step(step)
-            if step.ends_epoch or done == self._size:
+            if step.ends_epoch or step_in_epoch == self._steps_per_epoch:
                 return
 
-    def _compare(self) -> None:
+    def _compare_weights(self) -> None:
         if self._progress is not None and loop_of(self._strategy.job).is_between_batches:
-            self._progress.compare(self._strategy.job)
+            self._progress.compare_weights(self._strategy.job)
 
     def end(self) -> None:
         """The training is over: leave the loop, as the job may have further ones."""
-        self._compare()
+        self._compare_weights()
         self._steps = iter(())
 
     def state_dict(self) -> dict[str, Any]:

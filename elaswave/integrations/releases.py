@@ -12,21 +12,21 @@ from elaswave.errors import ConfigError
 from elaswave.integrations.launched import starts_first
 
 
-def check_releases(package: str, kinds: Collection[type], new: Collection[str] = ()) -> None:
+def check_releases(package: str, classes: Collection[type], own_methods: Collection[str] = ()) -> None:
     """Check that an untested release of a framework still has the methods that our classes replace, also private ones.
 
-    If one was renamed, ours would never be called, and each worker might train alone on all data. `new` are our own
-    methods, which the framework lacks.
+    If one was renamed, ours would never be called, and each worker might train alone on all data. The framework is
+    not expected to have `own_methods`.
     """
     version = metadata.version(package)
-    wanted = _tested_releases(package)
-    if wanted is None or wanted.specifier.contains(version, prereleases=True):
+    tested = _tested_releases(package)
+    if tested is None or tested.specifier.contains(version, prereleases=True):
         return
-    for kind in kinds:
-        for problem in _problems(kind, new):
-            raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{wanted}'")
+    for kind in classes:
+        for problem in _incompatibilities(kind, own_methods):
+            raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{tested}'")
     if starts_first():
-        sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {wanted} is\n")
+        sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {tested} is\n")
 
 
 def _tested_releases(package: str) -> Requirement | None:
@@ -46,14 +46,14 @@ def _tested_releases(package: str) -> Requirement | None:
     return None
 
 
-def _problems(kind: type, new: Collection[str]) -> Iterator[str]:
+def _incompatibilities(kind: type, own_methods: Collection[str]) -> Iterator[str]:
     """Which methods of the framework are missing, or are called in another way than ours expect."""
     our_bases = [base for base in kind.__mro__ if base.__module__.startswith("elaswave.")]
     their_bases = [base for base in kind.__mro__ if base not in our_bases]
     attributes = [attribute for base in our_bases for attribute in vars(base).values()]
     for method in filter(inspect.isfunction, attributes):
         name = method.__name__
-        if name in new or name.startswith("__") or name == "<lambda>":
+        if name in own_methods or name.startswith("__") or name == "<lambda>":
             continue
         replaced = next((vars(base)[name] for base in their_bases if name in vars(base)), None)
         if replaced is None:

@@ -22,74 +22,74 @@ class ScriptLoop:
     """The loop that takes batches from a generator; `frame` is that of the generator, while it runs."""
 
     def __init__(self, frame: FrameType | None) -> None:
-        self._generators: set[int] = set()  # ids of the frames between the loop and the loader, such as tqdm's
+        self._generator_frame_ids: set[int] = set()  # ids of the frames between the loop and the loader, such as tqdm's
         while frame is not None and frame.f_code.co_flags & inspect.CO_GENERATOR:
-            self._generators.add(id(frame))
+            self._generator_frame_ids.add(id(frame))
             frame = frame.f_back
         is_for = frame is not None and dis.opname[frame.f_code.co_code[frame.f_lasti]] == "FOR_ITER"
         self._frame = frame if is_for else None
         self._line = frame.f_lineno if frame is not None else 0
-        self._counted = 0
-        self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the loop is held
-        self._is_left = False
+        self._next_count = 0
+        self._tracers: tuple[Any, Any] | None = None  # of the thread and of the frame, while the exit is trapped
+        self._must_reenter = False
 
     @cached_property
     def _counts(self) -> list[ctypes.c_ssize_t]:
         """The count of each `enumerate` around the loader. To look for them takes milliseconds."""
-        counters = [thing for thing in gc.get_objects() if type(thing) is enumerate]
-        counts = [_count_of(counter) for counter in counters if _owns(counter, self._generators)]
+        counters = [candidate for candidate in gc.get_objects() if type(candidate) is enumerate]
+        counts = [_count_of(counter) for counter in counters if _is_sole_owner(counter, self._generator_frame_ids)]
         return [count for count in counts if count is not None]
 
-    def count(self, number: int) -> None:
+    def set_count(self, number: int) -> None:
         """The generator is about to yield a batch: let `enumerate` give it this number, plus its `start`."""
-        if number != self._counted:
+        if number != self._next_count:
             for count in self._counts:
-                count.value += number - self._counted
-        self._counted = number + 1
+                count.value += number - self._next_count
+        self._next_count = number + 1
 
-    def hold(self, refusal: Exception) -> None:
-        """Until `release`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
+    def trap_exit(self, refusal: Exception) -> None:
+        """Until `release_trap`, a script that leaves the loop goes on at its `for`, as after a debugger's `jump`.
 
-        It gets `refusal` where that can't be: if its function returns in the very line that decides to.
+        `refusal` is raised in the script where that can't be: if its function returns in the very line that decides to.
         """
         frame = self._frame
         if frame is None:
             return
 
         def trace(_frame: FrameType, event: str, _argument: object) -> None:
-            is_about_to_return = event == "line" and frame.f_lasti in _returning(frame.f_code)
-            if self._is_left or is_about_to_return:
-                self._is_left = True
+            is_about_to_return = event == "line" and frame.f_lasti in _offsets_that_return(frame.f_code)
+            if self._must_reenter or is_about_to_return:
+                self._must_reenter = True
                 try:
                     frame.f_lineno = self._line  # type: ignore[misc]
                 except ValueError:
                     raise refusal from None
                 finally:
-                    self.release()
+                    self.release_trap()
             elif event == "return":
-                self.release()
+                self.release_trap()
 
         self._tracers = sys.gettrace(), frame.f_trace
         frame.f_trace = trace
         sys.settrace(lambda *_: None)
 
-    def release(self) -> None:
-        """Give a debugger or a measurement of coverage its place back."""
+    def release_trap(self) -> None:
+        """Put back the trace functions that `trap_exit` has replaced, such as a debugger's or that of coverage."""
         if self._frame is not None and self._tracers is not None:
             tracer, self._frame.f_trace = self._tracers
             self._tracers = None
-            self._is_left = False
+            self._must_reenter = False
             sys.settrace(tracer)
 
-    def close(self) -> bool:
+    def on_generator_close(self) -> bool:
         """The generator is being closed; returns whether the script will enter the loop again."""
-        self._is_left = self._tracers is not None and (self._is_left or _breaks(self._frame))
-        if not self._is_left:
-            self.release()
-        return self._is_left
+        self._must_reenter = self._tracers is not None and (self._must_reenter or _is_breaking(self._frame))
+        if not self._must_reenter:
+            self.release_trap()
+        return self._must_reenter
 
 
-def _breaks(frame: FrameType | None) -> bool:
+def _is_breaking(frame: FrameType | None) -> bool:
     """Whether a loop is being left by the script, and has not come to the end of something like a `zip`."""
     return (
         frame is not None
@@ -99,7 +99,7 @@ def _breaks(frame: FrameType | None) -> bool:
 
 
 @cache
-def _returning(code: CodeType) -> frozenset[int]:
+def _offsets_that_return(code: CodeType) -> frozenset[int]:
     """Offsets of the instructions from which a function returns within the same line, whatever happens."""
     offsets = set[int]()
     returning_line = None
@@ -114,7 +114,7 @@ def _returning(code: CodeType) -> frozenset[int]:
     return frozenset(offsets)
 
 
-def _owns(counter: Any, frames: Container[int]) -> bool:
+def _is_sole_owner(counter: Any, frames: Container[int]) -> bool:
     """Whether an `enumerate` alone refers to the generator of one of these frames: then it lives while that runs.
 
     A reference to it would make sure of that, too, but would keep `break` from closing the generators.

@@ -79,49 +79,50 @@ class SharedOutputs:
     """
 
     def __init__(
-        self, job: Job, modules: Sequence[torch.nn.Module], move: Callable[[Any], Any], *, all_take_part: bool
+        self, job: Job, modules: Sequence[torch.nn.Module], to_device: Callable[[Any], Any], *, all_take_part: bool
     ) -> None:
         self._job = job
         self._modules = modules
-        self._move = move
+        self._to_device = to_device
         self.all_take_part = all_take_part
         self._source: Iterator[Any] = iter(())
-        self._ahead = deque[Any]()
-        self._number = -1
+        self._prefetched = deque[Any]()
+        self._batch_number = -1
         self._batch = NONE
         self._is_in_forward = False
-        self._forms: dict[str, OutputForm | None] = {}
-        self._received: dict[tuple[int, str], deque[Any]] = {}
+        self._forms: dict[str, OutputForm | None] = {}  # by call; None if its outputs can't be shared
+        self._received: dict[tuple[int, str], deque[Any]] = {}  # outputs, by batch number and call
 
     def iterate(self, batches: Iterable[Any]) -> Iterator[Any]:
         self._source = iter(batches)
-        while self._upcoming(1):
-            self._number += 1
-            yield self._ahead.popleft()
+        while self._peek(1):
+            self._batch_number += 1
+            yield self._prefetched.popleft()
 
-    def _upcoming(self, count: int) -> list[Any]:
+    def _peek(self, count: int) -> list[Any]:
         """The next batches, which stay here until `iterate` yields them."""
-        self._ahead.extend(islice(self._source, max(0, count - len(self._ahead))))
-        return list(islice(self._ahead, count))
+        self._prefetched.extend(islice(self._source, max(0, count - len(self._prefetched))))
+        return list(islice(self._prefetched, count))
 
     @contextmanager
     def for_batch(self, batch: Any) -> Iterator[None]:
         """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
         self._batch = batch
-        self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._number}
-        before = [(module, vars(module).get("forward", NONE)) for module in self._modules]
+        self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}
+        own_forwards = [(module, vars(module).get("forward", NONE)) for module in self._modules]
         for index, module in enumerate(self._modules):
             module.forward = partial(self._forward, index, module.forward)
         try:
             yield
         finally:
-            for module, forward in before:
+            for module, forward in own_forwards:
                 if forward is NONE:
                     vars(module).pop("forward", None)
                 else:
                     module.forward = forward
 
     def _forward(self, index: int, compute: Callable[..., Any], *args: Any, **more: Any) -> Any:
+        """Replaces `forward` of the module with this index; `compute` is its own."""
         is_inference = not (self._is_in_forward or torch.is_grad_enabled() or self._modules[index].training)
         loop = loop_of(self._job)
         if not is_inference or loop.is_catching_up or not loop.is_between_batches:
@@ -131,13 +132,17 @@ class SharedOutputs:
         except LookupError:
             return compute(*args, **more)
         self._is_in_forward = True
-        name = f"{index} {call}"
+        call_key = f"{index} {call}"
         try:
             with loop.replay.unrecorded():  # a new worker computes all outputs itself
-                if name not in self._forms:
-                    return self._learn(name, partial(compute, *args, **more))
-                form = self._forms[name]
-                leaves = self._shared(name, form, compute, call) if form is not None and self.all_take_part else None
+                if call_key not in self._forms:
+                    return self._compute_first_output(call_key, partial(compute, *args, **more))
+                form = self._forms[call_key]
+                leaves = (
+                    self._shared_output(call_key, form, compute, call)
+                    if form is not None and self.all_take_part
+                    else None
+                )
             if form is None or leaves is None:
                 return compute(*args, **more)
             pairs = zip(leaves, form.devices, strict=True)
@@ -145,7 +150,7 @@ class SharedOutputs:
         finally:
             self._is_in_forward = False
 
-    def _learn(self, name: str, compute: Callable[[], Any]) -> Any:
+    def _compute_first_output(self, call_key: str, compute: Callable[[], Any]) -> Any:
         """Compute the first output here, and find out whether such outputs can be shared."""
         random_states = rng.SavedStates(rng.GLOBAL_GENERATORS)
         clock = self._job.member.recorder.clock
@@ -156,38 +161,42 @@ class SharedOutputs:
         self._job.member.await_device()
         took_s = clock.monotonic() - began_s
         leaves, spec = tree_flatten(output)
-        plain = all(isinstance(leaf, torch.Tensor | PLAIN) for leaf in leaves)
-        draws = bool(random_states.changed())
-        self._forms[name] = None
-        if plain and not draws and all(buffer._version == version for buffer, version in buffers):
+        is_plain = all(isinstance(leaf, torch.Tensor | PLAIN) for leaf in leaves)
+        draws_random_numbers = bool(random_states.changed())
+        self._forms[call_key] = None
+        if is_plain and not draws_random_numbers and all(buffer._version == version for buffer, version in buffers):
             devices = [leaf.device if isinstance(leaf, torch.Tensor) else None for leaf in leaves]
             size = sum(leaf.nbytes for leaf in leaves if isinstance(leaf, torch.Tensor))
-            self._forms[name] = OutputForm(spec, devices, sending_pays(took_s, size))
+            self._forms[call_key] = OutputForm(spec, devices, sending_pays(took_s, size))
         return output
 
-    def _shared(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> list[Any] | None:
+    def _shared_output(
+        self, call_key: str, form: OutputForm, compute: Callable[..., Any], call: Any
+    ) -> list[Any] | None:
         """The output for the current batch, flattened; None when it has to be computed here."""
-        key = self._number, name
+        key = self._batch_number, call_key
         if not self._received.get(key):
             if form.is_shared is None:
                 form.is_shared = self._job.on_main(lambda: form.is_cheap_to_send)
             if not form.is_shared:
                 return None
             with rng.restoring(rng.GLOBAL_GENERATORS):
-                self._exchange(name, form, compute, call)
+                self._exchange_outputs(call_key, form, compute, call)
         return self._received[key].popleft()
 
-    def _exchange(self, name: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
+    def _exchange_outputs(self, call_key: str, form: OutputForm, compute: Callable[..., Any], call: Any) -> None:
+        """Let each worker compute the call for one of the next batches, and receive the outputs of all."""
         loop = loop_of(self._job)
-        first = self._number
-        shared = share_list(loop, [*enumerate([self._batch, *self._upcoming(len(loop.workers.ids) - 1)], first)])
+        first = self._batch_number
+        batches = [self._batch, *self._peek(len(loop.workers.ids) - 1)]
+        shared = share_list(loop, list(enumerate(batches, start=first)))
         for number, batch in shared:
             try:
-                args, more = _arguments_for(batch if number == first else self._move(batch), call)
+                args, more = _arguments_for(batch if number == first else self._to_device(batch), call)
             except LookupError:
                 shared.collect(None)
                 continue
             leaves, spec = tree_flatten(compute(*args, **more))
             shared.collect(leaves if spec == form.spec else None)
         for number, leaves in enumerate(shared.collected, start=first):
-            self._received.setdefault((number, name), deque()).append(leaves)
+            self._received.setdefault((number, call_key), deque()).append(leaves)

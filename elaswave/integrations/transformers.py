@@ -43,7 +43,7 @@ HOW_TO_RESUME = "To go on, start the same again with trainer.train(resume_from_c
 SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
 
 
-def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
+def name_tensorboard_folder(callbacks: Iterable[Any], output_dir: str) -> None:
     """Name TensorBoard's folder after the job; by default it has the time at which the main worker opens it."""
     if (folder := current_run_folder()) is not None:
         for callback in callbacks:
@@ -51,10 +51,10 @@ def name_logs(callbacks: Iterable[Any], output_dir: str) -> None:
                 callback.logging_dir = str(Path(output_dir, "runs", folder.name))
 
 
-_Other: Any = object
+_AnyTrainer: Any = object  # tells type checkers that the attributes of `Elastic` come from another base
 
 
-class Elastic(_Other):
+class Elastic(_AnyTrainer):
     """Makes a Trainer elastic; put it first among the bases of a class.
 
     Args:
@@ -73,7 +73,7 @@ class Elastic(_Other):
         self.__is_training = False
         self.__computation: Any = None
         rollouts.prepare_construction(self, args)
-        role.meet()
+        role.pass_barrier()
         super().__init__(model, args, *rest, **more)
         self.add_callback(Scales())
 
@@ -84,17 +84,21 @@ class Elastic(_Other):
     # -- main worker -------------------------------------------------------------------------------------------
 
     def is_world_process_zero(self) -> bool:
-        return role.ask()
+        return role.claim_main_task()
 
     is_local_process_zero = is_world_process_zero
 
-    def __check_role(self) -> None:
+    def __update_role(self) -> None:
         """Tell callbacks whether this is the main worker."""
-        self.state.is_world_process_zero = self.state.is_local_process_zero = role.is_main()
+        self.__set_process_zero(role.is_main())
+
+    def __set_process_zero(self, value: Any) -> None:
+        self.state.is_world_process_zero = value
+        self.state.is_local_process_zero = value
 
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
-        self.__check_role()
+        self.__update_role()
         openings.answered(True)
         set_verbosity(self.args.get_process_log_level())
         handler = self.callback_handler
@@ -113,18 +117,19 @@ class Elastic(_Other):
 
     def log(self, *args: Any, **more: Any) -> None:
         """See transformers. If the main worker is lost before it has logged this, its successor does."""
-        role.ask()
-        self.__check_role()
+        role.claim_main_task()
+        self.__update_role()
         super().log(*args, **more)
-        role.meet()
+        role.pass_barrier()
 
     # -- the job -----------------------------------------------------------------------------------------------
 
     def train(self, *args: Any, **more: Any) -> Any:
         """See transformers. Every worker calls this equally often."""
         if not self.__has_given_job:
-            self.job = self.__job = launched.join(self.args.seed)
-        role.follow(self.__job, self.__take_over)
+            self.__job = launched.join(self.args.seed)
+            self.job = self.__job
+        role.follow_job(self.__job, self.__take_over)
         with nullcontext() if self.__has_given_job else self.__job:
             self.__is_training = True
             try:
@@ -142,7 +147,8 @@ class Elastic(_Other):
 
     def _inner_training_loop(self, *args: Any, resume_from_checkpoint: str | None = None, **more: Any) -> Any:
         saved = saved_scales(resume_from_checkpoint)
-        self.__workers = self.__scales.workers = saved.get("workers", self.__workers)
+        self.__workers = saved.get("workers", self.__workers)
+        self.__scales.workers = self.__workers
         self.__scales.exponents = saved.get("exponents", [])
         self.__scales.position = saved.get("position")
         if runs := saved.get("trackers"):
@@ -171,9 +177,9 @@ class Elastic(_Other):
         self.__prepared = super()._prepare_for_training(max_steps, self.__loader, resume)
         job = self.__job
         self.__progress = Progress(self)
-        things = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
-        job.keep(*(thing for thing in things if thing is not None))
-        self.__scales.follow(job)
+        stateful = self.model, self.optimizer.optimizer, self.lr_scheduler, self.__progress, self.accelerator.scaler
+        job.keep(*(part for part in stateful if part is not None))
+        self.__scales.attach_to(job)
         if self.args.save_strategy != "no":
             job.on_stop(self.__save_at_stop)
             job.member.checkpoints.script_advice = f"{HOW_TO_RESUME} the newest checkpoint in {self.args.output_dir}"
@@ -192,11 +198,12 @@ class Elastic(_Other):
             epoch=epoch,
         )
         self.__first_step = next(self.__steps, None)
-        name_logs(self.callback_handler.callbacks, self.args.output_dir)
-        self.__check_role()
+        name_tensorboard_folder(self.callback_handler.callbacks, self.args.output_dir)
+        self.__update_role()
         if not self.state.is_world_process_zero:  # callbacks open their files by these next
-            self.state.is_world_process_zero = self.state.is_local_process_zero = openings.NotMain()
-        return epochs if self.__first_step is None else self.__first_step.epoch, 0
+            self.__set_process_zero(openings.NotMain())
+        epochs_trained = epochs if self.__first_step is None else self.__first_step.epoch
+        return epochs_trained, 0  # the Trainer skips no steps of the epoch: the job does
 
     def _prepare_for_training(self, *_: Any, **__: Any) -> Any:
         return self.__prepared
@@ -226,11 +233,11 @@ class Elastic(_Other):
         while (step := self.__first_step or next(self.__steps, None)) is not None:
             self.__first_step = None
             self.__progress.resume()
-            self.__check_role()
+            self.__update_role()
             self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
             self.__add_loss(self.__computation.compute(model, step))
-            self.__check_role()
-            norm, rate = self.__update(model)
+            self.__update_role()
+            norm, rate = self.__update_weights(model)
             self.state.global_step += 1
             self.state.epoch = epoch + step.batches.stop / steps_in_epoch
             self.control = self.callback_handler.on_step_end(self.args, self.state, self.control)
@@ -248,7 +255,7 @@ class Elastic(_Other):
             loss = float(self._tr_loss) / (1 + self.state.global_step - self._globalstep_last_logged)
         self._tr_loss += loss
 
-    def __update(self, model: Any) -> tuple[Any, float]:
+    def __update_weights(self, model: Any) -> tuple[Any, float]:
         """Clip, and step the optimizer and scheduler; returns the norm of the gradient, and the learning rate."""
         norm = self._clip_grad_norm(model) if self.args.max_grad_norm > 0 else None
         norm = self._get_grad_norm(model, grad_norm=norm)
@@ -272,7 +279,7 @@ class Elastic(_Other):
 
     def evaluation_loop(self, dataloader: Any, *args: Any, **more: Any) -> Any:
         """See transformers. While the job trains, its workers share the batches; a new one only gets the result."""
-        role.meet()
+        role.pass_barrier()
         plain_loop = partial(super().evaluation_loop, dataloader, *args, **more)
         if self.__job is None or not loop_of(self.__job).is_between_batches:
             return plain_loop()
@@ -283,10 +290,10 @@ class Elastic(_Other):
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         """The main worker writes for all; if it is lost meanwhile, the next one does."""
         self.store_flos()
-        self.__scales.update()
+        self.__scales.update_from_job()
 
         def save_checkpoint() -> dict[str, Any]:
-            self.__check_role()
+            self.__update_role()
             self.__write_checkpoint(model, trial)
             return {name: getattr(self.state, name) for name in SET_BY_SAVING}
 
@@ -294,8 +301,8 @@ class Elastic(_Other):
 
     def __save_at_stop(self) -> str:
         """Save the last step when the job was told to stop, for instance by a cluster's time limit."""
-        self.__scales.update()
-        with role.alone(as_main=True):
+        self.__scales.update_from_job()
+        with role.working_alone(as_main=True):
             folder = self.__write_checkpoint(self.model_wrapped, None)
         return f"{HOW_TO_RESUME} {folder}"
 

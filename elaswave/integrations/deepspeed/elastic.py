@@ -55,7 +55,8 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     client, mesh = connect(config)
     recorder = session.open_recorder(config)
     member = Member(config, client, mesh, recorder, open_probe(recorder))
-    member.engine = training = Training(member, deepspeed_settings, build)
+    training = Training(member, deepspeed_settings, build)
+    member.engine = training
     return Job(training)
 
 

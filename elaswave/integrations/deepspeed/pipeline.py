@@ -28,7 +28,7 @@ class Pipeline:
 
     def __init__(self, layers: Sequence[Any], loss_fn: LossOfMean) -> None:
         self._layers = list(layers)
-        self._loss = loss_fn
+        self._loss_fn = loss_fn
 
     def layers(self) -> list[nn.Module | LayerSpec]:
         """The layers in order, with dropout keyed by sample. Modules stay modules, as each worker has made its own."""
@@ -39,14 +39,14 @@ class Pipeline:
 
     def loss_sum(self, output: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         """Sum of the loss over all targets, so that micro-batches can be added."""
-        return self._loss(output, targets) * targets.numel()
+        return self._loss_fn(output, targets) * targets.numel()
 
     def _spec(self, number: int, entry: Any) -> LayerSpec:
         key = getattr(entry, "key", None)
         if key is None:
             return LayerSpec(partial(_build_layer, number, entry), name=str(number))
-        others = [getattr(layer, "key", None) for layer in self._layers[:number]]
-        name = f"tied_modules.{key}" + (f"@{number}" if key in others else "")
+        earlier_keys = [getattr(layer, "key", None) for layer in self._layers[:number]]
+        name = f"tied_modules.{key}" + (f"@{number}" if key in earlier_keys else "")
         ties = {attribute: f"{key}.{attribute}" for attribute in entry.tied_weight_attr}
         return LayerSpec(partial(_build_layer, number, entry), ties=ties, name=name)
 
@@ -54,16 +54,16 @@ class Pipeline:
 class WithForward(nn.Module):
     """A module with another forward function, and its parameters under the same names."""
 
-    def __init__(self, inner: nn.Module, call: Callable[[nn.Module, Any], Any]) -> None:
+    def __init__(self, inner: nn.Module, forward_fn: Callable[[nn.Module, Any], Any]) -> None:
         super().__init__()
         self._inner = (inner,)  # a tuple, so that it does not count as a part of this module
-        self._call = call
+        self._forward_fn = forward_fn
         self._parameters = inner._parameters
         self._buffers = inner._buffers
         self._modules = inner._modules
 
     def forward(self, x: Any) -> Any:
-        return self._call(self._inner[0], x)
+        return self._forward_fn(self._inner[0], x)
 
 
 def _build_layer(number: int, entry: Any) -> nn.Module:
@@ -78,5 +78,5 @@ def _build_layer(number: int, entry: Any) -> nn.Module:
     if type(module) is nn.Dropout:
         return KeyedDropout(module.p, layer=number, site=0)
     key_dropouts(module, number)
-    call = getattr(entry, "forward_fn", None)
-    return module if call is None else WithForward(module, call)
+    forward_fn = getattr(entry, "forward_fn", None)
+    return module if forward_fn is None else WithForward(module, forward_fn)

@@ -35,7 +35,7 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
     with replay.unrecorded(), ExitStack() as stack:
         if servers is not None:
             stack.enter_context(servers.serving(job))
-            servers.update_for_all(job)
+            servers.update_weights_for_all(job)
         if not is_stream:
             stack.enter_context(_shared_predictions(trainer, job, loader))
         output = plain_loop()

@@ -20,7 +20,7 @@ LOSS_SUMS = ("_total_loss_scalar", "_globalstep_last_logged", "_initial_global_s
 
 
 class OtherModules:
-    """Modules in attributes of a Trainer, beside the one that it trains: TRL lets some reference models follow that."""
+    """A Trainer's modules besides the trained one. They may change, too: TRL updates some reference models."""
 
     def __init__(self, trainer: Any) -> None:
         trained = trainer.model, trainer.model_wrapped
@@ -47,15 +47,15 @@ class Progress:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
-        self._others = OtherModules(trainer)
-        self._sums = dict[str, Any]()
+        self._other_modules = OtherModules(trainer)
+        self._pending_sums = dict[str, Any]()
         for name in (*LOSS_SUMS, "_tr_loss"):  # from an earlier training
             vars(trainer).pop(name, None)
 
     @property
     def is_newcomer(self) -> bool:
         """Whether this worker is joining a running training, and has not started its first epoch."""
-        return bool(self._sums)
+        return bool(self._pending_sums)
 
     def state_dict(self) -> dict[str, Any]:
         """The state as text, as in the Trainer's own checkpoints, and that of other models."""
@@ -69,28 +69,28 @@ class Progress:
         state = {"state": fields, "sums": sums, "flos": trainer.current_flos, "numbers": metric_lists(trainer)}
         state["callbacks"] = [callback.state() for callback in self._callbacks()]
         state["output"] = [str(current_run_folder()), trainer.args.output_dir]
-        return {"trainer": json.dumps(state), "others": self._others.state_dict()}
+        return {"trainer": json.dumps(state), "others": self._other_modules.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from a state; the sums follow in `resume`, as the Trainer resets them in between."""
-        trainer = json.loads(state["trainer"])
-        self._others.load_state_dict(state.get("others", {}))
-        for name, value in trainer["state"].items():
+        saved_state = json.loads(state["trainer"])
+        self._other_modules.load_state_dict(state.get("others", {}))
+        for name, value in saved_state["state"].items():
             setattr(self._trainer.state, name, value)
-        for callback, saved in zip(self._callbacks(), trainer["callbacks"], strict=True):
+        for callback, saved in zip(self._callbacks(), saved_state["callbacks"], strict=True):
             for name, value in saved["attributes"].items():
                 setattr(callback, name, value)
-        self._trainer.current_flos = trainer["flos"]
-        self._sums = trainer["sums"]
-        run, folder = trainer.get("output", ("", ""))
+        self._trainer.current_flos = saved_state["flos"]
+        self._pending_sums = saved_state["sums"]
+        run, folder = saved_state.get("output", ("", ""))
         if current_run_folder() is not None and run == str(current_run_folder()) and Path(folder).is_dir():
             self._trainer.args.output_dir = folder  # a script may name it by the time at which its process starts
-        metric_lists(self._trainer).update(trainer.get("numbers", {}))
+        metric_lists(self._trainer).update(saved_state.get("numbers", {}))
 
     def resume(self) -> None:
         """Restore the sums, when the first epoch of this worker begins."""
-        sums = self._sums
-        self._sums = {}
+        sums = self._pending_sums
+        self._pending_sums = {}
         for name, value in sums.items():
             setattr(self._trainer, name, torch.tensor(value) if name == "_tr_loss" else value)
 

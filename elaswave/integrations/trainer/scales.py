@@ -13,6 +13,8 @@ from elaswave.job import Job, loop_of
 class Scales(TrainerCallback, ExportableState):
     """Data for elastic training in the Trainer's checkpoints, so that a run can continue on any number of workers.
 
+    Checkpoints store it under the name of this class, with the names of these attributes.
+
     Attributes:
         workers: number that the job started with, which sets the size of a step.
         exponents: scales of the gradients.
@@ -32,14 +34,14 @@ class Scales(TrainerCallback, ExportableState):
     def state(self) -> dict[str, Any]:
         return {"args": {}, "attributes": {name: value for name, value in vars(self).items() if name != "_job"}}
 
-    def follow(self, job: Job) -> None:
-        """Start with the scales of a checkpoint, if there are any, and then use the job's."""
+    def attach_to(self, job: Job) -> None:
+        """Give the job the gradients' scales of a checkpoint, if there are any."""
         self._job = job
         if self.exponents and not job.member.is_in_job:  # later the job also keeps the models of earlier trainings
             loop_of(job).gradients.resume(self.exponents)
 
-    def update(self) -> None:
-        """Called before a checkpoint is written."""
+    def update_from_job(self) -> None:
+        """Take the job's present values; called before a checkpoint is written."""
         if self._job is not None:
             self.__dict__.update(launched.job_state(self._job))
 

@@ -10,10 +10,10 @@ from elaswave.script.loop.step import Step
 
 
 class TrainerSteps:
-    """For one training. A batch of the job is a batch of the Trainer's loader.
+    """Computes the steps of one training. A batch of the job is a batch of the Trainer's loader.
 
     Args:
-        workers: that the job has started with.
+        workers: number of workers that the job has started with.
 
     Attributes:
         micro_steps: calls of `training_step` for a batch.

@@ -14,10 +14,10 @@ import requests
 
 from elaswave.base.clock import Deadline
 
-LOOK_S = 0.2
+POLL_S = 0.2
 PROBE_EVERY_S = 2.0  # while a server works
 HANG_S = 10.0  # a server hangs if it takes longer to accept a connection, or to answer `/health`
-OVERLOADED = (408, 429)  # statuses below 500 that say nothing against the request
+OVERLOADED_STATUSES = (408, 429)  # statuses below 500 that say nothing against the request
 TEXT_MAX = 500  # characters of a server's error in a message
 
 
@@ -34,7 +34,7 @@ class RequestRefused(RuntimeError):
 
 
 def in_background(work: Callable[[], Any]) -> Future[Any]:
-    """Run it in a thread that doesn't keep the process from ending."""
+    """Run `work` in a thread that doesn't keep the process from ending."""
     future = Future[Any]()
 
     def run() -> None:
@@ -55,7 +55,7 @@ def _send(method: str, url: str, timeout_s: float, **options: Any) -> requests.R
         raise ServerLost("it hangs") from None
     except (requests.ConnectionError, requests.exceptions.ChunkedEncodingError):
         raise ServerLost("it is gone") from None
-    if response.status_code >= 500 or response.status_code in OVERLOADED:
+    if response.status_code >= 500 or response.status_code in OVERLOADED_STATUSES:
         raise ServerLost(f"{response.status_code}: {text_of(response)}")
     return response
 
@@ -74,7 +74,7 @@ class Session:
     """Takes the place of the session of TRL's client, which tries again for a minute, and has no time limit.
 
     Attributes:
-        failure: the last request has failed so.
+        failure: why the last request has failed; None if it hasn't.
     """
 
     def __init__(self, timeout_s: float) -> None:
@@ -104,7 +104,7 @@ class Session:
 
 
 class Call:
-    """Work that has begun; it gets the session for its requests."""
+    """Work with a server, which begins at once in a thread. `work` gets the session for its requests."""
 
     def __init__(self, url: str, work: Callable[[Session], Any], timeout_s: float) -> None:
         self._url = url
@@ -128,7 +128,7 @@ class Call:
         health: Future[Any] | None = None
         next_probe = Deadline(PROBE_EVERY_S)
         after_failure = Deadline(HANG_S)
-        while not self.ends_within(LOOK_S):
+        while not self.ends_within(POLL_S):
             on_wait()
             if self._deadline.passed():
                 raise ServerStuck(f"it is healthy, but has not answered within {self._deadline.timeout_s:g} s")

@@ -64,7 +64,7 @@ class Generation(vllm_generation.VLLMGeneration):
 
     def sync_weights(self) -> None:
         if self.mode == "server":
-            self.vllm_client.update()
+            self.vllm_client.update_weights()
         else:
             super().sync_weights()
 

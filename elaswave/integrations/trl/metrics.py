@@ -5,7 +5,7 @@ import re
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import numpy as np
 from torch.utils._pytree import tree_map
@@ -16,7 +16,7 @@ Metrics = dict[str, list[float]]
 MINIMUM = re.compile(r"(completions/min_.*|clip_ratio/low_min|sampling/.*/min)")
 MAXIMUM = re.compile(r"(completions/max_.*|clip_ratio/high_max|sampling/.*/max)")
 DEVIATION = re.compile(r"(?P<reward>reward)_std|(?P<function>rewards/.*)/std")
-BY_TOKEN = ("entropy", "kl")
+WEIGHTED_BY_TOKENS = ("entropy", "kl")
 TRUNCATED = "completions/clipped_ratio"
 
 
@@ -44,23 +44,28 @@ def combine(batches: Sequence[BatchMetrics]) -> Metrics:
     combined = defaultdict[str, list[float]](list)
     for name in dict.fromkeys(name for batch in batches for name in batch["metrics"]):
         for index in range(max(len(batch["metrics"].get(name, ())) for batch in batches)):
-            rows = [_row(batch, index) for batch in batches if index < len(batch["metrics"].get(name, ()))]
-            combined[name].append(_combine_rows(name, rows))
+            samples = [_sample_of(batch, index) for batch in batches if index < len(batch["metrics"].get(name, ()))]
+            combined[name].append(_combine_samples(name, samples))
     return dict(combined)
 
 
-Row = tuple[dict[str, float], BatchMetrics]
+class Sample(NamedTuple):
+    """The metrics that a batch has logged at one time, by name."""
+
+    numbers: dict[str, float]
+    batch: BatchMetrics
 
 
-def _row(batch: BatchMetrics, index: int) -> Row:
-    return {name: values[index] for name, values in batch["metrics"].items() if index < len(values)}, batch
+def _sample_of(batch: BatchMetrics, index: int) -> Sample:
+    return Sample({name: values[index] for name, values in batch["metrics"].items() if index < len(values)}, batch)
 
 
-def _combine_rows(name: str, rows: Sequence[Row]) -> float:
-    rows = [row for row in rows if not math.isnan(row[0][name])]  # as for a reward that applies to no prompt
-    if not rows:
+def _combine_samples(name: str, samples: Sequence[Sample]) -> float:
+    # A reward that applies to no prompt of a batch is NaN.
+    samples = [sample for sample in samples if not math.isnan(sample.numbers[name])]
+    if not samples:
         return math.nan
-    weighted = [(row[0][name], weight) for row in rows if (weight := _weight(name, row))]
+    weighted = [(sample.numbers[name], weight) for sample in samples if (weight := _weight(name, sample))]
     if not weighted:
         return 0.0
     if MINIMUM.fullmatch(name):
@@ -69,19 +74,21 @@ def _combine_rows(name: str, rows: Sequence[Row]) -> float:
         return max(value for value, _ in weighted)
     if match := DEVIATION.fullmatch(name):
         mean_name = match["reward"] or f"{match['function']}/mean"
-        if all(mean_name in numbers for numbers, _ in rows):
-            return _deviation([(numbers[mean_name], numbers[name], batch["completions"]) for numbers, batch in rows])
+        if all(mean_name in numbers for numbers, _ in samples):
+            return _pooled_deviation(
+                [(numbers[mean_name], numbers[name], batch["completions"]) for numbers, batch in samples]
+            )
     return sum(value * weight for value, weight in weighted) / sum(weight for _, weight in weighted)
 
 
-def _weight(name: str, row: Row) -> float:
-    numbers, batch = row
+def _weight(name: str, sample: Sample) -> float:
+    numbers, batch = sample
     if name.endswith("_terminated_length"):  # TRL says 0 where no completion has come to its end
         return 1 - numbers.get(TRUNCATED, 0.0)
-    return batch["tokens"] if name in BY_TOKEN else 1
+    return batch["tokens"] if name in WEIGHTED_BY_TOKENS else 1
 
 
-def _deviation(groups: Sequence[tuple[float, float, int]]) -> float:
+def _pooled_deviation(groups: Sequence[tuple[float, float, int]]) -> float:
     """The standard deviation of all samples, from the mean, deviation and size of each group."""
     total = sum(size for _, _, size in groups)
     overall_mean = sum(mean * size for mean, _, size in groups) / total
@@ -93,7 +100,7 @@ def _deviation(groups: Sequence[tuple[float, float, int]]) -> float:
 
 
 @contextmanager
-def own_table(trainer: Any) -> Iterator[dict[str, Any]]:
+def capturing_table(trainer: Any) -> Iterator[dict[str, Any]]:
     """Yields a dict that afterwards has the rows which the trainer has logged in this context, if it shows them."""
     table = dict[str, Any]()
     if not getattr(trainer, "log_completions", False):

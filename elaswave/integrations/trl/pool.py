@@ -20,7 +20,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.launched import role
 from elaswave.integrations.trl import calls
 from elaswave.integrations.trl.calls import ServerLost
-from elaswave.integrations.trl.server import Client, OtherWeights, Server, Weights
+from elaswave.integrations.trl.server import Client, Server, Weights, WrongWeights
 from elaswave.job import Job, loop_of
 from elaswave.launch import seal
 from elaswave.run import event_fields
@@ -67,8 +67,8 @@ class ServerPool:
         self._weights = weights
         self._end_token = end_token
         self._job: Job | None = None
-        self._updated_to = ""  # name of the weights that some worker has last offered to all servers
-        self._updating = threading.Lock()  # a script's `rollout_func` may ask from several threads
+        self._offered_weights_name = ""  # of the weights that some worker has last offered to all servers
+        self._update_lock = threading.Lock()  # a script's `rollout_func` may ask from several threads
         self._has_reported_wait = False
 
     @contextmanager
@@ -76,8 +76,9 @@ class ServerPool:
         """In this context the job keeps the answers for its batches, and is told about waits and lost servers."""
         before = self._job
         self._job = job
-        for server in self._servers if before is None else ():
-            server.loss = None  # so that the job gets the event
+        if before is None:
+            for server in self._servers:
+                server.loss = None  # so that the job gets the event
         try:
             yield
         finally:
@@ -89,32 +90,34 @@ class ServerPool:
         def question(part: slice, client: Any) -> Any:
             return client.generate(prompts[part], features and features[part], **options)
 
-        return self._complete(prompts, question, options.get("n", 1))
+        return self._generate_completions(prompts, question, options.get("n", 1))
 
     def chat(self, messages: Sequence[Any], **options: Any) -> dict[str, Any]:
-        return self._complete(
+        return self._generate_completions(
             messages, lambda part, client: client.chat(messages[part], **options), options.get("n", 1)
         )
 
     def image_features(self, images: list[Any], **options: Any) -> list[Any]:
         if seal.is_sealed():
             return [None] * len(images)
-        return self._answers([lambda client: client.image_features(images, **options)], None)[0]
+        return self._ask_servers([lambda client: client.image_features(images, **options)], None)[0]
 
     def get_server_info(self) -> dict[str, Any]:
-        return ASSUMED_INFO if seal.is_sealed() else self._answers([Client.get_server_info], None)[0]
+        return ASSUMED_INFO if seal.is_sealed() else self._ask_servers([Client.get_server_info], None)[0]
 
-    def _complete(self, prompts: Sequence[Any], question: Callable[[slice, Any], Any], count: int) -> dict[str, Any]:
+    def _generate_completions(
+        self, prompts: Sequence[Any], question: Callable[[slice, Any], Any], count: int
+    ) -> dict[str, Any]:
         """`count` completions for each prompt. Where there are more servers than workers, several get a part."""
         if seal.is_sealed():
-            return _stand_ins(prompts, count, self._end_token)
+            return _placeholder_completions(prompts, count, self._end_token)
 
         def ask() -> dict[str, Any]:
             assert self._weights is not None
-            parts = max(1, min(len(prompts), len(self._own_servers())))
+            parts = max(1, min(len(prompts), len(self._assigned_servers())))
             ends = [len(prompts) * number // parts for number in range(parts + 1)]
             questions = [partial(question, slice(start, stop)) for start, stop in pairwise(ends)]
-            return _joined(self._answers(questions, self._weights.name()))
+            return _join_answers(self._ask_servers(questions, self._weights.name()))
 
         if self._job is not None and (once := loop_of(self._job).once).is_in_batch:
             return once.get(ask)
@@ -122,43 +125,43 @@ class ServerPool:
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def update(self) -> tuple[str, dict[str, str]]:
+    def update_weights(self) -> tuple[str, dict[str, str]]:
         """Send the present weights to all servers, once. Returns their name, and why servers are lost."""
         assert self._weights is not None
         if seal.is_sealed():
             return "", {}
         name = self._weights.name()
-        if name != self._updated_to:
+        if name != self._offered_weights_name:
             for server in filter(Server.is_usable, self._servers):
                 if self._update_server(server, name):
-                    self._take_back(server)
-            self._updated_to = name
+                    self._mark_back(server)
+            self._offered_weights_name = name
             self._end_wait()
         return name, {server.url: str(server.loss) for server in self._servers if server.loss is not None}
 
-    def update_for_all(self, job: Job) -> None:
-        """Let the main worker `update`: its connections for the weights last. All call this, outside of a batch."""
-        name, losses = job.on_main(self.update) or ("", {})
+    def update_weights_for_all(self, job: Job) -> None:
+        """Let the main worker send the weights, as its connections last. All call this, outside of a batch."""
+        name, losses = job.on_main(self.update_weights) or ("", {})
         if seal.is_sealed():
             return
-        self._updated_to = name
+        self._offered_weights_name = name
         for server in self._servers:
             if server.loss is None and server.url in losses:
-                server.lose(ServerLost(losses[server.url]))
+                server.mark_lost(ServerLost(losses[server.url]))
 
     def _update_server(self, server: Server, name: str) -> bool:
         assert self._weights is not None
         try:
-            with self._updating:
-                server.update(self._weights, name, self._patience_s, self._report_wait)
+            with self._update_lock:
+                server.update_weights(self._weights, name, self._patience_s, self._report_wait)
         except ServerLost as loss:
-            self._lose(server, loss)
+            self._mark_lost(server, loss)
             return False
         return True
 
     # -- finding a server --------------------------------------------------------------------------------------
 
-    def _own_servers(self) -> list[Server]:
+    def _assigned_servers(self) -> list[Server]:
         """The usable servers are dealt out to the workers, so that each has at least one."""
         usable = list(filter(Server.is_usable, self._servers))
         member = self._job and self._job.member
@@ -166,15 +169,15 @@ class ServerPool:
             return usable
         return usable[member.index % len(usable) :: member.size]
 
-    def _answers(self, questions: Sequence[Question], weights_name: str | None) -> list[Any]:
+    def _ask_servers(self, questions: Sequence[Question], weights_name: str | None) -> list[Any]:
         """Ask until each question has an answer, if need be from a server that is yet to come back."""
         answers = dict[int, Any]()
         deadline: Deadline | None = None
         has_waited = False
         while numbers := [number for number in range(len(questions)) if number not in answers]:
             if deadline is not None and deadline.passed():
-                raise DeadlineExceeded(self._outage(deadline.timeout_s))
-            servers = self._own_servers()
+                raise DeadlineExceeded(self._describe_outage(deadline.timeout_s))
+            servers = self._assigned_servers()
             asked = [
                 (number, server, server.ask(questions[number], weights_name, self._patience_s))
                 for number, server in zip(numbers, cycle(servers))
@@ -182,11 +185,11 @@ class ServerPool:
             for number, server, call in asked:
                 try:
                     answers[number] = call.result(self._report_wait)
-                    self._take_back(server)
-                except OtherWeights:
+                    self._mark_back(server)
+                except WrongWeights:
                     self._update_server(server, str(weights_name))
                 except ServerLost as loss:
-                    self._lose(server, loss)
+                    self._mark_lost(server, loss)
             deadline = deadline or Deadline(self._start_timeout_s if self._job is None else self._patience_s)
             if not servers:
                 if not has_waited:
@@ -194,11 +197,11 @@ class ServerPool:
                     self._announce("awaited", "", f"no generation server is left; waits for {urls}")
                 has_waited = True
                 self._report_wait()
-                time.sleep(calls.LOOK_S)
+                time.sleep(calls.POLL_S)
         self._end_wait()
         return [answers[number] for number in range(len(questions))]
 
-    def _outage(self, waited_s: float) -> str:
+    def _describe_outage(self, waited_s: float) -> str:
         reasons = "; ".join(f"{server.url}: {server.loss or 'it keeps other weights'}" for server in self._servers)
         setting = "vllm_server_timeout" if self._job is None else "elasticity.collective_timeout_s"
         return f"no generation server has answered for {waited_s:g} s ({reasons}); start one, or raise {setting}"
@@ -223,12 +226,12 @@ class ServerPool:
             part = StepPart.FORWARD if loop_of(self._job).is_computing else StepPart.SNAPSHOT
             self._job.member.liveness.note_point(self._job.step, part)
 
-    def _lose(self, server: Server, loss: ServerLost) -> None:
+    def _mark_lost(self, server: Server, loss: ServerLost) -> None:
         if server.loss is None:
             self._announce("lost", server.url, f"generation server {server.url} is lost: {loss}")
-        server.lose(loss)
+        server.mark_lost(loss)
 
-    def _take_back(self, server: Server) -> None:
+    def _mark_back(self, server: Server) -> None:
         if server.loss is not None:
             server.loss = None
             self._announce("back", server.url, f"generation server {server.url} is back")
@@ -241,13 +244,13 @@ class ServerPool:
             seal.print_line(message)
 
 
-def _joined(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
+def _join_answers(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
     """One answer from those for the parts of the prompts; each entry is a list, or None."""
     first = answers[0]
     return {key: first[key] and [item for answer in answers for item in answer[key]] for key in first}
 
 
-def _stand_ins(prompts: Sequence[Any], count: int, end_token: int) -> dict[str, Any]:
+def _placeholder_completions(prompts: Sequence[Any], count: int, end_token: int) -> dict[str, Any]:
     are_tokens = all(isinstance(prompt, list) and isinstance(prompt[0], int) for prompt in prompts)
     completions = range(len(prompts) * count)
     return {

@@ -17,10 +17,17 @@ from torch.utils.data import IterableDataset
 
 from elaswave.errors import ConfigError
 from elaswave.integrations.launched import role
-from elaswave.integrations.trainer.metrics import is_of_trl, metric_lists
+from elaswave.integrations.trainer.metrics import is_trl_trainer, metric_lists
 from elaswave.integrations.trainer.steps import TrainerSteps
-from elaswave.integrations.trl.metrics import BatchMetrics, add_metrics, combine, own_table, show_tables, take_metrics
-from elaswave.integrations.trl.schedule import Schedule, Use
+from elaswave.integrations.trl.metrics import (
+    BatchMetrics,
+    add_metrics,
+    capturing_table,
+    combine,
+    show_tables,
+    take_metrics,
+)
+from elaswave.integrations.trl.schedule import GenerationUse, Schedule
 from elaswave.job import Job, loop_of
 from elaswave.launch import seal
 from elaswave.script.loop.position import position_for_framework
@@ -28,19 +35,24 @@ from elaswave.script.loop.step import Step
 from elaswave.script.once_store import Span
 from elaswave.script.replay.shortcuts import worthless_like
 
-SAVED = "rollouts"  # in a checkpoint: generations that later steps use
-BY_TOKEN = ("cispo", "dapo", "vespo", None)  # kinds of loss that are divided by the tokens of a whole generation
-OF_ONE_BATCH: dict[str, Callable[[Any], bool]] = {
+ROLLOUTS_FOLDER = "rollouts"  # in a checkpoint: generations that later steps use
+PER_TOKEN_LOSSES = (
+    "cispo",
+    "dapo",
+    "vespo",
+    None,
+)  # kinds of loss that are divided by the tokens of a whole generation
+CROSS_BATCH_ARGUMENTS: dict[str, Callable[[Any], bool]] = {
     "scale_rewards": lambda value: value == "batch",
     "multi_objective_aggregation": lambda value: value == "normalize_then_sum",
     "top_entropy_quantile": lambda value: value < 1,
 }
 """Arguments with which TRL normalizes over the batches of all its processes."""
-CORRECTED = (
+CORRECTION_NOTICE = (
     "the checkpoint is of a release that generated several times for each prompt (GRPO, RLOO), or took the mean of "
     "accumulated gradients (online DPO); from here on the training is that of TRL"
 )
-OTHER_SIZES = (
+OTHER_SIZES_ADVICE = (
     "so prompts may be left out or come again; if the run began with N workers and generation_batch_size, start it "
     "with ELASWAVE_WORKERS=N"
 )
@@ -52,7 +64,7 @@ def uses_servers(args: Any) -> bool:
 
 def prepare_construction(trainer: Any, args: Any) -> None:
     """Called before TRL looks for its server. Only scripts that have one import what is needed for it."""
-    if is_of_trl(trainer) and uses_servers(args):
+    if is_trl_trainer(trainer) and uses_servers(args):
         from elaswave.integrations.trl.generation import before_construction
 
         before_construction(trainer)
@@ -60,7 +72,7 @@ def prepare_construction(trainer: Any, args: Any) -> None:
 
 def servers_of(trainer: Any) -> Any:
     """The trainer's `ServerPool`, or None."""
-    if not (is_of_trl(trainer) and uses_servers(trainer.args)):
+    if not (is_trl_trainer(trainer) and uses_servers(trainer.args)):
         return None
     from elaswave.integrations.trl.generation import pool_of
 
@@ -71,7 +83,7 @@ def steps_of(trainer: Any, job: Job, workers: int, checkpoint: str | None) -> Tr
     """What computes the steps of a training, which goes on from `checkpoint` if there is one."""
     args = trainer.args
     accumulation = args.gradient_accumulation_steps
-    if not is_of_trl(trainer):
+    if not is_trl_trainer(trainer):
         return TrainerSteps(trainer, workers)
     iterations = getattr(args, "num_iterations", None) or 1
     parts = getattr(args, "steps_per_generation", None) or accumulation
@@ -105,7 +117,7 @@ def _replaced(owner: Any, **attributes: Any) -> Iterator[None]:
 
 
 class Rollouts(TrainerSteps):
-    """Of a trainer that generates for each batch; the answers of its servers are kept."""
+    """Steps of a trainer that generates for each batch; the answers of its servers are kept."""
 
     def __init__(self, trainer: Any, job: Job, schedule: Schedule) -> None:
         super().__init__(trainer, schedule.workers)
@@ -121,10 +133,10 @@ class Rollouts(TrainerSteps):
         with ExitStack() as stack:
             if self._servers is not None:
                 stack.enter_context(self._servers.serving(self._job))
-            stack.enter_context(_replaced(self._trainer, **self._methods()))
+            stack.enter_context(_replaced(self._trainer, **self._replacement_methods()))
             yield
 
-    def _methods(self) -> dict[str, Any]:
+    def _replacement_methods(self) -> dict[str, Any]:
         """Replacements for methods of the trainer."""
         return {}
 
@@ -133,19 +145,21 @@ class Rollouts(TrainerSteps):
         before = saved.get("generation")
         if saved and role.is_main():
             if before is None and self.schedule.accumulation * self.schedule.period > 1:
-                seal.print_line(CORRECTED)
+                seal.print_line(CORRECTION_NOTICE)
             elif before not in (None, generation):
-                seal.print_line(f"the checkpoint has steps_per_generation and num_iterations {before}, {OTHER_SIZES}")
+                seal.print_line(
+                    f"the checkpoint has steps_per_generation and num_iterations {before}, {OTHER_SIZES_ADVICE}"
+                )
         return generation
 
     def _generates_in(self, step: Step) -> bool:
-        return any(self.schedule.use(number).is_first for number in step.batches)
+        return any(self.schedule.generation_use(number).is_first for number in step.batches)
 
     def _compute_batches(self, model: Any, step: Step) -> None:
         trainer = self._trainer
         loop = loop_of(self._job)
         if self._servers is not None and self._generates_in(step):
-            self._servers.update_for_all(self._job)
+            self._servers.update_weights_for_all(self._job)
         if hasattr(trainer, "_last_loaded_step"):
             trainer._last_loaded_step = -1  # a replay may have given a colocated vLLM its untrained weights
         lists = metric_lists(trainer)
@@ -181,9 +195,9 @@ class Rollouts(TrainerSteps):
 
 
 class PairRollouts(Rollouts):
-    """Of online DPO, which generates, scores and learns in one method."""
+    """Steps of online DPO, which generates, scores and learns in one method."""
 
-    def _methods(self) -> dict[str, Any]:
+    def _replacement_methods(self) -> dict[str, Any]:
         self._plain_rewards = self._trainer._calculate_rewards_from_functions
         return {"_calculate_rewards_from_functions": self._rewards}
 
@@ -200,27 +214,27 @@ class PairRollouts(Rollouts):
 
 
 class ScoredRollouts(Rollouts):
-    """Of GRPO and its like, which generate and score for several micro-batches; that result is kept as a whole.
+    """Steps of GRPO and its like, which generate and score for several micro-batches; that result is kept as a whole.
 
     It has the log-probabilities of the weights that have generated, which no later step could compute.
     """
 
     def __init__(self, trainer: Any, job: Job, schedule: Schedule, checkpoint: str | None) -> None:
         super().__init__(trainer, job, schedule)
-        self._saved = Path(checkpoint, SAVED) if checkpoint else None
-        self._current: tuple[Step, Use] | None = None
+        self._saved_rollouts = Path(checkpoint, ROLLOUTS_FOLDER) if checkpoint else None
+        self._current: tuple[Step, GenerationUse] | None = None
         if schedule.repeats > 1 and isinstance(trainer.train_dataset, IterableDataset):
             why = (
                 "does not tell its length, so later steps can't use what was generated; let steps_per_generation times "
                 "num_iterations divide gradient_accumulation_steps"
             )
             raise ConfigError("train_dataset", type(trainer.train_dataset).__name__, why)
-        for name, is_set in OF_ONE_BATCH.items():
+        for name, is_set in CROSS_BATCH_ARGUMENTS.items():
             value = getattr(trainer.args, name, None)
             if value is not None and is_set(value) and schedule.workers > 1 and role.is_main():
                 seal.print_line(f"{name}={value!r} takes its statistics from one worker's batch, not from those of all")
 
-    def _methods(self) -> dict[str, Any]:
+    def _replacement_methods(self) -> dict[str, Any]:
         self._plain_generate = self._trainer._generate_and_score_completions
         return {"_generate_and_score_completions": self._generate}
 
@@ -241,11 +255,11 @@ class ScoredRollouts(Rollouts):
     def save(self, checkpoint: Path) -> None:
         loop = loop_of(self._job)
         if (position := position_for_framework(loop)) is not None:
-            loop.once.store.save(position["step"], checkpoint / SAVED)
+            loop.once.store.save(position["step"], checkpoint / ROLLOUTS_FOLDER)
 
     def _compute_rollout(self, model: Any, step: Step, inputs: Any) -> tuple[int, int]:
         trainer = self._trainer
-        use = self.schedule.use(step.batch_number)
+        use = self.schedule.generation_use(step.batch_number)
         self._current = step, use
         trainer._buffered_inputs = None  # so it asks for a generation, whatever this worker has computed before
         if not use.is_first:
@@ -254,13 +268,13 @@ class ScoredRollouts(Rollouts):
             loop_of(self._job).once.reseed(step.number, step.batch_number)  # dropout differs from step to step
         self._compute_batch(model, step, inputs)
         parts: Any = trainer._buffered_inputs
-        if "num_items_in_batch" in parts[0] and getattr(trainer, "loss_type", None) in BY_TOKEN:
+        if "num_items_in_batch" in parts[0] and getattr(trainer, "loss_type", None) in PER_TOKEN_LOSSES:
             step.weigh(parts[0]["num_items_in_batch"].clamp(min=1))
         used = [parts[(use.micro_step + number) % len(parts)] for number in range(self.micro_steps)]
         tokens = torch.stack([part["completion_mask"].sum() for part in used]).sum()
         self._current = None
         trainer._buffered_inputs = None
-        trainer._step = 0  # the same on all workers, so no new one is sent it
+        trainer._step = 0  # the same on all workers, so that it need not be sent to a new worker
         return len(inputs), int(tokens)
 
     def _generate(self, inputs: Any) -> Any:
@@ -272,7 +286,7 @@ class ScoredRollouts(Rollouts):
         once = loop_of(self._job).once
         span = Span(step.number - use.steps_before, step.number + use.steps_after)
         name = f"rollout-{step.epoch}-{use.generation}"
-        rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved)
+        rollout = once.get_shared(name, span, partial(self._new_rollout, inputs), self._saved_rollouts)
         once.reseed(span.first, use.generation, 0)  # all its steps shuffle it alike before they take their parts
         trainer._step = use.micro_step
         if use.is_first:
@@ -285,7 +299,7 @@ class ScoredRollouts(Rollouts):
         """What the trainer generates, and what it logs about that."""
         trainer = self._trainer
         tokens_before = trainer.state.num_input_tokens_seen
-        with own_table(trainer) as table:
+        with capturing_table(trainer) as table:
             scored = self._plain_generate(inputs)
         tokens = trainer.state.num_input_tokens_seen - tokens_before
         trainer.state.num_input_tokens_seen = tokens_before

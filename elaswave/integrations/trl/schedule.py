@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 from elaswave.errors import ConfigError
 
 
-class Use(NamedTuple):
-    """What a batch computes."""
+class GenerationUse(NamedTuple):
+    """Which generation a batch learns from, and which other steps learn from it."""
 
     generation: int  # in the epoch, counted over all processes
     micro_step: int  # the first one, in the epoch, as one process counts
@@ -36,7 +36,7 @@ class Schedule:
 
     @property
     def micro_steps(self) -> int:
-        """Of a batch."""
+        """Micro-steps of a batch."""
         return math.gcd(self.accumulation, self.period)
 
     @property
@@ -48,7 +48,7 @@ class Schedule:
     def batches_per_step(self) -> int:
         return self.workers * self.accumulation // self.micro_steps
 
-    def use(self, batch: int) -> Use:
+    def generation_use(self, batch: int) -> GenerationUse:
         """`batch`: its number in the epoch. The batches of all processes for the same micro-steps are adjacent."""
         turn, process = divmod(batch, self.workers)
         micro_step = turn * self.micro_steps
@@ -56,7 +56,13 @@ class Schedule:
         step = micro_step // self.accumulation
         first_step = cycle * self.period // self.accumulation
         last_step = ((cycle + 1) * self.period - 1) // self.accumulation
-        return Use(cycle * self.workers + process, micro_step, offset == 0, step - first_step, last_step - step)
+        return GenerationUse(
+            generation=cycle * self.workers + process,
+            micro_step=micro_step,
+            is_first=offset == 0,
+            steps_before=step - first_step,
+            steps_after=last_step - step,
+        )
 
 
 def divide_generation_batch(args: Any, workers: int) -> None:

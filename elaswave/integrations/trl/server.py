@@ -31,21 +31,21 @@ from elaswave.launch import seal
 from elaswave.run.run_folder import current_run_folder, of_first_training
 from elaswave.state.numerics.digests import digest_of_all, flat
 
-PREFIX = "elaswave "
-INCOMPLETE = f"{PREFIX}incomplete"  # the name while weights are sent, and after their sender was lost
-LOCKS = "servers"  # in the run folder
-RETURN_LOOK_S = 1.0  # between two looks for a lost server
-RETURN_LOOKS = 30  # of one thread; the next request starts another
+NAME_PREFIX = "elaswave "
+INCOMPLETE_NAME = f"{NAME_PREFIX}incomplete"  # the name while weights are sent, and after their sender was lost
+LOCKS_FOLDER = "servers"  # in the run folder
+RETURN_POLL_S = 1.0  # between two looks for a lost server
+RETURN_POLLS = 30  # of one thread; the next request starts another
 FROZEN_S = 20.0  # a worker that holds a lock for so long without a sign of life is passed
 UNBLOCKED_S = 10.0  # a broadcast to a lost server that has not failed by then never will
 TOO_OLD = (
     "has no /weight_info, by which a restarted server is told from one with the newest weights; use a newer vLLM, "
     "and start it with VLLM_SERVER_DEV_MODE=1"
 )
-_OWN_RUN = os.urandom(4).hex()  # names a run that has no folder
+_FALLBACK_RUN_NAME = os.urandom(4).hex()  # names a run that has no folder
 
 
-class OtherWeights(Exception):
+class WrongWeights(Exception):
     """A server has not had the wanted weights all through a request."""
 
 
@@ -58,11 +58,11 @@ class Weights:
     send: Callable[[VLLMClient], None]
 
     def name(self) -> str:
-        """The same on all workers. It has the run, as a trainer without elaswave changes weights under their name."""
+        """The same on all workers. It includes the run: a trainer without elaswave changes weights, but not names."""
         folder = current_run_folder()
-        run = _OWN_RUN if folder is None else of_first_training(folder).name
+        run = _FALLBACK_RUN_NAME if folder is None else of_first_training(folder).name
         digest = digest_of_all({name: flat(parameter) for name, parameter in self.model.named_parameters()})
-        return f"{PREFIX}{run} {digest:016x}"
+        return f"{NAME_PREFIX}{run} {digest:016x}"
 
 
 class Client(VLLMClient):
@@ -88,7 +88,7 @@ class Client(VLLMClient):
             raise ConfigError("generation server", self.base_url, TOO_OLD)
         return str(_content_of(response, self.base_url)["weight_version"])
 
-    def name_weights(self, name: str) -> None:
+    def set_weights_name(self, name: str) -> None:
         self._post(f"{self.base_url}/update_weight_version", json={"new_version": name})
 
     def disconnect(self) -> None:
@@ -106,48 +106,50 @@ def _content_of(response: Any, url: str) -> Any:
         raise ServerLost(f"its answer is no JSON: {calls.text_of(response)}") from None
 
 
-def _are_named(name: str, wanted: str) -> bool:
+def _is_name_of(name: str, wanted: str) -> bool:
     """Whether the name that a server tells is that of the wanted weights, whoever has sent them."""
     return name.rpartition(" ")[0] == wanted
 
 
 class Server:
-    """Attributes:
-    loss: why this worker takes the server for lost; None if it doesn't.
+    """A generation server.
+
+    Attributes:
+        loss: why this worker takes the server for lost; None if it doesn't.
     """
 
     def __init__(self, url: str, group_port: int) -> None:
         self.url = url
         self.loss: ServerLost | None = None
         self._group_port = group_port
-        self._return: Future[bool] | None = None
-        self._client: Client | None = None  # for questions; each gets a copy with its own session
-        self._sender: Client | None = None  # is connected to the server for weights
+        self._has_returned: Future[bool] | None = None
+        self._query_client: Client | None = None  # each question gets a copy with its own session
+        self._weights_client: Client | None = None  # has the communicator for weights
         self._sent_name = ""
         self._is_broadcasting = False
 
     # -- lost and back -----------------------------------------------------------------------------------------
 
-    def lose(self, loss: ServerLost) -> None:
+    def mark_lost(self, loss: ServerLost) -> None:
         self.loss = loss
-        self._client = None  # it may come back with a model of another name
-        self._return = in_background(partial(self._await_return, loss))
+        self._query_client = None  # it may come back with a model of another name
+        self._has_returned = in_background(partial(self._await_return, loss))
 
     def is_usable(self) -> bool:
         """Whether it is worth a request; this never waits, so a server that hangs holds up no later step."""
-        if self.loss is None or self._return is None:
+        if self.loss is None or self._has_returned is None:
             return True
-        if self._return.done() and not self._return.result():
-            self.lose(self.loss)
-        return self._return.done() and self._return.result()
+        if self._has_returned.done() and not self._has_returned.result():
+            self.mark_lost(self.loss)
+        return self._has_returned.done() and self._has_returned.result()
 
     def _await_return(self, loss: ServerLost) -> bool:
-        """A stuck server says that it is healthy all the time, so it has to show that it was restarted."""
-        for _ in range(RETURN_LOOKS):
-            time.sleep(RETURN_LOOK_S)
+        """Whether the lost server comes back soon. A stuck one always says it is healthy, so it must show a restart."""
+        for _ in range(RETURN_POLLS):
+            time.sleep(RETURN_POLL_S)
             with suppress(ServerLost):
                 if isinstance(loss, ServerStuck):
-                    if PREFIX not in calls.probe(f"{self.url}/weight_info").text:
+                    if NAME_PREFIX not in calls.probe(f"{self.url}/weight_info").text:
                         return True
                 elif calls.probe(f"{self.url}/health").ok:
                     return True
@@ -156,34 +158,35 @@ class Server:
     # -- questions ---------------------------------------------------------------------------------------------
 
     def ask(self, question: Callable[[Client], Any], weights_name: str | None, timeout_s: float) -> Call:
-        """Begin a request. If it needs weights of some name, its result may raise OtherWeights."""
+        """Begin a request. If it needs weights of some name, its result may raise WrongWeights."""
 
         def work(session: Session) -> Any:
-            client = self._client = copy.copy(self._client) if self._client else Client(self.url, session)
+            client = copy.copy(self._query_client) if self._query_client else Client(self.url, session)
+            self._query_client = client
             client.session = session
             if weights_name is None:
                 return question(client)
-            if not _are_named(name := client.weights_name(), weights_name):
-                raise OtherWeights
+            if not _is_name_of(name := client.weights_name(), weights_name):
+                raise WrongWeights
             answer = question(client)
             if client.weights_name() != name:
-                raise OtherWeights
+                raise WrongWeights
             return answer
 
         return Call(self.url, work, timeout_s)
 
     # -- weights -----------------------------------------------------------------------------------------------
 
-    def update(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
+    def update_weights(self, weights: Weights, wanted: str, timeout_s: float, on_wait: Callable[[], None]) -> None:
         """See to it that the server has the weights, whose name is `wanted`. Raises ServerLost."""
-        with _sending_alone(self.url, timeout_s, on_wait) as on_own_wait:
+        with _sender_lock(self.url, timeout_s, on_wait) as on_wait_with_lock:
             try:
-                self._try_update(weights, wanted, timeout_s, on_own_wait)
+                self._try_update(weights, wanted, timeout_s, on_wait_with_lock)
             except (ServerLost, ConfigError):
                 raise
             except Exception:  # the connection has broken, perhaps as the server was restarted
                 try:
-                    self._try_update(weights, wanted, timeout_s, on_own_wait)
+                    self._try_update(weights, wanted, timeout_s, on_wait_with_lock)
                 except Exception:
                     calls.probe(f"{self.url}/health")  # only a server that is well makes it an error of the script
                     raise
@@ -200,32 +203,34 @@ class Server:
             raise
 
     def _send(self, weights: Weights, wanted: str, session: Session) -> None:
-        client = self._sender or Client(self.url, session)
+        client = self._weights_client or Client(self.url, session)
         client.session = session
         present = client.weights_name()
-        if _are_named(present, wanted):
+        if _is_name_of(present, wanted):
             return
-        client.name_weights(INCOMPLETE)
-        if present == INCOMPLETE:
+        client.set_weights_name(INCOMPLETE_NAME)
+        if present == INCOMPLETE_NAME:
             with suppress(ServerLost, RequestRefused):  # the lost sender may not have begun its update
                 client._finish_weight_update()  # the server refuses another one before
         with torch.cuda.device(weights.device) if weights.device.type == "cuda" else nullcontext():
-            if client is not self._sender or present != self._sent_name:  # restarted, or connected to another worker
+            if (
+                client is not self._weights_client or present != self._sent_name
+            ):  # restarted, or connected to another worker
                 self._disconnect()
-                self._sender = client
+                self._weights_client = client
                 client.group_port = _free_port(self._group_port)
                 client.init_communicator(weights.device)
             self._is_broadcasting = True
             weights.send(client)
         name = f"{wanted} {os.urandom(4).hex()}"
-        client.name_weights(name)
+        client.set_weights_name(name)
         self._is_broadcasting = False
         self._sent_name = name
 
     def _disconnect(self) -> None:
-        if self._sender is not None:
-            self._sender.disconnect()
-            self._sender = None
+        if self._weights_client is not None:
+            self._weights_client.disconnect()
+            self._weights_client = None
 
 
 def _free_port(preferred: int) -> int:
@@ -247,7 +252,7 @@ def _end_worker(url: str) -> None:
 
 
 @contextmanager
-def _sending_alone(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Iterator[Callable[[], None]]:
+def _sender_lock(url: str, timeout_s: float, on_wait: Callable[[], None]) -> Iterator[Callable[[], None]]:
     """Let one worker at a time send to a server; yields what it has to call while it waits for that server.
 
     The kernel frees the lock of a worker that dies. One that is frozen keeps it, but no longer changes the file.
@@ -259,7 +264,7 @@ def _sending_alone(url: str, timeout_s: float, on_wait: Callable[[], None]) -> I
         yield on_wait
         return
 
-    def on_own_wait() -> None:
+    def on_wait_with_lock() -> None:
         with suppress(OSError):
             os.pwrite(descriptor, os.urandom(8), 0)
         on_wait()
@@ -267,7 +272,7 @@ def _sending_alone(url: str, timeout_s: float, on_wait: Callable[[], None]) -> I
     try:
         with suppress(OSError):  # the file system has no locks
             _await_lock(descriptor, url, Deadline(timeout_s), on_wait)
-        yield on_own_wait
+        yield on_wait_with_lock
     finally:
         os.close(descriptor)
 
@@ -276,8 +281,8 @@ def _open_lock(url: str) -> int:
     folder = current_run_folder()
     if folder is None:
         raise FileNotFoundError("a single process has no run folder")
-    Path(folder, LOCKS).mkdir(exist_ok=True)
-    return os.open(Path(folder, LOCKS, quote(url, safe="")), os.O_RDWR | os.O_CREAT, 0o666)
+    Path(folder, LOCKS_FOLDER).mkdir(exist_ok=True)
+    return os.open(Path(folder, LOCKS_FOLDER, quote(url, safe="")), os.O_RDWR | os.O_CREAT, 0o666)
 
 
 def _await_lock(descriptor: int, url: str, deadline: Deadline, on_wait: Callable[[], None]) -> None:
@@ -294,4 +299,4 @@ def _await_lock(descriptor: int, url: str, deadline: Deadline, on_wait: Callable
                 sign_of_life = content
                 silence = Deadline(FROZEN_S)
         on_wait()
-        time.sleep(calls.LOOK_S)
+        time.sleep(calls.POLL_S)

@@ -28,8 +28,8 @@ PROMPTS = [[1, 2], [3, 4], [5, 6]]
 
 @pytest.fixture(autouse=True)
 def brisk(monkeypatch):
-    monkeypatch.setattr(f"{SERVER}.RETURN_LOOK_S", 0.01)
-    monkeypatch.setattr(calls, "LOOK_S", 0.01)
+    monkeypatch.setattr(f"{SERVER}.RETURN_POLL_S", 0.01)
+    monkeypatch.setattr(calls, "POLL_S", 0.01)
     monkeypatch.setattr(calls, "PROBE_EVERY_S", 0.05)
     assert vllm.LLM
 
@@ -106,7 +106,7 @@ def last_weights(server):
 def test_prompts_are_cut_for_more_servers_than_workers_and_weights_are_sent_once(two, worker_of):
     worker = worker_of(*two)
     for step in (1, 2):
-        worker.pool.update()
+        worker.pool.update_weights()
         completions = worker.ask()
         worker.ask()
         assert [server.count("/update_weights") for server in two] == [step, step]
@@ -162,7 +162,7 @@ def test_a_server_that_hangs_is_waited_for_once(two, worker_of, monkeypatch):
     assert f"generation server {stopped.url} is lost: it hangs" in worker.events
     monkeypatch.setattr(calls, "HANG_S", 3600)  # the test would not survive another wait
     worker.learn()
-    assert stopped.url in worker.pool.update()[1]
+    assert stopped.url in worker.pool.update_weights()[1]
     worker.ask()
     stopped.process.send_signal(signal.SIGCONT)
     ask_until(worker, lambda: f"generation server {stopped.url} is back" in worker.events)
@@ -259,7 +259,7 @@ def test_an_update_that_a_lost_worker_has_begun_is_ended_and_sent_again(only):
             client._finish_weight_update = sys.exit
 
     with pytest.raises(SystemExit):
-        lost.pool._servers[0].update(replace(lost.weights, send=send_half), "new", 60, lambda: None)
+        lost.pool._servers[0].update_weights(replace(lost.weights, send=send_half), "new", 60, lambda: None)
     successor.ask()  # with the weights whose name the server has had before
     assert last_weights(only) == whole
     assert only.count("/init_weight_transfer_engine") == 2
@@ -305,7 +305,9 @@ def test_a_worker_whose_device_waits_for_a_dead_server_ends(only, monkeypatch):
     monkeypatch.setattr(f"{SERVER}._end_worker", end)
     monkeypatch.setattr(f"{SERVER}.UNBLOCKED_S", 0.1)
     with pytest.raises(SystemExit, match=only.url):
-        server.update(replace(worker.weights, device=SimpleNamespace(type="xpu"), send=send), "new", 60, lambda: None)
+        server.update_weights(
+            replace(worker.weights, device=SimpleNamespace(type="xpu"), send=send), "new", 60, lambda: None
+        )
     released.set()
 
 
@@ -320,7 +322,7 @@ def test_a_new_run_sends_even_the_same_weights(only, tmp_path, monkeypatch):
 def test_a_sealed_process_asks_nothing_and_sends_nothing(only, monkeypatch):
     monkeypatch.setattr("elaswave.launch.seal.is_sealed", lambda: True)
     worker = Worker(only)
-    worker.pool.update()
+    worker.pool.update_weights()
     assert worker.pool.get_server_info()["model_config"]
     assert worker.ask() == 6 * [[0]]
     assert worker.pool.chat([[{"role": "user", "content": "a"}]], n=2)["completion_ids"] == [[0], [0]]

@@ -19,15 +19,15 @@ class Twice:
         loop = ScriptLoop(sys._getframe())
         while self.left:
             number = self.left.pop(0)
-            loop.count(number)
+            loop.set_count(number)
             if number in self.left:
-                loop.hold(LookupError("no line is left"))
+                loop.trap_exit(LookupError("no line is left"))
             try:
                 yield number
             except GeneratorExit:
-                loop.close()
+                loop.on_generator_close()
                 raise
-            loop.release()
+            loop.release_trap()
 
 
 @pytest.mark.parametrize("wrap", [lambda batches: batches, lambda batches: tqdm(batches, disable=True)])

@@ -158,7 +158,7 @@ def test_batches_cover_each_micro_step_of_each_process_once():
         for accumulation, parts, iterations in torch.cartesian_prod(*3 * [torch.arange(1, 5)]).tolist():
             schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
             steps_of = {}
-            uses = [schedule.use(batch) for batch in range(schedule.batches_per_step * schedule.period)]
+            uses = [schedule.generation_use(batch) for batch in range(schedule.batches_per_step * schedule.period)]
             for batch, use in enumerate(uses):
                 steps_of.setdefault(use.generation, []).append(batch // schedule.batches_per_step)
             assert sorted(steps_of) == list(range(workers * accumulation))

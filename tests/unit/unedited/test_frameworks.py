@@ -94,10 +94,12 @@ def test_a_script_that_imports_elaswave_itself_is_left_alone(text, elastic, tmp_
 
 def test_lightning_takes_the_devices_of_the_whole_job_in_each_worker(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv(launched.WORKERS, "8")
-    taken = [elastic_lightning.devices_here(*given) for given in (("auto", 1), (1, 1), (8, 1), (4, 2), ([0, 1], 4))]
+    taken = [
+        elastic_lightning.devices_of_worker(*given) for given in (("auto", 1), (1, 1), (8, 1), (4, 2), ([0, 1], 4))
+    ]
     assert taken == ["auto", 1, "auto", "auto", "auto"]
     with pytest.raises(ConfigError, match=r"devices = 4: the job has 8 workers with a device each.*'auto'"):
-        elastic_lightning.devices_here(4, 1)
+        elastic_lightning.devices_of_worker(4, 1)
     assert elastic_lightning.elastic_strategy("ddp_find_unused_parameters_true") == elastic_lightning.NAME
     with pytest.raises(ConfigError, match=r"strategy = 'fsdp': is not elastic"):
         elastic_lightning.elastic_strategy("fsdp")
