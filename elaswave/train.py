@@ -49,7 +49,7 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
     """Join the job, and repeat every step until it is committed; returns the loss of the last one."""
     from elaswave.engines.layers.build import optimizer_maker, schedule_of
     from elaswave.engines.layers.data.dataset import build_dataset
-    from elaswave.engines.layers.models.based import build_model
+    from elaswave.engines.layers.models.build import build_model
     from elaswave.job import connect_job
 
     with connect_job(config, recorder=recorder, probe=probe) as job:

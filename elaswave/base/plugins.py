@@ -103,7 +103,6 @@ MOVED: Mapping[str, str] = {
     "elaswave.lab.optim.fields": "elaswave.lab.continual.binary",
     "elaswave.models": "elaswave.engines.layers.models",
     "elaswave.models.binary": "elaswave.lab.images",
-    "elaswave.models.build": "elaswave.engines.layers.models.based",
     "elaswave.models.dropout": "elaswave.engines.layers.models.transformer",
     "elaswave.models.mixer": "elaswave.lab.images",
     "elaswave.models.perceptron": "elaswave.lab.images",

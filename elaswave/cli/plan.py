@@ -52,7 +52,7 @@ def profile_of(config: Config) -> Profile:
     shape = shape_of(config.model)
     if shape is not None:
         return shape
-    from elaswave.engines.layers.models.based import build_model
+    from elaswave.engines.layers.models.build import build_model
     from elaswave.engines.layers.pipeline.layers import Layers
 
     return Layers(build_model(config.model, config.training.seed), seed=config.training.seed).profile()

@@ -64,7 +64,7 @@ def _check_source(config: Config, key: str, source: str, name: str) -> None:
         if path.is_dir() or path.stat().st_size < needed_bytes:
             raise ConfigError(key, name, f"must be a file of at least {needed_bytes} bytes: one sample of uint16 ids")
     elif source == "text" and path.is_file():
-        if not (tokens.is_text(path) or tokens.wrapped_as(path) or config.data.encoding):
+        if not (tokens.is_text(path) or tokens.wrapper_format(path) or config.data.encoding):
             print(f"{key} = {name!r}: is not a text file; the model trains on its raw bytes", file=sys.stderr)
     elif source == "text" and path.is_dir():
         search = tokens.find_texts(path)

@@ -29,7 +29,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
     texts = [entry for entry in data_sources(config) if entry[1] in ("text", "tokens", "datasets")]
     for key, source, path in texts:
         if not _is_slow(config, source):
-            tokens.try_out(config, key, source, path)
+            tokens.check_tokens(config, key, source, path)
     names = [config.model.name, config.optimizer.name, config.optimizer.scheduler]
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
     has_user_code = any(":" in name for name in names)
@@ -89,7 +89,7 @@ def try_out(config: Config) -> None:
         optimizer_maker(config.optimizer)
         schedule_of(config)
     if ":" in config.model.name:
-        from elaswave.engines.layers.models.based import build_model
+        from elaswave.engines.layers.models.build import build_model
 
         build_model(config.model, config.training.seed)
     if any(":" in source for _, source, _ in data_sources(config)):
@@ -99,4 +99,4 @@ def try_out(config: Config) -> None:
         return
     for key, source, path in data_sources(config):
         if _is_slow(config, source):
-            tokens.try_out(config, key, source, path)
+            tokens.check_tokens(config, key, source, path)

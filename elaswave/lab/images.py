@@ -17,7 +17,7 @@ from elaswave.base.splitmix import mix
 from elaswave.config import Config, Model
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.data.microbatch import permute
-from elaswave.engines.layers.models.transformer import Keyed, KeyedDropout, LayerSpec
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, StreamUser
 from elaswave.errors import ConfigError
 from elaswave.lab import shapes
 from elaswave.lab.continual import mnist
@@ -115,7 +115,7 @@ def _network(width: int, hidden: int) -> nn.Module:
 # A layer with weights of +1 or -1, trained through real-valued fields (https://arxiv.org/abs/2212.02846).
 
 
-class BinaryLinear(Keyed):
+class BinaryLinear(StreamUser):
     """Products with binary weights, sampled once per row from the Gaussian that approximates them.
 
     In evaluation, and without a source of noise, each weight is the sign of its field. `anneal_steps`: over which the

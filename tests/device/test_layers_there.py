@@ -13,7 +13,7 @@ from elaswave.base import device
 from elaswave.core.joining import SoloClient
 from elaswave.engines.layers.build import optimizer_maker
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.errors import ConfigError
 
 SETTINGS = """

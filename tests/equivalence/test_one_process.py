@@ -17,7 +17,7 @@ from elaswave.base.kernels import in_torch
 from elaswave.config import Config, Numerics, ZeroLayout
 from elaswave.engines.layers.build import build_stage, optimizer_maker
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.state.numerics.norm import LIMBS, clip_scale, learning_rate, norm_from_limbs
 from elaswave.state.numerics.threads import pin_threads

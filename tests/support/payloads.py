@@ -7,8 +7,8 @@ import torch
 
 from elaswave.config import Config, from_mapping, load
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
-from elaswave.engines.layers.data.dataset import build_dataset, span_of
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
+from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, connect_job, layers_of
 from elaswave.state.zero.schema import Make
 
@@ -74,7 +74,7 @@ def learned(config: Config, make: Make | None = None) -> list[list[float]]:
 @torch.no_grad()
 def _right(job: Job, data: Any, step: int) -> float:
     """Share of the samples of the task of a step."""
-    _, first, count = span_of(data, step)
+    _, first, count = task_span_of(data, step)
     x, classes = data.inputs_and_targets(torch.stack([data.sample(first + number) for number in range(count)]))
     stage = layers_of(job).stage
     for number in range(stage.layers.num_layers):

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, connect
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, set_streams
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.state.numerics.flat_sums import Accumulator
@@ -108,7 +108,7 @@ def empty_stage(
         source or Rows(),
         streams,
         make_accumulator=Accumulator,
-        connect=lambda module: connect(module, streams if dropout else None),
+        connect=lambda module: set_streams(module, streams if dropout else None),
         dtype=dtype,
         targets_per_step=MICRO_BATCHES * 2 * SEQUENCE,
         checkpointing=checkpointing,

@@ -17,10 +17,10 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from elaswave.base.plugins import Registry, import_named
 from elaswave.config import Config, Optimizer, Precision, Rates, Training
-from elaswave.engines.layers.data.dataset import Dataset, span_of
+from elaswave.engines.layers.data.dataset import Dataset, task_span_of
 from elaswave.engines.layers.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.layers.data.torch_dataset import SeededLoading, SeedSample
-from elaswave.engines.layers.models.transformer import connect
+from elaswave.engines.layers.models.transformer import set_streams
 from elaswave.engines.layers.pipeline.counting import LossSum, numel
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -80,7 +80,7 @@ class MicroBatches:
         first = (step - 1) * self._training.train_batch_size + micro_batch * size
         if getattr(self._dataset, "in_order", False):
             return SampleIds(range(first, first + size), seed, first)
-        first_step, first_sample, num_samples = span_of(self._dataset, step)
+        first_step, first_sample, num_samples = task_span_of(self._dataset, step)
         indices = sample_ids(
             seed=seed,
             step=step - first_step + 1,
@@ -131,7 +131,7 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
         source,
         streams,
         make_accumulator=partial(Accumulator, numerics=train.numerics),
-        connect=lambda module: connect(module, streams),
+        connect=lambda module: set_streams(module, streams),
         dtype=DTYPES[train.precision],
         targets_per_step=train.train_batch_size * source.targets_per_sample,
         checkpointing=train.activation_checkpointing,

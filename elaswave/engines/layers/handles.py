@@ -22,7 +22,7 @@ from elaswave.engines.layers.build import (
     scheduler_copier,
 )
 from elaswave.engines.layers.data.dataset import Dataset
-from elaswave.engines.layers.data.torch_dataset import adapted
+from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.layers.engine import LayersEngine
 from elaswave.engines.layers.pipeline.counting import LossSum
 from elaswave.engines.layers.pipeline.executor import Executor
@@ -64,7 +64,7 @@ class ModelHandle:
         if member.stay is not None:
             why = "only the first training of a script can have layers; start this one with a command of its own"
             raise ConfigError("job.pipeline", f"training {member.training_index + 1}", why)
-        samples = adapted(dataset, training.train_batch_size, training.seed)
+        samples = as_indexed_dataset(dataset, training.train_batch_size, training.seed)
         member.data_identity = samples.identity()
         self._engine = engine
         self.stage = build_stage(member.config, model, samples, loss)

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, key_dropouts
+from elaswave.engines.layers.models.transformer import KeyedDropout, LayerSpec, use_keyed_dropouts
 from elaswave.engines.layers.pipeline.copies import copy_of
 from elaswave.errors import ConfigError
 
@@ -77,6 +77,6 @@ def _build_layer(number: int, entry: Any) -> nn.Module:
         raise ConfigError("layers", type(entry).__name__, "list LayerSpecs, TiedLayerSpecs or functions")
     if type(module) is nn.Dropout:
         return KeyedDropout(module.p, layer=number, site=0)
-    key_dropouts(module, number)
+    use_keyed_dropouts(module, number)
     forward_fn = getattr(entry, "forward_fn", None)
     return module if forward_fn is None else WithForward(module, forward_fn)

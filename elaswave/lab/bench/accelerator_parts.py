@@ -30,7 +30,7 @@ from elaswave.base.kernels import in_torch, loops
 from elaswave.config import Collectives, Config, Numerics, from_mapping
 from elaswave.engines.layers.build import optimizer_maker
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, loop_of
 from elaswave.lab.bench.accelerator_strain import SLEEP_S, STRAINS, frozen, strained_loop
 from elaswave.lab.bench.workload import Workload

@@ -14,7 +14,7 @@ import torch
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 
 from elaswave.config import Config
-from elaswave.engines.layers.models.transformer import MaskSource, connect
+from elaswave.engines.layers.models.transformer import MaskSource, set_streams
 from elaswave.lab.bench.workload import Workload
 
 
@@ -89,7 +89,7 @@ class Emulation(Workload):
         return losses
 
     def _part_of_loss(self, step: int, micro_batch: int, streams: MaskSource) -> torch.Tensor:
-        connect(self.model, streams)
+        set_streams(self.model, streams)
         return self.loss(self.model, step, micro_batch) / self.config.micro_batches
 
     def _gradient(self, step: int, count: int) -> torch.Tensor:

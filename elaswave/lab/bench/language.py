@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.based import adapt, penalty
+from elaswave.engines.layers.models.build import adapt, penalty
 from elaswave.engines.layers.models.transformer import GPT
 from elaswave.lab.bench.continual import Experiment
 from elaswave.lab.bench.result import Target, at_least, at_most, gathered, summary

@@ -25,7 +25,7 @@ from elaswave.config import Config, Numerics
 from elaswave.control.detector import Timeouts
 from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.errors import BenchError
 from elaswave.job import join, layers_of
 from elaswave.lab.bench.forked import connect

@@ -12,8 +12,8 @@ from elaswave.base.device import CPU, bring
 from elaswave.config import Config
 from elaswave.engines.layers.build import MicroBatches
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
-from elaswave.engines.layers.models.transformer import connect
+from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.layers.models.transformer import set_streams
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.state.rng import Streams
 
@@ -62,7 +62,7 @@ class Workload:
         """From now on the one that is trained, with the initial weights again."""
         seed = self.config.training.seed
         self.model = WholeModel(Layers(build_model(self.config.model, seed), seed=seed)).to(self._device)
-        connect(self.model, self._streams)
+        set_streams(self.model, self._streams)
         return self.model
 
     def shard(self) -> Any:

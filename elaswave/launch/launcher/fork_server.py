@@ -43,7 +43,7 @@ TRAINING = (
     "elaswave.job",
     "elaswave.engines.loop.engine",
     "elaswave.engines.layers.handles",
-    "elaswave.engines.layers.models.based",
+    "elaswave.engines.layers.models.build",
 )
 READ_EARLY = (
     *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),

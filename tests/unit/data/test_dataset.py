@@ -106,7 +106,7 @@ def test_a_large_text_is_mapped_with_the_same_bytes(tmp_path, monkeypatch):
     (tmp_path / "texts").mkdir()
     for name, text in texts.items():
         (tmp_path / "texts" / name).write_bytes(text)
-    monkeypatch.setattr(tokens, "PIECE", 2)
+    monkeypatch.setattr(tokens, "READ_SIZE", 2)
     for limit, cache, is_mapped in ((99, "cache", False), (9, "cache", True), (9, "texts/a", False)):
         monkeypatch.setattr(tokens, "HELD_BYTES_MAX", limit)
         monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / cache))

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.engines.layers.data.tokens import TableColumn, hold_tokens
+from elaswave.engines.layers.data.tokens import TableColumn, contain_token_ids
 from elaswave.errors import ConfigError
 
 TEXTS = ["first text", "second, text"]
@@ -41,7 +41,7 @@ def table(folder: Path, text: str) -> TableColumn:
 @pytest.mark.parametrize("saved", SAVED)
 def test_the_texts_are_those_of_the_named_column(tmp_path: Path, saved: str):
     found = table(tmp_path, SAVED[saved])
-    assert not hold_tokens([found])
+    assert not contain_token_ids([found])
     assert [value.strip() for value in found.values()] == TEXTS
 
 
@@ -50,11 +50,11 @@ def test_line_ends_within_quotes_are_those_of_the_text(tmp_path: Path):
 
 
 def test_whole_numbers_are_token_ids(tmp_path: Path):
-    assert hold_tokens([table(tmp_path, "text,id\n1,a\n 2,b\n")])
-    assert not hold_tokens([table(tmp_path, "text,id\n1,a\nNA,b\ntwo,c\n")])
+    assert contain_token_ids([table(tmp_path, "text,id\n1,a\n 2,b\n")])
+    assert not contain_token_ids([table(tmp_path, "text,id\n1,a\nNA,b\ntwo,c\n")])
 
 
 @pytest.mark.parametrize("saved", REFUSED)
 def test_what_is_uncertain_is_refused(tmp_path: Path, saved: str):
     with pytest.raises(ConfigError, match=REFUSED[saved]):
-        hold_tokens([table(tmp_path, saved)])
+        contain_token_ids([table(tmp_path, saved)])

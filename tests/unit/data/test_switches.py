@@ -7,8 +7,8 @@ from torch.utils.data import TensorDataset
 
 from elaswave.config import Config
 from elaswave.engines.layers.build import MicroBatches
-from elaswave.engines.layers.data.dataset import Switched, TokenDataset, build_dataset, span_of
-from elaswave.engines.layers.data.torch_dataset import adapted
+from elaswave.engines.layers.data.dataset import TaskSequence, TokenDataset, build_dataset, task_span_of
+from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
 from elaswave.errors import ConfigError
 
 TASKS = {"source": "digits", "switches": ({"step": 4, "source": "clusters"}, {"step": 9, "source": "permuted digits"})}
@@ -29,14 +29,14 @@ def tokens(start: int, count: int, length: int = 4) -> TokenDataset:
 
 
 def test_samples_of_all_tasks_lie_one_behind_the_other():
-    data = Switched([(1, tokens(0, 5)), (7, tokens(1000, 3))])
+    data = TaskSequence([(1, tokens(0, 5)), (7, tokens(1000, 3))])
     assert len(data) == 8
     assert data.sample(4)[0] == 16
     assert data.sample(5)[0] == 1000
-    spans = [data.span(step) for step in (1, 6, 7, 99)]
+    spans = [data.task_span(step) for step in (1, 6, 7, 99)]
     assert spans == [(1, 0, 5), (1, 0, 5), (7, 5, 3), (7, 5, 3)]
-    assert span_of(tokens(0, 5), 9) == (1, 0, 5)
-    assert data.identity() != Switched([(1, tokens(0, 5)), (8, tokens(1000, 3))]).identity()
+    assert task_span_of(tokens(0, 5), 9) == (1, 0, 5)
+    assert data.identity() != TaskSequence([(1, tokens(0, 5)), (8, tokens(1000, 3))]).identity()
     assert not hasattr(data, "inputs_and_targets")
 
 
@@ -67,7 +67,7 @@ def test_later_tasks_are_not_the_first():
 
 def test_tasks_of_other_samples_are_refused():
     with pytest.raises(ConfigError, match=r"has samples|its samples are") as caught:
-        Switched([(1, tokens(0, 5)), (3, tokens(0, 5, length=6))])
+        TaskSequence([(1, tokens(0, 5)), (3, tokens(0, 5, length=6))])
     assert caught.value.key == "data.switches.0.source"
     pytest.importorskip("sklearn")
     with pytest.raises(ConfigError, match="split differently") as caught:
@@ -85,11 +85,11 @@ def test_clusters_are_for_models_of_their_size_and_need_scikit_learn(monkeypatch
 
 def test_tasks_may_be_data_sets_of_torch_but_no_streams():
     first, later = (TensorDataset(torch.ones(8, 2) * value, torch.arange(8)) for value in (1, 2))
-    data = Switched([(1, adapted(first, 8)), (4, adapted(later, 8))])
+    data = TaskSequence([(1, as_indexed_dataset(first, 8)), (4, as_indexed_dataset(later, 8))])
     source = MicroBatches(config().training, data)
     assert (source.batch(source.ids(3, 1))[0] == 1).all()
     assert (source.batch(source.ids(4, 0))[0] == 2).all()
     with pytest.raises(ConfigError, match="a stream has no end"):
-        Switched([(1, adapted(first, 8)), (4, adapted(iter(later), 8))])
+        TaskSequence([(1, as_indexed_dataset(first, 8)), (4, as_indexed_dataset(iter(later), 8))])
     with pytest.raises(ConfigError, match="split differently"):
-        Switched([(1, adapted(first, 8)), (4, tokens(0, 5))])
+        TaskSequence([(1, as_indexed_dataset(first, 8)), (4, tokens(0, 5))])

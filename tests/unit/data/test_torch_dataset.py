@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset, default_collate
 
 from elaswave.engines.layers.data.microbatch import SampleIds
-from elaswave.engines.layers.data.torch_dataset import MapStyle, Streamed, adapted
+from elaswave.engines.layers.data.torch_dataset import MapDataset, StreamDataset, as_indexed_dataset
 from elaswave.errors import ConfigError
 
 
@@ -31,17 +31,17 @@ class Stream(IterableDataset):
 
 
 def test_samples_of_a_map_are_collated():
-    data = adapted(Squares(), 4)
-    assert isinstance(data, MapStyle)
+    data = as_indexed_dataset(Squares(), 4)
+    assert isinstance(data, MapDataset)
     inputs, targets = data.batch([3, 5])
     assert inputs.tolist() == [[3.0], [5.0]]
     assert targets.tolist() == [9, 25]
-    assert data.identity() == adapted(Squares(), 4).identity()
+    assert data.identity() == as_indexed_dataset(Squares(), 4).identity()
 
 
 def test_a_stream_has_numbers_begins_again_and_goes_back():
-    data = adapted(Stream(), 2)
-    assert isinstance(data, Streamed)
+    data = as_indexed_dataset(Stream(), 2)
+    assert isinstance(data, StreamDataset)
     assert data.batch([8, 9])[1].tolist() == [8, 9]
     assert data.batch([10, 13])[1].tolist() == [0, 3]
     read = data._dataset.read
@@ -61,7 +61,7 @@ class Single(Squares):
 )
 def test_what_is_no_data_set_is_refused(data, why):
     with pytest.raises(ConfigError, match=why):
-        adapted(data, 2)
+        as_indexed_dataset(data, 2)
 
 
 def generator(size=1000):
@@ -80,13 +80,13 @@ class Lines(IterableDataset):
 
 @pytest.mark.parametrize("make", [generator, Lines])
 def test_a_stream_that_can_be_read_once_loses_no_sample_and_says_what_it_cannot_give(make):
-    data = adapted(make(), 1)
-    assert data.identity() == adapted(make(), 1).identity()
+    data = as_indexed_dataset(make(), 1)
+    assert data.identity() == as_indexed_dataset(make(), 1).identity()
     assert [data.batch([index])[1].item() for index in range(40)] == list(range(40))
     assert data.batch([39])[1].item() == 39
     with pytest.raises(ConfigError, match="cannot be read again from its start"):
         data.batch([1])
-    short = adapted(make(3), 2)
+    short = as_indexed_dataset(make(3), 2)
     assert short.batch([0, 1, 2])[1].tolist() == [0, 1, 2]
     with pytest.raises(ConfigError, match=r"ended after 3 samples.*__iter__ opens the source anew"):
         short.batch([3])
@@ -127,23 +127,23 @@ class NoisyLines(Lines):
 
 
 def test_a_stream_that_draws_is_read_once():
-    assert adapted(NoisyLines(), 4).batch([0, 1, 9])[1].tolist() == [0, 1, 9]
+    assert as_indexed_dataset(NoisyLines(), 4).batch([0, 1, 9])[1].tolist() == [0, 1, 9]
 
 
 def test_a_loader_of_batches_is_warned_of():
     with pytest.warns(UserWarning, match="each batch of the DataLoader counts as one sample; pass its data set"):
-        adapted(DataLoader(Squares(), 4), 2)
+        as_indexed_dataset(DataLoader(Squares(), 4), 2)
 
 
 @pytest.mark.parametrize("make", [Augmented, Shuffled, NoisyLines, lambda: iter(Shuffled())])
 def test_what_a_sample_draws_is_its_own_and_the_script_keeps_its_generators(make):
     steps = [SampleIds(range(first, first + 4), 7, first) for first in range(0, 12, 4)]
     random.seed(1), np.random.seed(1), torch.manual_seed(1), np.random.randn()
-    before, one = state(), adapted(make(), 4, 7)
+    before, one = state(), as_indexed_dataset(make(), 4, 7)
     found = [one.batch(ids) for ids in steps]
     assert state() == before
     random.seed(2), np.random.seed(2), torch.manual_seed(2)
-    other = adapted(make(), 4, 7)
+    other = as_indexed_dataset(make(), 4, 7)
     assert one.identity() == other.identity()
     order = (2, 0, 1) if make is Augmented else (0, 1, 2)
     again = {place: other.batch(steps[place]) for place in order}
@@ -178,17 +178,17 @@ class Rows(Dataset):
 )
 def test_a_sample_that_is_no_pair_is_refused_with_what_to_return(data, why):
     with pytest.raises(ConfigError, match=why):
-        adapted(data, 2).identity()
+        as_indexed_dataset(data, 2).identity()
 
 
 def test_samples_that_do_not_fit_together_are_refused_unless_the_data_set_collates_them():
     data = Rows((torch.zeros(2), 0), (torch.zeros(3), 1))
     with pytest.raises(ConfigError, match=r"cannot be put together.*collate\(samples\)"):
-        adapted(data, 2).batch([0, 1])
+        as_indexed_dataset(data, 2).batch([0, 1])
     data.collate = lambda samples: (torch.cat([x for x, _ in samples]), torch.tensor([y for _, y in samples]))
-    assert adapted(data, 2).batch([0, 1])[0].shape == (5,)
+    assert as_indexed_dataset(data, 2).batch([0, 1])[0].shape == (5,)
 
 
 def test_dicts_of_inputs_stay_dicts():
-    inputs, targets = adapted(Rows(({"x": torch.zeros(3)}, 1)), 1).batch([0, 0])
+    inputs, targets = as_indexed_dataset(Rows(({"x": torch.zeros(3)}, 1)), 1).batch([0, 0])
     assert (inputs["x"].shape, targets.tolist()) == ((2, 3), [1, 1])

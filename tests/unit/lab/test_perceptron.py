@@ -6,8 +6,8 @@ import pytest
 import torch
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.based import build_model
-from elaswave.engines.layers.models.transformer import connect
+from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.layers.models.transformer import set_streams
 from elaswave.lab.continual.binary import beta_at, preactivation
 from elaswave.lab.images import BinaryLinear
 from elaswave.state.rng import Streams
@@ -27,18 +27,18 @@ def streams(step: int = 1, samples=(4, 7)) -> Streams:
 @pytest.mark.parametrize(("anneal_steps", "step", "beta"), [(0, 5, 1.0), (10, 5, 10 * math.tanh(1.1))])
 def test_a_layer_draws_the_sums_of_its_weights(anneal_steps, step, beta):
     module, x = layer(anneal_steps=anneal_steps), torch.randn(2, 6)
-    connect(module, streams(step))
+    set_streams(module, streams(step))
     noise = streams(step).normals(3, 0, (2, 5))
     torch.testing.assert_close(module(x), preactivation(x, module.field, beta, noise))
 
 
 def test_draws_belong_to_samples_and_steps():
     module, x = layer(), torch.randn(2, 6)
-    connect(module, streams())
+    set_streams(module, streams())
     together = module(x)
-    connect(module, streams(samples=(7,)))
+    set_streams(module, streams(samples=(7,)))
     torch.testing.assert_close(module(x[1:]), together[1:])
-    connect(module, streams(step=2))
+    set_streams(module, streams(step=2))
     assert not torch.equal(module(x), together)
 
 
@@ -46,7 +46,7 @@ def test_without_draws_weights_are_signs():
     module, x = layer(), torch.randn(2, 6)
     expected = x @ module.field.sign() / math.sqrt(6)
     torch.testing.assert_close(module(x), expected)
-    connect(module, streams())
+    set_streams(module, streams())
     torch.testing.assert_close(module.eval()(x), expected)
 
 
@@ -56,7 +56,7 @@ def test_a_source_of_masks_alone_will_not_do():
             return torch.ones(shape, dtype=torch.bool)
 
     module = layer()
-    connect(module, Masks())
+    set_streams(module, Masks())
     with pytest.raises(TypeError, match="Masks draws no noise"):
         module(torch.randn(2, 6))
 
@@ -79,7 +79,7 @@ def test_it_learns_a_few_images(name):
     optimizer = torch.optim.Adam(parameters, lr=0.05)
     source, losses = Streams(3), []
     for module in layers:
-        connect(module, source)
+        set_streams(module, source)
     for step in range(1, 201):
         source.at(step, range(12))
         x = images

@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.layers.models.transformer import GPT, Encoder
 from elaswave.errors import ConfigError
 from elaswave.lab.images import Mixer

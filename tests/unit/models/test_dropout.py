@@ -2,7 +2,7 @@
 
 import torch
 
-from elaswave.engines.layers.models.transformer import KeyedDropout, connect
+from elaswave.engines.layers.models.transformer import KeyedDropout, set_streams
 
 
 class Recorded:
@@ -48,6 +48,6 @@ def test_identity_without_rate_in_evaluation_and_without_a_source():
 
 def test_connect_reaches_every_dropout():
     model, source = torch.nn.Sequential(dropout(), torch.nn.Sequential(dropout())), Recorded()
-    connect(model, source)
+    set_streams(model, source)
     model(torch.ones(1, 2))
     assert len(source.asked) == 2

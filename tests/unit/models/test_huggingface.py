@@ -7,7 +7,7 @@ from support.huggingface import ROWS, SHAPE, save_config
 from support.lazy import Lazy, needs
 
 from elaswave.config import Config, Model
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.layers.models.transformer import KeyedDropout
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.based import LowRank, adapt, merge, penalty
+from elaswave.engines.layers.models.build import LowRank, adapt, merge, penalty
 from elaswave.lab.continual.ewc import EWC
 
 

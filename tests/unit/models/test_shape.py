@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.based import KNOWN, build_model
+from elaswave.engines.layers.models.build import KNOWN, build_model
 from elaswave.engines.layers.models.shape import shape_of
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError

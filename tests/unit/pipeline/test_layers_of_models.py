@@ -6,8 +6,8 @@ from support.gradients import Found
 
 from elaswave.config import Config
 from elaswave.engines.layers.data.dataset import build_dataset
-from elaswave.engines.layers.models.based import build_model
-from elaswave.engines.layers.models.transformer import KeyedDropout, connect
+from elaswave.engines.layers.models.build import build_model
+from elaswave.engines.layers.models.transformer import KeyedDropout, set_streams
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
 from elaswave.lab.bench.workload import WholeModel
@@ -49,7 +49,7 @@ def streams():
 
 def loss_of(layers, modules, inputs, targets):
     for module in modules:
-        connect(module, streams())
+        set_streams(module, streams())
         inputs = module(inputs)
     return layers.loss_sum(inputs, targets)
 
@@ -96,7 +96,7 @@ def _pipelined(layers, modules, inputs, targets):
     """Gradients by parameter."""
     passes, parts = [], (inputs,)
     for module in modules:
-        connect(module, streams())
+        set_streams(module, streams())
         ins = [part.detach().requires_grad_() if part.is_floating_point() else part for part in parts]
         out = module(ins[0] if len(ins) == 1 else tuple(ins))
         parts = out if isinstance(out, tuple) else (out,)

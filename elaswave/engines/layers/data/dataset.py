@@ -17,13 +17,13 @@ from elaswave.config import FILE_SOURCES, SOURCES, Config, Data, Model
 from elaswave.engines.layers.data.microbatch import SampleIds, permute
 from elaswave.engines.layers.data.tokens import (
     SCAN_TOKENS,
-    amount,
     check_size,
     check_vocabulary,
+    describe_size,
     num_samples,
     open_tokens,
 )
-from elaswave.engines.layers.data.torch_dataset import adapted
+from elaswave.engines.layers.data.torch_dataset import as_indexed_dataset
 from elaswave.engines.layers.models.transformer import MASK
 from elaswave.errors import ConfigError
 
@@ -55,7 +55,7 @@ class Dataset(Protocol):
 
 
 class TokenDataset:
-    """A stream of tokens cut into samples; each begins with the last one of the sample before, only a target there."""
+    """A stream of tokens cut into samples. Each begins with the token that is the last target of the sample before."""
 
     repeatable = True
 
@@ -84,7 +84,7 @@ class TokenDataset:
         return digest.hexdigest()[:16]
 
 
-SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
+MASKED_SHARE = 0.15  # share of a sample's tokens that are masked, as in BERT
 
 
 class MaskedDataset:
@@ -94,89 +94,94 @@ class MaskedDataset:
 
     def __init__(self, tokens: Dataset, sequence_length: int) -> None:
         self._tokens = tokens
-        self._length = sequence_length
-        self._masked = max(1, round(SHARE * sequence_length))
+        self._sequence_length = sequence_length
+        self._num_masked = max(1, round(MASKED_SHARE * sequence_length))
 
     def __len__(self) -> int:
         return len(self._tokens)
 
     def sample(self, index: int) -> torch.Tensor:
         """Sample `index` as int64: its tokens, partly masked, then the original tokens at the masked positions."""
-        tokens = self._tokens.sample(index)[: self._length]
-        places = torch.tensor(self._places(index))
-        return torch.cat([tokens.index_fill(0, places, MASK), tokens[places]])
+        tokens = self._tokens.sample(index)[: self._sequence_length]
+        positions = torch.tensor(self._masked_positions(index))
+        return torch.cat([tokens.index_fill(0, positions, MASK), tokens[positions]])
 
     def inputs_and_targets(self, rows: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
         """(batch, sequence + masked) -> tokens (batch, sequence) and the masked originals (batch, masked)."""
-        return rows[:, : self._length], rows[:, self._length :]
+        return rows[:, : self._sequence_length], rows[:, self._sequence_length :]
 
     def identity(self) -> str:
-        return f"{self._tokens.identity()}-masked-{self._masked}"
+        return f"{self._tokens.identity()}-masked-{self._num_masked}"
 
-    def _places(self, index: int) -> list[int]:
-        return sorted(permute(place, self._length, mix(index)) for place in range(self._masked))
+    def _masked_positions(self, index: int) -> list[int]:
+        return sorted(permute(i, self._sequence_length, mix(index)) for i in range(self._num_masked))
 
 
 # A sequence of tasks: the step alone determines which data it reads, so a change of task moves no state.
 
 
-class Switched:
-    """The samples of all tasks, (first step, data), one after the other; the first begins with step 1."""
+class TaskSequence:
+    """The samples of all tasks, one after the other. Each task is (first step, data); the first begins with step 1."""
 
     def __init__(self, tasks: Sequence[tuple[int, Dataset]]) -> None:
-        self._steps = [step for step, _ in tasks]
-        self._parts = [data for _, data in tasks]
-        self._starts = list(accumulate((len(part) for part in self._parts), initial=0))
-        self.repeatable = all(getattr(part, "repeatable", False) for part in self._parts)
-        for number, part in enumerate(self._parts):
-            if getattr(part, "in_order", False):
+        self._first_steps = [step for step, _ in tasks]
+        self._datasets = [data for _, data in tasks]
+        self._first_samples = list(accumulate((len(dataset) for dataset in self._datasets), initial=0))
+        self.repeatable = all(getattr(dataset, "repeatable", False) for dataset in self._datasets)
+        for number, dataset in enumerate(self._datasets):
+            if getattr(dataset, "in_order", False):
                 why = "a stream has no end, so no task can follow it; give data with __len__ and __getitem__"
-                raise ConfigError(_place(number), type(part).__name__, why)
-        kinds = [_kind(part) for part in self._parts]
-        for number, kind in enumerate(kinds):
-            if kind != kinds[0]:
-                why = f"its samples are {kind[0]}, those of the first task {kinds[0][0]}, or are split differently"
-                raise ConfigError(_place(number), type(self._parts[number]).__name__, why)
-        if split := getattr(self._parts[0], "inputs_and_targets", None):
+                raise ConfigError(_source_key(number), type(dataset).__name__, why)
+        formats = [_sample_format(dataset) for dataset in self._datasets]
+        for number, sample_format in enumerate(formats):
+            if sample_format != formats[0]:
+                tensors = sample_format[0]
+                why = f"its samples are {tensors}, those of the first task {formats[0][0]}, or are split differently"
+                raise ConfigError(_source_key(number), type(self._datasets[number]).__name__, why)
+        if split := getattr(self._datasets[0], "inputs_and_targets", None):
             self.inputs_and_targets: Callable[[torch.Tensor], tuple[Any, torch.Tensor]] = split
-        if hasattr(self._parts[0], "batch"):
+        if hasattr(self._datasets[0], "batch"):
             self.batch: Callable[[Sequence[int]], tuple[Any, Any]] = self._batch
 
     def __len__(self) -> int:
-        return self._starts[-1]
+        return self._first_samples[-1]
 
     def sample(self, index: int) -> torch.Tensor:
         task = self._task_of(index)
-        return self._parts[task].sample(index - self._starts[task])
+        return self._datasets[task].sample(index - self._first_samples[task])
 
     def _batch(self, ids: Sequence[int]) -> tuple[Any, Any]:
         task = self._task_of(ids[0])
-        part: Any = self._parts[task]
-        local = [index - self._starts[task] for index in ids]
-        return part.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
+        dataset: Any = self._datasets[task]
+        local = [index - self._first_samples[task] for index in ids]
+        return dataset.batch(SampleIds(local, ids.seed, ids.first) if isinstance(ids, SampleIds) else local)
 
     def _task_of(self, index: int) -> int:
-        return bisect_right(self._starts, index) - 1
+        return bisect_right(self._first_samples, index) - 1
 
-    def span(self, step: int) -> tuple[int, int, int]:
-        task = bisect_right(self._steps, step) - 1
-        return self._steps[task], self._starts[task], len(self._parts[task])
+    def task_span(self, step: int) -> tuple[int, int, int]:
+        task = bisect_right(self._first_steps, step) - 1
+        return self._first_steps[task], self._first_samples[task], len(self._datasets[task])
 
     def identity(self) -> str:
-        text = " ".join(f"{step} {part.identity()}" for step, part in zip(self._steps, self._parts, strict=True))
+        text = " ".join(
+            f"{step} {dataset.identity()}" for step, dataset in zip(self._first_steps, self._datasets, strict=True)
+        )
         return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
-def span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
+def task_span_of(dataset: Dataset, step: int) -> tuple[int, int, int]:
     """First step and first sample of the task that a step belongs to, and its number of samples."""
-    return dataset.span(step) if isinstance(dataset, Switched) else (1, 0, len(dataset))
+    return dataset.task_span(step) if isinstance(dataset, TaskSequence) else (1, 0, len(dataset))
 
 
-def _place(number: int) -> str:
+def _source_key(number: int) -> str:
+    """The key in the config that names the data of a task."""
     return f"data.switches.{number - 1}.source" if number else "data.source"
 
 
-def _kind(data: Dataset) -> tuple[str, object]:
+def _sample_format(data: Dataset) -> tuple[str, object]:
+    """What must be equal in all tasks: the samples' tensors in words, and how they become inputs and targets."""
     if batch := getattr(data, "batch", None):
         parts = [x for x in tree_leaves(batch([0])) if isinstance(x, torch.Tensor)]
         return " and ".join(f"{x.dim()} dims of {x.dtype}" for x in parts), "batch"  # sizes may differ
@@ -184,46 +189,46 @@ def _kind(data: Dataset) -> tuple[str, object]:
     return f"{tuple(sample.shape)} {sample.dtype}", getattr(type(data), "inputs_and_targets", None)
 
 
-MADE_FOR_MODELS: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
+SOURCE_FACTORIES: Mapping[str, Callable[..., Dataset]] = Registry("data.source", {})
 """By source: (config, number of the task) or (config) -> data."""
 
 
 def build_dataset(config: Config) -> Dataset:
-    first = _open(config, config.data.source, config.data.path, "data", 0)
+    first = _open_task(config, config.data.source, config.data.path, "data", 0)
     if not config.data.switches:
         return first
     later = [
-        (switch.step, _open(config, switch.source, switch.path, f"data.switches.{number}", number + 1))
+        (switch.step, _open_task(config, switch.source, switch.path, f"data.switches.{number}", number + 1))
         for number, switch in enumerate(config.data.switches)
     ]
-    return Switched([(1, first), *later])
+    return TaskSequence([(1, first), *later])
 
 
-def _open(config: Config, source: str, path: str, place: str, number: int) -> Dataset:
+def _open_task(config: Config, source: str, path: str, section: str, number: int) -> Dataset:
     if ":" in source:
-        dataset = _own(config, source)
-    elif source in MADE_FOR_MODELS:
-        dataset = call_factory(f"{place}.source", source, MADE_FOR_MODELS[source], config, number)
+        dataset = _open_custom(config, source)
+    elif source in SOURCE_FACTORIES:
+        dataset = call_factory(f"{section}.source", source, SOURCE_FACTORIES[source], config, number)
     elif source == "masked":
-        dataset = _masked(config.model)
+        dataset = _open_masked(config.model)
     else:
         tokens = open_tokens(source, Path(path), config.data)
         dataset = TokenDataset(tokens, config.model.sequence_length, config.model.vocabulary)
-    key, value = (f"{place}.path", path) if source in FILE_SOURCES else (f"{place}.source", source)
-    check_size(config, key, value, len(dataset), _amount(dataset))
+    key, value = (f"{section}.path", path) if source in FILE_SOURCES else (f"{section}.source", source)
+    check_size(config, key, value, len(dataset), _describe_size(dataset))
     return dataset
 
 
-def _own(config: Config, source: str) -> Dataset:
+def _open_custom(config: Config, source: str) -> Dataset:
     dataset = call_factory("data.source", source, import_named("data.source", source, SOURCES), config)
     if any(hasattr(dataset, way) for way in ("__getitem__", "__iter__")):
-        dataset = adapted(dataset, config.training.train_batch_size, config.training.seed)
+        dataset = as_indexed_dataset(dataset, config.training.train_batch_size, config.training.seed)
     if missing := [method for method in ("__len__", "sample", "identity") if not hasattr(dataset, method)]:
         raise ConfigError("data.source", source, f"lacks {' and '.join(missing)}")
     return dataset
 
 
-def _masked(model: Model) -> Dataset:
+def _open_masked(model: Model) -> Dataset:
     if model.sequence_length < 2:
         why = "masked data needs at least 2: one stays visible"
         raise ConfigError("model.sequence_length", model.sequence_length, why)
@@ -231,7 +236,7 @@ def _masked(model: Model) -> Dataset:
     return MaskedDataset(TokenDataset(tokens, model.sequence_length, model.vocabulary), model.sequence_length)
 
 
-def _amount(dataset: Dataset) -> str:
+def _describe_size(dataset: Dataset) -> str:
     if isinstance(dataset, TokenDataset):
-        return amount(dataset.num_tokens, dataset.sequence_length)
+        return describe_size(dataset.num_tokens, dataset.sequence_length)
     return f"{len(dataset)} samples"

@@ -19,13 +19,14 @@ class SampleIds(tuple[int, ...]):
     first: int
 
     def __new__(cls, ids: Iterable[int], seed: int, first: int) -> Self:
-        made = super().__new__(cls, ids)
-        made.seed = seed
-        made.first = first
-        return made
+        instance = super().__new__(cls, ids)
+        instance.seed = seed
+        instance.first = first
+        return instance
 
-    def key(self, place: int) -> int:
-        return mix(mix(self.seed) ^ (self.first + place))
+    def key(self, position: int) -> int:
+        """The seed for random draws of the sample at a position in the micro-batch."""
+        return mix(mix(self.seed) ^ (self.first + position))
 
 
 def sample_ids(

@@ -23,11 +23,11 @@ from elaswave.config import Config, Data
 from elaswave.errors import ConfigError
 
 BINARY = "binary"  # value of `data.encoding` for files whose raw bytes are used
-SKIPPED_NAMED = 5
+SKIPPED_NAMED_MAX = 5
 SNIFFED_BYTES = 4096  # bytes to read of each file to see whether it is text
-PIECE = 1 << 20  # bytes or characters to read at once
+READ_SIZE = 1 << 20  # bytes or characters to read at once
 CONTROLS = bytes(set(range(32)) - set(b"\t\n\v\f\r\x1b"))  # control characters that texts don't contain
-WRAPPED = {
+WRAPPER_SIGNATURES = {
     b"%PDF-": "a PDF",
     b"PK\x03\x04": "a zip archive, as .docx and .xlsx are",
     b"\x1f\x8b": "compressed by gzip",
@@ -44,8 +44,8 @@ class Texts:
     skipped: tuple[tuple[Path, str], ...]
 
     def summary(self, folder: Path) -> str:
-        listed = ", ".join(f"{file.relative_to(folder)} ({why})" for file, why in self.skipped[:SKIPPED_NAMED])
-        more = f", and {len(self.skipped) - SKIPPED_NAMED} more" if len(self.skipped) > SKIPPED_NAMED else ""
+        listed = ", ".join(f"{file.relative_to(folder)} ({why})" for file, why in self.skipped[:SKIPPED_NAMED_MAX])
+        more = f", and {len(self.skipped) - SKIPPED_NAMED_MAX} more" if len(self.skipped) > SKIPPED_NAMED_MAX else ""
         return f"{len(self.texts)} texts; skipped: {listed or 'nothing'}{more}"
 
 
@@ -60,7 +60,7 @@ def find_texts(path: Path) -> Texts:
             continue
         if is_hidden(file, path):
             skipped.append((file, "hidden"))
-        elif wrapping := wrapped_as(file):
+        elif wrapping := wrapper_format(file):
             skipped.append((file, wrapping))
         elif is_text(file):
             texts.append(file)
@@ -74,11 +74,11 @@ def is_hidden(file: Path, folder: Path) -> bool:
     return any(part.startswith(".") or part == "__pycache__" for part in file.relative_to(folder).parts)
 
 
-def wrapped_as(file: Path) -> str:
+def wrapper_format(file: Path) -> str:
     """The name of the format if the file wraps text (PDF, zip, ...), else an empty string."""
     with file.open("rb") as opened:
         start = opened.read(SNIFFED_BYTES)
-    return next((name for mark, name in WRAPPED.items() if start.startswith(mark)), "")
+    return next((name for signature, name in WRAPPER_SIGNATURES.items() if start.startswith(signature)), "")
 
 
 def is_text(file: Path) -> bool:
@@ -88,19 +88,19 @@ def is_text(file: Path) -> bool:
 
 
 def as_bytes(file: Path, encoding: str = "") -> Iterator[bytes]:
-    """A file as bytes to train on, in pieces: a text as UTF-8, anything else unchanged; raises the errors of `read`."""
-    if encoding == BINARY or not (encoding or wrapped_as(file) or is_text(file)):
+    """A file as bytes to train on, in pieces: a text as UTF-8, anything else unchanged. Raises as `read_text_file`."""
+    if encoding == BINARY or not (encoding or wrapper_format(file) or is_text(file)):
         with file.open("rb") as opened:
-            yield from iter(partial(opened.read, PIECE), b"")
+            yield from iter(partial(opened.read, READ_SIZE), b"")
     elif not encoding and is_plain_utf8(file):
         with file.open(encoding="utf-8") as opened:  # with any line ends
-            yield from map(str.encode, iter(partial(opened.read, PIECE), ""))
+            yield from map(str.encode, iter(partial(opened.read, READ_SIZE), ""))
     else:
         yield read_text_file(file, encoding).encode()
 
 
 def read_text_file(file: Path, encoding: str = "") -> str:
-    if wrapping := wrapped_as(file):
+    if wrapping := wrapper_format(file):
         raise ConfigError("data.path", str(file), f"is {wrapping}; unpack it, or save its text")
     try:
         return read_text(file, encoding)
@@ -114,16 +114,21 @@ def read_text_file(file: Path, encoding: str = "") -> str:
 
 SEPARATORS = ",;\t|"  # separators between columns; spreadsheets don't use the comma in countries that write 0,5
 CELL_MAX = 1 << 30
-SEARCHED = 20  # first lines in which the header is searched
+HEADER_SEARCH_LINES = 20  # first lines in which the header is searched
 INTEGER = re.compile(r"\s*[+-]?\d+\s*")
 NUMBER = re.compile(r"\s*[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?\s*")
-GAPS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
+MISSING_MARKS = frozenset({"#N/A", "N/A", "NA", "NULL", "NaN", "None", "nan", "null"})
 """What programs write into columns of numbers where one is missing."""
 
 
 @dataclass(frozen=True, slots=True)
 class TableColumn:
-    """A column of a table in UTF-8, with any line ends; its name without regard to case and outer spaces."""
+    """A column of a table in UTF-8, with any line ends.
+
+    Attributes:
+        name: of the user's file, for messages; `file` may be a converted copy.
+        column: its title, matched without regard to case and outer spaces.
+    """
 
     file: Path
     name: str
@@ -131,7 +136,7 @@ class TableColumn:
 
     def values(self) -> Iterator[str]:
         csv.field_size_limit(CELL_MAX)
-        separator, is_spaced = self._layout()
+        separator, is_spaced = self._find_separator()
         with self.file.open(encoding="utf-8") as opened:
             rows = csv.reader(opened, delimiter=separator, skipinitialspace=is_spaced, strict=True)
             header = list[str]()
@@ -139,34 +144,34 @@ class TableColumn:
             number = 0
             try:
                 for row in rows:
-                    if not any(map(str.strip, row)) or (not header and _names_separator("".join(row))):
+                    if not any(map(str.strip, row)) or (not header and _is_separator_hint("".join(row))):
                         continue
                     if not header:
                         header = row
                         position = self._position_in(row)
                         continue
                     number += 1
-                    self._check(row, len(header), position, f"row {number} (line {rows.line_num})")
+                    self._check_row(row, len(header), position, f"row {number} (line {rows.line_num})")
                     yield row[position]
             except csv.Error as error:
                 why = f"line {rows.line_num}: {error}; put texts in quotes, and double the quotes within"
                 raise ConfigError("data.path", self.name, why) from error
 
-    def _check(self, row: Sequence[str], width: int, position: int, where: str) -> None:
+    def _check_row(self, row: Sequence[str], width: int, position: int, where: str) -> None:
         if any(map(str.strip, row[width:])):
             why = f"{where} has {len(row)} values for {width} columns; put texts with a separator in quotes"
             raise ConfigError("data.path", self.name, why)
         if len(row) <= position or not row[position].strip():
             raise ConfigError("data.column", self.column, f"{where} has no value there; remove the row or fill it")
 
-    def _layout(self) -> tuple[str, bool]:
-        """The separator, and whether spaces follow it: that with which one of the first lines has the column."""
+    def _find_separator(self) -> tuple[str, bool]:
+        """The separator with which one of the first lines contains the column's name, and whether spaces follow it."""
         with self.file.open(encoding="utf-8") as opened:
-            lines = [opened.readline(CELL_MAX) for _ in range(SEARCHED)]
+            lines = [opened.readline(CELL_MAX) for _ in range(HEADER_SEARCH_LINES)]
         filled = [line for line in lines if line.strip(f"{SEPARATORS} \n")]
         if not filled:
             raise ConfigError("data.path", self.name, "it has no rows")
-        if _names_separator(filled[0]):
+        if _is_separator_hint(filled[0]):
             return filled[0].strip("\n")[4:5] or SEPARATORS[0], False
         for line in filled:
             for separator in SEPARATORS:
@@ -178,7 +183,7 @@ class TableColumn:
                     raise ConfigError("data.path", self.name, why)
                 others = [name for name in names[1:] if name.strip()]
                 return separator, bool(others) and all(name.startswith(" ") for name in others)
-        raise self._lacking(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
+        raise self._no_such_column(_cells(filled[0], max(SEPARATORS, key=filled[0].count)))
 
     def _position_in(self, header: Sequence[str]) -> int:
         matches = [
@@ -188,15 +193,15 @@ class TableColumn:
         if len(matches) > 1:
             raise ConfigError("data.column", self.column, f"{len(matches)} columns have this name; rename all but one")
         if not matches:
-            raise self._lacking(header)
+            raise self._no_such_column(header)
         return matches[0]
 
-    def _lacking(self, header: Sequence[str]) -> ConfigError:
+    def _no_such_column(self, header: Sequence[str]) -> ConfigError:
         names = ", ".join(name.strip() for name in header if name.strip())
         return ConfigError("data.column", self.column, f"use one of {names}")
 
 
-def hold_tokens(tables: Sequence[TableColumn]) -> bool:
+def contain_token_ids(tables: Sequence[TableColumn]) -> bool:
     """Read all rows to check them; returns whether the column has whole numbers alone, which are token ids."""
     number = 0
     may_be_tokens = True
@@ -207,7 +212,7 @@ def hold_tokens(tables: Sequence[TableColumn]) -> bool:
         if may_be_numbers:  # in most columns only until the first value
             is_number = NUMBER.fullmatch(value) is not None
             has_number |= is_number
-            may_be_numbers = is_number or value.strip() in GAPS
+            may_be_numbers = is_number or value.strip() in MISSING_MARKS
             may_be_tokens = may_be_tokens and INTEGER.fullmatch(value) is not None
     if not number:
         raise ConfigError("data.path", tables[0].name, "it has no rows")
@@ -224,7 +229,7 @@ def _cells(line: str, separator: str) -> list[str]:
     return next(csv.reader([line], delimiter=separator), [])
 
 
-def _names_separator(line: str) -> bool:
+def _is_separator_hint(line: str) -> bool:
     """Whether this is the line that Excel puts above a table to name its separator."""
     return line.strip().lower().startswith("sep=") and len(line.strip()) <= len("sep=;")
 
@@ -240,7 +245,7 @@ READERS = {
     ".txt": "text",
 }
 """File suffix -> format name in `datasets`."""
-TEXTS = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
+TEXT_TYPES = ("string", "large_string", "null")  # types that `datasets` gives columns of text, and empty columns
 
 
 def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tuple[Iterator[Sequence[Any]], bool]:
@@ -252,18 +257,20 @@ def rows_of(path: Path, files: Sequence[Path], data: Data, scratch: Path) -> tup
         raise ConfigError("data.path", str(path), why)
     kind = kinds.pop()
     if kind in ("saved", "parquet"):
-        return _of_datasets(kind, path, files, data.column)
+        return _rows_by_datasets(kind, path, files, data.column)
     readable = [_in_utf8(file, data.encoding, scratch / f"{number}-{file.name}") for number, file in enumerate(files)]
     if kind != "csv":
-        return _of_datasets(kind, path, readable, data.column)
+        return _rows_by_datasets(kind, path, readable, data.column)
     tables = [TableColumn(in_utf8, str(file), data.column) for in_utf8, file in zip(readable, files, strict=True)]
-    tokenized = hold_tokens(tables)
+    is_tokenized = contain_token_ids(tables)
     values = (value for table in tables for value in table.values())
-    cells = map(int, values) if tokenized else values
-    return iter(lambda: list(islice(cells, ROWS_READ)), []), tokenized
+    cells = map(int, values) if is_tokenized else values
+    return iter(lambda: list(islice(cells, ROWS_READ)), []), is_tokenized
 
 
-def _of_datasets(kind: str, path: Path, files: Sequence[Path], column: str) -> tuple[Iterator[Sequence[Any]], bool]:
+def _rows_by_datasets(
+    kind: str, path: Path, files: Sequence[Path], column: str
+) -> tuple[Iterator[Sequence[Any]], bool]:
     try:
         import datasets
     except ImportError as error:
@@ -283,9 +290,9 @@ def _of_datasets(kind: str, path: Path, files: Sequence[Path], column: str) -> t
         )
     if column not in dataset.column_names:
         raise ConfigError("data.column", column, f"use one of {', '.join(dataset.column_names)}")
-    tokenized = _holds_tokens(dataset, column)
+    is_tokenized = _has_token_ids(dataset, column)
     starts = range(0, len(dataset), ROWS_READ)
-    return (_checked_rows(dataset[start : start + ROWS_READ][column], column, start) for start in starts), tokenized
+    return (_checked_rows(dataset[start : start + ROWS_READ][column], column, start) for start in starts), is_tokenized
 
 
 def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
@@ -296,15 +303,15 @@ def _in_utf8(file: Path, encoding: str, copy: Path) -> Path:
     return copy
 
 
-def _holds_tokens(dataset: Any, column: str) -> bool:
+def _has_token_ids(dataset: Any, column: str) -> bool:
     kind = dataset.features[column]
     inner = getattr(kind, "feature", kind)
     dtype = getattr(inner, "dtype", "")
     if "int" in dtype:
         return True
-    if inner is kind and (dtype in TEXTS or all(value is None for value in dataset[column])):
+    if inner is kind and (dtype in TEXT_TYPES or all(value is None for value in dataset[column])):
         return False
-    texts = [name for name, kind in dataset.features.items() if getattr(kind, "dtype", "") in TEXTS]
+    texts = [name for name, kind in dataset.features.items() if getattr(kind, "dtype", "") in TEXT_TYPES]
     remedy = f"use one of {', '.join(texts)}" if texts else "name data with a column of texts or of token ids"
     raise ConfigError("data.column", column, f"holds {dtype or 'neither texts nor token ids'}; {remedy}")
 
@@ -316,26 +323,25 @@ def _checked_rows(rows: Sequence[Any], column: str, first: int) -> Sequence[Any]
     return rows
 
 
-CACHE = "XDG_CACHE_HOME"
-FORMAT = 4  # version of the files in the cache; raise it to have them made again
+CACHE_VARIABLE = "XDG_CACHE_HOME"
+CACHE_FORMAT = 4  # version of the files in the cache; raise it to have them made again
 
 
-def stream_of(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.ndarray:
+def cached_tokens(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.ndarray:
     """All tokens of some files, mapped from this user's cache; `source` is `text`, one text per file, or `datasets`."""
-    tokenizer = _tokenizer(data.tokenizer)
-    is_large = tokenizer is not None and tokenizer.get_vocab_size() > 1 << 16
-    dtype = np.dtype(np.uint8 if tokenizer is None else np.uint32 if is_large else np.uint16)
-    folder = _cache()
-    key = _key(data, source, files)
+    tokenizer = _load_tokenizer(data.tokenizer)
+    dtype = _token_dtype(tokenizer)
+    folder = _cache_folder()
+    key = _cache_key(data, source, files)
     with (folder / f"{key}.lock").open("w") as lock, tempfile.TemporaryDirectory(dir=folder) as scratch:
         fcntl.flock(lock, fcntl.LOCK_EX)  # one worker per machine makes the file, the others wait
         for cached_dtype in (np.uint8, np.uint16, np.uint32):
             if (cached := folder / f"{key}.{np.dtype(cached_dtype).name}").exists():
                 return _mapped(cached, np.dtype(cached_dtype))
         if source == "datasets":
-            rows, ready = rows_of(path, files, data, Path(scratch))
-            dtype = np.dtype(np.uint32) if ready else dtype
-            encode = iter if ready else _encoder(tokenizer)
+            rows, is_tokenized = rows_of(path, files, data, Path(scratch))
+            dtype = np.dtype(np.uint32) if is_tokenized else dtype
+            encode = iter if is_tokenized else _encoder(tokenizer)
         elif tokenizer is None:
             rows = [joined_bytes(files, data.encoding)]
             encode = partial(map, partial(np.frombuffer, dtype=np.uint8))
@@ -343,24 +349,32 @@ def stream_of(data: Data, source: str, path: Path, files: Sequence[Path]) -> np.
             rows = ([read_text_file(file, data.encoding)] for file in files)
             encode = _encoder(tokenizer)
         cached = folder / f"{key}.{dtype.name}"
-        _write(cached, dtype, (tokens for texts in rows for tokens in encode(texts)))
+        _write_cache_file(cached, dtype, (tokens for texts in rows for tokens in encode(texts)))
         return _mapped(cached, dtype)
+
+
+def _token_dtype(tokenizer: Any) -> np.dtype:
+    if tokenizer is None:
+        return np.dtype(np.uint8)
+    return np.dtype(np.uint32 if tokenizer.get_vocab_size() > 1 << 16 else np.uint16)
 
 
 def _mapped(cached: Path, dtype: np.dtype) -> np.ndarray:
     return np.memmap(cached, dtype, mode="r") if cached.stat().st_size else np.empty(0, dtype)
 
 
-def _cache() -> Path:
+def _cache_folder() -> Path:
     try:
-        folder = Path(os.environ.get(CACHE) or Path.home() / ".cache") / "elaswave" / "tokens"
+        folder = Path(os.environ.get(CACHE_VARIABLE) or Path.home() / ".cache") / "elaswave" / "tokens"
         folder.mkdir(parents=True, exist_ok=True)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        raise ConfigError(CACHE, os.environ.get(CACHE, ""), f"{error}; name a folder that can be written") from error
+        raise ConfigError(
+            CACHE_VARIABLE, os.environ.get(CACHE_VARIABLE, ""), f"{error}; name a folder that can be written"
+        ) from error
     return folder
 
 
-def _write(cached: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
+def _write_cache_file(cached: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
     """Write a file of tokens; `cached` exists only once the file is complete."""
 
     def write_tokens(hidden: Path) -> None:
@@ -371,7 +385,7 @@ def _write(cached: Path, dtype: np.dtype, texts: Iterator[Any]) -> None:
     write_file(cached, write_tokens)
 
 
-def _tokenizer(path: str) -> Any:
+def _load_tokenizer(path: str) -> Any:
     if not path:
         return None
     try:
@@ -397,13 +411,13 @@ def joined_bytes(files: Sequence[Path], encoding: str) -> Iterator[bytes]:
 
 def _encoder(tokenizer: Any) -> Callable[[Any], Iterator[Any]]:
     if tokenizer is None:
-        return lambda texts: ([*text.encode(), 10] for text in texts)
+        return lambda texts: ([*text.encode(), ord("\n")] for text in texts)
     return lambda texts: (encoded.ids for encoded in tokenizer.encode_batch_fast(list(texts)))
 
 
-def _key(data: Data, source: str, files: Sequence[Path]) -> str:
+def _cache_key(data: Data, source: str, files: Sequence[Path]) -> str:
     """Name of the cache file: depends on the settings and on the current state of the files."""
-    digest = hashlib.sha256(f"{FORMAT} {source} {data.column} {data.encoding}".encode())
+    digest = hashlib.sha256(f"{CACHE_FORMAT} {source} {data.column} {data.encoding}".encode())
     if data.tokenizer:
         digest.update(Path(data.tokenizer).read_bytes())
     for file in files:
@@ -421,8 +435,8 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
     """The tokens of one task, unsigned integers."""
     try:
         if source == "datasets" or (source == "text" and data.tokenizer):
-            files = find_texts(path).texts if source == "text" else _files(path)
-            return stream_of(data, source, path, files)
+            files = find_texts(path).texts if source == "text" else _visible_files(path)
+            return cached_tokens(data, source, path, files)
         if source == "stdlib":
             return np.frombuffer(stdlib_text(), np.uint8)
         if source == "tokens":
@@ -430,7 +444,7 @@ def open_tokens(source: str, path: Path, data: Data) -> np.ndarray:
         files = find_texts(path).texts
         if sum(file.stat().st_size for file in files) > HELD_BYTES_MAX:
             with contextlib.suppress(ConfigError, OSError):  # there is no room for a cache
-                return stream_of(data, source, path, files)
+                return cached_tokens(data, source, path, files)
         return np.frombuffer(b"".join(joined_bytes(files, data.encoding)), np.uint8)
     except ConfigError:
         raise
@@ -467,19 +481,19 @@ def check_size(config: Config, key: str, value: str, samples: int, size: str) ->
         raise ConfigError(key, value, f"has {size}; one step needs training.train_batch_size = {needed}; {remedy}")
 
 
-def amount(num_tokens: int, sequence_length: int) -> str:
+def describe_size(num_tokens: int, sequence_length: int) -> str:
     return f"{num_tokens} tokens, that is {num_samples(num_tokens, sequence_length)} samples of {sequence_length}"
 
 
-def try_out(config: Config, key: str, source: str, path: str) -> None:
+def check_tokens(config: Config, key: str, source: str, path: str) -> None:
     """Open the tokens of a task as every worker will, before the run; the cache keeps them for the workers."""
     tokens = open_tokens(source, Path(path), config.data)
     length = config.model.sequence_length
     check_vocabulary(tokens[:SCAN_TOKENS], config.model.vocabulary)
-    check_size(config, key, path, num_samples(len(tokens), length), amount(len(tokens), length))
+    check_size(config, key, path, num_samples(len(tokens), length), describe_size(len(tokens), length))
 
 
-def _files(path: Path) -> list[Path]:
+def _visible_files(path: Path) -> list[Path]:
     if not path.is_dir():
         return [path]
     return [file for file in sorted(path.rglob("*")) if file.is_file() and not is_hidden(file, path)]

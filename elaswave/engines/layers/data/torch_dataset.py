@@ -26,37 +26,41 @@ SeedSample = Callable[[int], None]
 class SeededLoading:
     """Loads samples of one data set with seeded generators.
 
-    Only generators that the data set has used are seeded, or all (`always`); at the first use of another one, the
-    samples are loaded again. With `never`, the data set promises to use none.
+    Seeding takes time, so only generators that the data set has used are seeded; at the first use of another one, the
+    samples are loaded again.
+
+    Args:
+        always: seed all generators from the beginning.
+        never: the data set promises to draw nothing, so no generator is seeded or watched.
     """
 
     def __init__(self, *, always: bool = False, never: bool = False) -> None:
-        self._watched = () if never else rng.GLOBAL_GENERATORS
-        self._seeded = set[Any](self._watched if always else ())
+        self._watched_generators = () if never else rng.GLOBAL_GENERATORS
+        self._seeded_generators = set[Any](self._watched_generators if always else ())
 
     def load(self, ids: Sequence[int], make: Callable[[SeedSample], T]) -> T:
         def seed_sample(position: int) -> None:
-            if self._seeded:
+            if self._seeded_generators:
                 key = ids.key(position) if isinstance(ids, SampleIds) else mix(ids[position])
-                rng.seed_global(key, self._seeded)
+                rng.seed_global(key, self._seeded_generators)
 
         while True:
-            saved = rng.SavedStates(self._watched)
+            saved = rng.SavedStates(self._watched_generators)
             try:
                 samples = make(seed_sample)
             finally:
                 if changed := saved.changed():
                     saved.restore()
-            if self._seeded.issuperset(changed):
+            if self._seeded_generators.issuperset(changed):
                 return samples
-            self._seeded.update(changed)
+            self._seeded_generators.update(changed)
 
 
 PROBES = 8  # number of samples in the digest that identifies a data set, besides its length
-ROUNDS_KEPT = 3  # steps whose samples are kept of a stream: the current one, and those that a rollback may return to
+STEPS_KEPT = 3  # steps whose samples are kept of a stream: the current one, and those that a rollback may return to
 
 
-class Collated:
+class CollatedDataset:
     """Collates pairs (input, target) by the data set's own `collate(samples)`, or else torch's `default_collate`."""
 
     repeatable = True
@@ -90,7 +94,7 @@ class Collated:
             raise self.refuse(f"targets are {type(targets).__name__} without a tensor; return numbers or tensors")
         return inputs, targets
 
-    def check(self, sample: Any) -> None:
+    def check_sample(self, sample: Any) -> None:
         if isinstance(sample, tuple | list) and len(sample) == 2:
             return
         if isinstance(sample, Mapping):
@@ -115,7 +119,7 @@ class Collated:
         return digest.hexdigest()[:16]
 
 
-class MapStyle(Collated):
+class MapDataset(CollatedDataset):
     """A `torch.utils.data.Dataset` of pairs; sample i is the same on every worker, apart from random draws."""
 
     def __init__(self, dataset: Any) -> None:
@@ -123,7 +127,7 @@ class MapStyle(Collated):
         self._loading = SeededLoading(never=_draws_nothing(dataset))
         if not len(dataset):
             raise self.refuse("has no samples; see that it finds its files, and that no filter drops them all")
-        self.check(self.sample(0))
+        self.check_sample(self.sample(0))
         if self._collate is not default_collate:
             self.probes = range(min(PROBES, len(dataset)))
         if callable(work := getattr(dataset, "work", None)):
@@ -148,7 +152,7 @@ class MapStyle(Collated):
         return self._loading.load(ids, make)
 
 
-class Streamed(Collated):
+class StreamDataset(CollatedDataset):
     """A `torch.utils.data.IterableDataset` of pairs (input, target); sample i is the i-th that it yields.
 
     Every worker reads the whole stream, which yields the same samples in the same order each time, apart from draws
@@ -160,11 +164,11 @@ class Streamed(Collated):
 
     def __init__(self, dataset: Any, train_batch_size: int, seed: int = 0) -> None:
         super().__init__(dataset)
-        self._keep = max(PROBES, ROUNDS_KEPT * train_batch_size)
+        self._num_kept_max = max(PROBES, STEPS_KEPT * train_batch_size)
         self._seed = seed
         self._kept: OrderedDict[int, Any] = OrderedDict()
         self._stream: Iterator[Any] = iter(())
-        self._next = 0
+        self._next_index = 0
         self._identity = ""
         # a stream cannot always be read again, so it's too late to seed once it has drawn
         self._loading = SeededLoading(always=True, never=_draws_nothing(dataset))
@@ -183,21 +187,21 @@ class Streamed(Collated):
         """Read on until these samples are there; if some are no longer kept, read again from the start."""
 
         def make(seed_sample: SeedSample) -> Any:
-            if not self._identity or any(index < self._next and index not in self._kept for index in ids):
-                self._begin(seed_sample)
-            while self._next <= max(ids):
-                seed_sample(self._next)
-                self._keep_next(self._read())
+            if not self._identity or any(index < self._next_index and index not in self._kept for index in ids):
+                self._read_from_start(seed_sample)
+            while self._next_index <= max(ids):
+                seed_sample(self._next_index)
+                self._keep_next(self._read_next())
             seed_sample(ids[0])  # for draws during collation
             return use([self._kept[index] for index in ids])
 
         return self._loading.load(SampleIds((), self._seed, 0), make)
 
-    def _begin(self, seed_sample: SeedSample) -> None:
+    def _read_from_start(self, seed_sample: SeedSample) -> None:
         """Read the first samples, and check that they are the same as the first time."""
         self._kept.clear()
         self._stream = iter(self._dataset)
-        self._next = 0
+        self._next_index = 0
         for number in range(PROBES):
             seed_sample(number)
             for sample in self._stream:
@@ -206,7 +210,7 @@ class Streamed(Collated):
             else:
                 break
         if self._kept:
-            self.check(self._kept[0])
+            self.check_sample(self._kept[0])
             identity = self.digest(0, list(self._kept.values()))
             if identity == (self._identity or identity):
                 self._identity = identity
@@ -217,18 +221,19 @@ class Streamed(Collated):
         raise self.refuse(f"{why} IterableDataset whose __iter__ opens the source anew and yields the same samples")
 
     def _keep_next(self, sample: Any) -> None:
-        self._kept[self._next] = sample
-        self._next += 1
-        if len(self._kept) > self._keep:
+        self._kept[self._next_index] = sample
+        self._next_index += 1
+        if len(self._kept) > self._num_kept_max:
             self._kept.popitem(last=False)
 
-    def _read(self) -> Any:
+    def _read_next(self) -> Any:
         for _ in range(2):
             for sample in self._stream:
                 return sample
             self._stream = iter(self._dataset)
-        why = f"has ended after {self._next} samples and cannot be read again; give an IterableDataset whose __iter__"
-        raise self.refuse(f"{why} opens the source anew, or lower training.steps")
+        why = f"has ended after {self._next_index} samples and cannot be read again"
+        remedy = "give an IterableDataset whose __iter__ opens the source anew, or lower training.steps"
+        raise self.refuse(f"{why}; {remedy}")
 
 
 def _draws_nothing(dataset: Any) -> bool:
@@ -237,7 +242,7 @@ def _draws_nothing(dataset: Any) -> bool:
     return type(dataset) is TensorDataset or getattr(dataset, "repeatable", False)
 
 
-def adapted(dataset: Any, train_batch_size: int, seed: int = 0) -> Any:
+def as_indexed_dataset(dataset: Any, train_batch_size: int, seed: int = 0) -> Any:
     """Any data set as samples by number; one that has `sample` is returned unchanged."""
     if hasattr(dataset, "sample"):
         return dataset
@@ -245,8 +250,8 @@ def adapted(dataset: Any, train_batch_size: int, seed: int = 0) -> Any:
         why = "each batch of the DataLoader counts as one sample; pass its data set, and set training.train_batch_size"
         warnings.warn(why, stacklevel=3)
     if isinstance(dataset, IterableDataset) or (hasattr(dataset, "__iter__") and not hasattr(dataset, "__getitem__")):
-        return Streamed(dataset, train_batch_size, seed)
+        return StreamDataset(dataset, train_batch_size, seed)
     if hasattr(dataset, "__getitem__") and hasattr(dataset, "__len__"):
-        return MapStyle(dataset)
+        return MapDataset(dataset)
     why = "give it __len__ and __getitem__, as torch.utils.data.Dataset has them, or __iter__"
     raise ConfigError("dataset", type(dataset).__name__, why)

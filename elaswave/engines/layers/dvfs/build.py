@@ -33,13 +33,14 @@ class Backend(Protocol):
         ...
 
 
-def within(settings: Dvfs, offered: Sequence[int], key: str) -> tuple[int, ...]:
+def allowed_clocks(settings: Dvfs, offered: Sequence[int], device_name: str) -> tuple[int, ...]:
+    """The offered clocks that the settings allow, ascending; raises ConfigError if there are none."""
     low = settings.min_mhz
     high = settings.max_mhz
     allowed = sorted({mhz for mhz in offered if low <= mhz and (not high or mhz <= high)})
     if not allowed:
         offers = f"{min(offered)} .. {max(offered)} MHz" if offered else "no clocks"
-        why = f"{key} offers {offers}; widen the bounds, or set them to 0"
+        why = f"{device_name} offers {offers}; widen the bounds, or set them to 0"
         raise ConfigError("dvfs.min_mhz, dvfs.max_mhz", f"{low or '-'} .. {high or '-'} MHz", why)
     return tuple(allowed)
 
@@ -48,16 +49,16 @@ def nearest(range_mhz: Sequence[int], mhz: float) -> int:
     return min(range_mhz, key=lambda offered: (abs(offered - mhz), offered))
 
 
-class _Real:
+class _HardwareBackend:
     """Devices whose clocks are restored by this process, also at its exit, or by the restorer if it is killed."""
 
     def __init__(self, backend: str, ranges: Mapping[int, tuple[int, ...]]) -> None:
         self._ranges = ranges
-        self._owner = os.getpid()
+        self._owner_pid = os.getpid()
         self._orders: list[Order] = []
         self._restorer: Restorer | None = None
         try:
-            self._guard()
+            self._ensure_restorer()
         except OSError as error:
             problem = f"clocks could not be restored after a crash: {error}; use 'simulated' or 'off'"
             raise ConfigError("dvfs.backend", backend, problem) from error
@@ -74,20 +75,20 @@ class _Real:
             self._restorer.close()
             self._restorer = None
 
-    def _guard(self) -> None:
+    def _ensure_restorer(self) -> None:
         """Call this before a clock is changed; it raises OSError if the clock could not be restored."""
-        if os.getpid() != self._owner:
+        if os.getpid() != self._owner_pid:
             raise OSError("only the process that opened the back end can set clocks, not a fork of it")
         if self._restorer is None:
-            self._orders = self._how_to_restore()
+            self._orders = self._restoring_orders()
             self._restorer = Restorer(self._orders)
             atexit.register(self._at_exit)
 
     def _at_exit(self) -> None:
-        if os.getpid() == self._owner:
+        if os.getpid() == self._owner_pid:
             self.reset()
 
-    def _how_to_restore(self) -> list[Order]:
+    def _restoring_orders(self) -> list[Order]:
         raise NotImplementedError
 
     def _restore(self) -> None:
@@ -95,17 +96,17 @@ class _Real:
 
 
 SYSFS = Path("/sys/devices/system/cpu")
-STEPS = 32  # the number of steps in a range for which the kernel lists no frequencies
+RANGE_STEPS = 32  # the number of steps in a range for which the kernel lists no frequencies
 KHZ = 1000
 
 
-class Cpufreq(_Real):
+class Cpufreq(_HardwareBackend):
     """Cores of this machine: limits the frequency that the governor may choose. Needs root; cores may share a limit."""
 
     def __init__(self, settings: Dvfs, devices: Sequence[int], sysfs: Path = SYSFS) -> None:
         self._settings = settings
         self._sysfs = sysfs
-        ranges = {device: within(settings, self._offered(device), f"core {device}") for device in devices}
+        ranges = {device: allowed_clocks(settings, self._offered_mhz(device), f"core {device}") for device in devices}
         for device in devices:
             self._check_writable(device)
         super().__init__("cpufreq", ranges)
@@ -118,7 +119,7 @@ class Cpufreq(_Real):
     def set(self, device: int, mhz: int) -> int:
         target = nearest(self.range_mhz(device), mhz) * KHZ
         try:
-            self._guard()
+            self._ensure_restorer()
             self._file(device, "scaling_max_freq").write_text(str(target))
         except OSError:
             pass  # refused: the applied limit is returned all the same
@@ -128,7 +129,7 @@ class Cpufreq(_Real):
         """The limit; the governor chooses the clock below it."""
         return (self._read(device, "scaling_max_freq") or self.range_mhz(device)[-1] * KHZ) // KHZ
 
-    def _how_to_restore(self) -> list[Order]:
+    def _restoring_orders(self) -> list[Order]:
         limits = [self._file(device, "scaling_max_freq") for device in self._ranges]
         return [{"path": str(limit), "text": limit.read_text().strip()} for limit in limits]
 
@@ -141,7 +142,7 @@ class Cpufreq(_Real):
         except (OSError, ValueError):
             return None
 
-    def _offered(self, device: int) -> list[int]:
+    def _offered_mhz(self, device: int) -> list[int]:
         """The clocks that the kernel lists, or evenly spaced ones between the hardware's bounds, MHz."""
         low = self._read(device, "cpuinfo_min_freq")
         high = self._read(device, "cpuinfo_max_freq")
@@ -153,7 +154,7 @@ class Cpufreq(_Real):
             listed = self._file(device, "scaling_available_frequencies").read_text().split()
             return [int(khz) // KHZ for khz in listed] or [high // KHZ]
         except (OSError, ValueError):
-            return [(low + (high - low) * step // STEPS) // KHZ for step in range(STEPS + 1)]
+            return [(low + (high - low) * step // RANGE_STEPS) // KHZ for step in range(RANGE_STEPS + 1)]
 
     def _check_writable(self, device: int) -> None:
         file = self._file(device, "scaling_max_freq")
@@ -164,7 +165,7 @@ class Cpufreq(_Real):
             raise ConfigError("dvfs.backend", "cpufreq", problem) from error
 
 
-class Nvml(_Real):
+class Nvml(_HardwareBackend):
     """NVIDIA GPUs, by NVML's index, which doesn't depend on CUDA_VISIBLE_DEVICES: one locked clock per device.
 
     Needs root, and Volta or newer. Tested only with a stand-in for `pynvml`, never with a GPU. Heat and power limits
@@ -180,8 +181,8 @@ class Nvml(_Real):
         except self._nvml.NVMLError as error:
             raise _refusal(f"NVML cannot be initialized: {error}; install the NVIDIA driver") from error
         self._handles = {device: self._handle(device) for device in devices}
-        self._asked: dict[int, int] = {}
-        super().__init__("nvml", {n: within(settings, self._offered(n), f"GPU {n}") for n in devices})
+        self._locked_mhz: dict[int, int] = {}
+        super().__init__("nvml", {n: allowed_clocks(settings, self._offered_mhz(n), f"GPU {n}") for n in devices})
         for device in devices:
             try:  # the nominal clock, which also tests whether this user may set clocks
                 self._lock(device, nearest(self.range_mhz(device), self.nominal_mhz(device)))
@@ -200,11 +201,11 @@ class Nvml(_Real):
 
     def set(self, device: int, mhz: int) -> int:
         target = nearest(self.range_mhz(device), mhz)
-        if self._asked.get(device) != target:
+        if self._locked_mhz.get(device) != target:
             try:
                 self._lock(device, target)
             except (OSError, self._nvml.NVMLError):
-                return self._asked.get(device, self.nominal_mhz(device))
+                return self._locked_mhz.get(device, self.nominal_mhz(device))
         return target
 
     def get(self, device: int) -> int:
@@ -212,20 +213,20 @@ class Nvml(_Real):
         return int(self._nvml.nvmlDeviceGetClockInfo(self._handles[device], self._nvml.NVML_CLOCK_SM))
 
     def _lock(self, device: int, mhz: int) -> None:
-        self._guard()
+        self._ensure_restorer()
         self._nvml.nvmlDeviceSetGpuLockedClocks(self._handles[device], mhz, mhz)
-        self._asked[device] = mhz
+        self._locked_mhz[device] = mhz
 
-    def _how_to_restore(self) -> list[Order]:
+    def _restoring_orders(self) -> list[Order]:
         return [{"nvml": list(self._handles)}]
 
     def _restore(self) -> None:
-        for device in self._asked:
+        for device in self._locked_mhz:
             try:
                 self._nvml.nvmlDeviceResetGpuLockedClocks(self._handles[device])
             except self._nvml.NVMLError:
                 continue
-        self._asked.clear()
+        self._locked_mhz.clear()
 
     def _handle(self, device: int) -> Any:
         try:
@@ -233,7 +234,7 @@ class Nvml(_Real):
         except self._nvml.NVMLError as error:
             raise ConfigError("device", device, f"there is no such GPU: {error}") from error
 
-    def _offered(self, device: int) -> list[int]:
+    def _offered_mhz(self, device: int) -> list[int]:
         """Graphics clocks at the highest memory clock, MHz."""
         handle = self._handles[device]
         try:
@@ -274,8 +275,8 @@ def _refusal(problem: str) -> ConfigError:
 
 
 NOMINAL_MHZ = 1000
-FLOOR = 0.5  # of the range, as a share of the nominal clock
-CEILING = 1.2
+RANGE_FLOOR = 0.5  # of the range, as a share of the nominal clock
+RANGE_CEILING = 1.2
 STEP_MHZ = 10
 
 
@@ -285,12 +286,12 @@ class Simulated:
     def __init__(self, settings: Dvfs) -> None:
         self.profile: ClockProfile = profile_of(settings, NOMINAL_MHZ)
         nominal = self.profile.nominal_mhz
-        low = settings.min_mhz or round(FLOOR * nominal)
-        high = settings.max_mhz or round(CEILING * nominal)
-        self._range = within(settings, [*range(low, high, STEP_MHZ), high], "the simulated device")
+        low = settings.min_mhz or round(RANGE_FLOOR * nominal)
+        high = settings.max_mhz or round(RANGE_CEILING * nominal)
+        self._range = allowed_clocks(settings, [*range(low, high, STEP_MHZ), high], "the simulated device")
         pairs = [pair.split(":") for pair in settings.simulated_caps.split(",") if pair]
         self._caps = {int(device): int(mhz) for device, mhz in pairs}
-        self._set = dict[int, int]()
+        self._applied_mhz = dict[int, int]()
 
     def nominal_mhz(self, device: int) -> int:
         return self.profile.nominal_mhz
@@ -303,14 +304,14 @@ class Simulated:
             raise ConfigError("device", device, "use an index from 0")
         cap = self._caps.get(device)
         if cap != 0:
-            self._set[device] = nearest(self._range, mhz if cap is None else min(mhz, cap))
+            self._applied_mhz[device] = nearest(self._range, mhz if cap is None else min(mhz, cap))
         return self.get(device)
 
     def get(self, device: int) -> int:
-        return self._set.get(device, nearest(self._range, self.profile.nominal_mhz))
+        return self._applied_mhz.get(device, nearest(self._range, self.profile.nominal_mhz))
 
     def reset(self) -> None:
-        self._set.clear()
+        self._applied_mhz.clear()
 
 
 def open_backend(settings: Dvfs, devices: Sequence[int]) -> Backend | None:

@@ -19,22 +19,22 @@ from torch.nn import functional
 
 from elaswave.base.bundled import path_or_bundled
 from elaswave.config import Model
-from elaswave.engines.layers.models.transformer import LayerSpec, key_dropouts
+from elaswave.engines.layers.models.transformer import LayerSpec, use_keyed_dropouts
 from elaswave.errors import ConfigError
 
-READABLE = (".safetensors", ".bin")
-UNREADABLE = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
+READABLE_SUFFIXES = (".safetensors", ".bin")
+UNREADABLE_SUFFIXES = (".ckpt", ".gguf", ".h5", ".msgpack", ".onnx", ".pt", ".pth")
 TRAINER_FILES = ("optimizer", "scheduler", "scaler", "rng_state", "training_args")
 """Prefixes of files that transformers' Trainer leaves beside the weights."""
 MAX_NAMES = 3
 REMEDY = "save the whole model there with save_pretrained, or remove its weights to begin with random ones"
 
 
-def find(folder: Path) -> list[Path]:
+def find_weight_files(folder: Path) -> list[Path]:
     """The files with weights in a folder; none: the model begins with random values."""
     files = [path for path in sorted(folder.iterdir()) if path.is_file() and not path.name.startswith(TRAINER_FILES)]
-    readable = [path for path in files if path.suffix in READABLE]
-    if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE]):
+    readable = [path for path in files if path.suffix in READABLE_SUFFIXES]
+    if not readable and (others := [path.name for path in files if path.suffix in UNREADABLE_SUFFIXES]):
         why = f"has its weights only as {others[0]}, which is not read; {REMEDY}"
         raise ConfigError("model.path", str(folder), why)
     return readable
@@ -52,10 +52,10 @@ class StoredWeights:
             self._load()
 
     def fill(self, module: nn.Module, name: str) -> None:
-        inside = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
+        tensors = {f"{name}.{key}": value for key, value in (*module.named_parameters(), *module.named_buffers())}
         with torch.no_grad():
-            for key, value in self._values(inside.keys()).items():
-                inside[key].copy_(value)
+            for key, value in self._values(tensors.keys()).items():
+                tensors[key].copy_(value)
 
     def _values(self, names: Collection[str]) -> Mapping[str, torch.Tensor]:
         if self._file_of is not None:
@@ -72,8 +72,8 @@ class StoredWeights:
         from transformers.utils import logging
 
         folder = self._files[0].parent
-        before = logging.get_verbosity()
-        bar = logging.is_progress_bar_enabled()
+        verbosity = logging.get_verbosity()
+        had_progress_bar = logging.is_progress_bar_enabled()
         logging.set_verbosity_error()  # problems are reported once, below
         logging.disable_progress_bar()
         try:
@@ -88,8 +88,8 @@ class StoredWeights:
         except Exception as error:  # transformers passes on whatever its readers raise
             raise ConfigError("model.path", str(folder), f"weights cannot be read: {error}") from error
         finally:
-            logging.set_verbosity(before)
-            if bar:
+            logging.set_verbosity(verbosity)
+            if had_progress_bar:
                 logging.enable_progress_bar()
         for key, problem in (
             ("missing_keys", "the files have no values for"),
@@ -124,8 +124,17 @@ def _file_by_name(model: nn.Module, files: Sequence[Path]) -> dict[str, Path] | 
 
 ATTENTION_DROPOUTS = ("attention_dropout", "attn_pdrop", "attention_probs_dropout_prob")
 """Names of the setting for attention dropout, which models draw inside functions, out of our reach."""
-TOKEN = "token"
-FAILS = (ArithmeticError, AssertionError, AttributeError, ImportError, LookupError, RuntimeError, TypeError, ValueError)
+TIE_KEY = "token"
+MODEL_ERRORS = (
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    ImportError,
+    LookupError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
 """Errors that models raise at a config or an input they don't support."""
 
 
@@ -144,7 +153,7 @@ def from_folder(config: Model) -> "CausalLM":
     longest = getattr(text, "max_position_embeddings", config.sequence_length)
     if config.sequence_length > longest:
         raise ConfigError("model.sequence_length", config.sequence_length, f"{config.path} goes up to {longest}")
-    return CausalLM(model_config, find(folder))
+    return CausalLM(model_config, find_weight_files(folder))
 
 
 class CausalLM:
@@ -159,99 +168,95 @@ class CausalLM:
         make = partial(transformers.AutoModelForCausalLM.from_config, config, dtype=torch.float32)
         try:
             with torch.device("meta"):
-                self._shapes = make().train()
+                self._meta_model = make().train()
         except ValueError as error:
             why = f"is no causal language model: {str(error).partition('.')[0]}"
             raise ConfigError("model.path", type(config).__name__, why) from error
-        except FAILS as error:
+        except MODEL_ERRORS as error:
             why = f"transformers cannot make this model from its config.json: {type(error).__name__}: {error}"
             raise ConfigError("model.path", type(config).__name__, why) from error
         without_values = import_module("transformers.initialization").no_init_weights
         with without_values():  # memory pages that are never written take no space
-            self._whole = make().train()
-        self._part_names = self._cut_up()
-        self._weights = StoredWeights(self._shapes, weights)
+            self._cpu_model = make().train()
+        self._part_names = self._find_parts()
+        self._weights = StoredWeights(self._meta_model, weights)
 
     def layers(self) -> list[LayerSpec]:
         """(batch, sequence) int64 -> logits (batch, sequence, vocabulary)."""
         part_names = self._part_names
-        whole = self._shapes
-        tied = whole.get_submodule(part_names.head).weight is whole.get_submodule(part_names.token).weight
+        model = self._meta_model
+        tied = model.get_submodule(part_names.head).weight is model.get_submodule(part_names.token).weight
         token = f"{part_names.token.removeprefix(part_names.trunk + '.')}.weight"
+        trunk_ties, head_ties = ({token: TIE_KEY}, {"weight": TIE_KEY}) if tied else ({}, {})
+        middle = (*part_names.blocks, *part_names.after_blocks)
         return [
-            LayerSpec(
-                partial(self._build, part_names.trunk, 0), ties={token: TOKEN} if tied else {}, name=part_names.trunk
-            ),
-            *(
-                LayerSpec(partial(self._build, name, number), name=name)
-                for number, name in enumerate((*part_names.blocks, *part_names.after), 1)
-            ),
-            LayerSpec(
-                partial(self._build, part_names.head, 0), ties={"weight": TOKEN} if tied else {}, name=part_names.head
-            ),
+            LayerSpec(partial(self._build, part_names.trunk, 0), ties=trunk_ties, name=part_names.trunk),
+            *(LayerSpec(partial(self._build, name, number), name=name) for number, name in enumerate(middle, 1)),
+            LayerSpec(partial(self._build, part_names.head, 0), ties=head_ties, name=part_names.head),
         ]
 
     def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return functional.cross_entropy(logits.flatten(0, 1).float(), targets.flatten(), reduction="sum")
 
     def _build(self, name: str, number: int) -> "ModuleLayer":
-        real = torch.get_default_device().type != "meta"
-        shell = self._cut(self._whole if real else self._shapes, name)
-        if real:
+        has_values = torch.get_default_device().type != "meta"
+        shell = self._shell_of(self._cpu_model if has_values else self._meta_model, name)
+        if has_values:
             shell.initialize_weights()
-        key_dropouts(shell.get_submodule(name), number)
+        use_keyed_dropouts(shell.get_submodule(name), number)
         part = ModuleLayer(shell, name, self._part_names)
-        if real:
+        if has_values:
             self._weights.fill(part, name)
         return part
 
-    def _cut_up(self) -> "PartNames":
+    def _find_parts(self) -> "PartNames":
         """Find the layers of the model: embedding, blocks, norm and head, or else head and all the rest."""
         try:
-            self._part_names = _part_names_of(self._whole)
-            self._check_between()
-        except (*FAILS, Uncut):
-            self._part_names = _trunk_and_head(self._whole)
+            self._part_names = _part_names_of(self._cpu_model)
+            self._check_nothing_between_layers()
+        except (*MODEL_ERRORS, InseparableBlocks):
+            self._part_names = _trunk_and_head(self._cpu_model)
             self._check_head()
         return self._part_names
 
-    def _cut(self, whole: nn.Module, name: str) -> Any:
+    def _shell_of(self, model: nn.Module, name: str) -> Any:
         """Copy the model without parameters, except for those of the module `name`."""
         part_names = self._part_names
-        spare: dict[int, Any] = {}
+        replacements: dict[int, Any] = {}
         if not part_names.blocks:
-            spare |= {} if name == part_names.trunk else {id(whole.get_submodule(part_names.trunk)): HiddenStates()}
+            if name != part_names.trunk:
+                replacements[id(model.get_submodule(part_names.trunk))] = HiddenStates()
         elif name != part_names.trunk:
-            spare[id(whole.get_submodule(part_names.token))] = PassThrough()
-            spare |= {id(whole.get_submodule(before)): ZeroEmbedding() for before in part_names.before}
-        for other in (*part_names.drops, *part_names.blocks, *part_names.after, part_names.head):
-            if other != name and not (other in part_names.drops and name == part_names.trunk):
-                spare[id(whole.get_submodule(other))] = PassThrough()
-        with torch._C.DisableTorchFunction():  # see `pipeline.copies`
-            return copy.deepcopy(whole, spare)
+            replacements[id(model.get_submodule(part_names.token))] = PassThrough()
+            replacements |= {id(model.get_submodule(other)): ZeroEmbedding() for other in part_names.before_blocks}
+        for other in (*part_names.dropouts, *part_names.blocks, *part_names.after_blocks, part_names.head):
+            if other != name and not (other in part_names.dropouts and name == part_names.trunk):
+                replacements[id(model.get_submodule(other))] = PassThrough()
+        with torch._C.DisableTorchFunction():  # `SkipInit` would count the copying as a read of parameters
+            return copy.deepcopy(model, replacements)
 
-    def _check_between(self) -> None:
+    def _check_nothing_between_layers(self) -> None:
         """Check that the model without its layers returns its input."""
-        x = self._activations()
-        if not torch.equal(_hidden(self._cut(self._whole, ""), x), x):
-            raise Uncut
+        x = self._test_activations()
+        if not torch.equal(_hidden(self._shell_of(self._cpu_model, ""), x), x):
+            raise InseparableBlocks
 
     def _check_head(self) -> None:
         """Check that the head needs only the output of the layer below it."""
-        x = self._activations()
+        x = self._test_activations()
         try:
-            fits = self._cut(self._whole, "")(inputs_embeds=x, use_cache=False).logits.shape == x.shape
-        except FAILS:
+            fits = self._shell_of(self._cpu_model, "")(inputs_embeds=x, use_cache=False).logits.shape == x.shape
+        except MODEL_ERRORS:
             fits = False
         if not fits:
-            raise _no_layers(self._whole)
+            raise _no_layers_error(self._cpu_model)
 
-    def _activations(self) -> torch.Tensor:
-        width = self._whole.get_output_embeddings().weight.shape[1]
+    def _test_activations(self) -> torch.Tensor:
+        width = self._cpu_model.get_output_embeddings().weight.shape[1]
         return torch.linspace(-2, 2, 3 * width).view(1, 3, -1)
 
 
-class Uncut(Exception):
+class InseparableBlocks(Exception):
     """A model's blocks can't be separated."""
 
 
@@ -261,10 +266,10 @@ class PartNames:
 
     trunk: str  # module with the list of blocks; the first layer
     token: str
-    before: tuple[str, ...]  # other embeddings, which are added to that of tokens, such as positions
-    drops: tuple[str, ...]  # dropouts between the embeddings and the first block
+    before_blocks: tuple[str, ...]  # other embeddings, which are added to that of tokens, such as positions
+    dropouts: tuple[str, ...]  # dropouts between the embeddings and the first block
     blocks: tuple[str, ...]  # in order; empty where the trunk is one layer
-    after: tuple[str, ...]  # norms between the last block and the head
+    after_blocks: tuple[str, ...]  # norms between the last block and the head
     head: str
 
 
@@ -322,59 +327,59 @@ def _hidden(shell: Any, x: torch.Tensor) -> torch.Tensor:
     return shell.base_model(inputs_embeds=x, use_cache=False).last_hidden_state
 
 
-def _part_names_of(whole: Any) -> PartNames:
-    token = whole.get_input_embeddings()
-    head = whole.get_output_embeddings()
-    names = {id(module): name for name, module in whole.named_modules()}
+def _part_names_of(model: Any) -> PartNames:
+    token = model.get_input_embeddings()
+    head = model.get_output_embeddings()
+    names = {id(module): name for name, module in model.named_modules()}
     lists = [
         (trunk, key)
-        for trunk, module in whole.named_modules()
+        for trunk, module in model.named_modules()
         for key, child in module.named_children()
         if isinstance(child, nn.ModuleList)
-        and len(child) == whole.config.num_hidden_layers
+        and len(child) == model.config.num_hidden_layers
         and token in module.modules()
     ]
     if len(lists) != 1 or head is None:
-        raise Uncut
+        raise InseparableBlocks
     trunk, key = lists[0]
-    if _has_more(whole, trunk, names[id(head)]):
-        raise Uncut
-    children = list(whole.get_submodule(trunk).named_children())
-    middle = [name for name, _ in children].index(key)
+    if _has_other_weights(model, trunk, names[id(head)]):
+        raise InseparableBlocks
+    children = list(model.get_submodule(trunk).named_children())
+    blocks_position = [name for name, _ in children].index(key)
 
-    def owned(part: Sequence[tuple[str, nn.Module]]) -> tuple[str, ...]:
+    def names_with_parameters(part: Sequence[tuple[str, nn.Module]]) -> tuple[str, ...]:
         modules = [(name, child) for name, child in part if child is not token]
         return tuple(f"{trunk}.{name}" for name, child in modules if next(child.parameters(), None) is not None)
 
     return PartNames(
         trunk=trunk,
         token=names[id(token)],
-        before=owned(children[:middle]),
-        drops=tuple(f"{trunk}.{name}" for name, child in children if isinstance(child, nn.Dropout)),
-        blocks=tuple(f"{trunk}.{key}.{number}" for number in range(whole.config.num_hidden_layers)),
-        after=owned(children[middle + 1 :]),
+        before_blocks=names_with_parameters(children[:blocks_position]),
+        dropouts=tuple(f"{trunk}.{name}" for name, child in children if isinstance(child, nn.Dropout)),
+        blocks=tuple(f"{trunk}.{key}.{number}" for number in range(model.config.num_hidden_layers)),
+        after_blocks=names_with_parameters(children[blocks_position + 1 :]),
         head=names[id(head)],
     )
 
 
-def _trunk_and_head(whole: Any) -> PartNames:
-    names = {id(module): name for name, module in whole.named_modules()}
-    trunk = whole.base_model_prefix
-    head = names.get(id(whole.get_output_embeddings()), "")
-    if not head or _has_more(whole, trunk, head):
-        raise _no_layers(whole)
-    token = names[id(whole.get_input_embeddings())]
-    return PartNames(trunk=trunk, token=token, before=(), drops=(), blocks=(), after=(), head=head)
+def _trunk_and_head(model: Any) -> PartNames:
+    names = {id(module): name for name, module in model.named_modules()}
+    trunk = model.base_model_prefix
+    head = names.get(id(model.get_output_embeddings()), "")
+    if not head or _has_other_weights(model, trunk, head):
+        raise _no_layers_error(model)
+    token = names[id(model.get_input_embeddings())]
+    return PartNames(trunk=trunk, token=token, before_blocks=(), dropouts=(), blocks=(), after_blocks=(), head=head)
 
 
-def _has_more(whole: nn.Module, trunk: str, head: str) -> bool:
+def _has_other_weights(model: nn.Module, trunk: str, head: str) -> bool:
     """Whether a model has weights that text doesn't use, such as those for images: they would be lost."""
-    return any(not name.startswith((f"{trunk}.", f"{head}.")) for name, _ in whole.named_parameters())
+    return any(not name.startswith((f"{trunk}.", f"{head}.")) for name, _ in model.named_parameters())
 
 
-def _no_layers(whole: nn.Module) -> ConfigError:
+def _no_layers_error(model: nn.Module) -> ConfigError:
     why = "cannot be cut into layers; train it whole, in a loop of your own: see docs/loop.md"
-    return ConfigError("model.path", type(whole).__name__, why)
+    return ConfigError("model.path", type(model).__name__, why)
 
 
 def _transformers() -> Any:

@@ -23,7 +23,7 @@ class MaskSource(Protocol):
         ...
 
 
-class Keyed(nn.Module):
+class StreamUser(nn.Module):
     """A module whose random draws come from an outside source."""
 
     def __init__(self) -> None:
@@ -31,7 +31,7 @@ class Keyed(nn.Module):
         self.streams: MaskSource | None = None
 
 
-class KeyedDropout(Keyed):
+class KeyedDropout(StreamUser):
     """Zero activations with probability `rate`, and scale the others by 1 / (1 - rate)."""
 
     def __init__(self, rate: float, layer: int, site: int) -> None:
@@ -61,13 +61,13 @@ class _Masked(torch.autograd.Function):
         return gradient * mask * ctx.scale, None, None
 
 
-def connect(model: nn.Module, streams: MaskSource | None) -> None:
+def set_streams(model: nn.Module, streams: MaskSource | None) -> None:
     for module in model.modules():
-        if isinstance(module, Keyed):
+        if isinstance(module, StreamUser):
             module.streams = streams
 
 
-def key_dropouts(model: nn.Module, layer: int) -> None:
+def use_keyed_dropouts(model: nn.Module, layer: int) -> None:
     """Replace a module's plain dropouts with ones whose masks depend on sample and position."""
     dropouts = [
         (name, module.p) for name, module in model.named_modules() if type(module) is nn.Dropout and module.p > 0
@@ -147,18 +147,18 @@ class Block(nn.Module):
         self.dropout_1 = KeyedDropout(config.dropout, layer=layer, site=0)
         self.dropout_2 = KeyedDropout(config.dropout, layer=layer, site=1)
 
-    def forward(self, x: torch.Tensor, seen: torch.Tensor | None = None) -> torch.Tensor:
-        """(batch, sequence, width) -> the same shape; every position attends to those that are `seen`."""
-        x = x + self.dropout_1(self.project(self._attention(self.norm_1(x), seen)))
+    def forward(self, x: torch.Tensor, visible: torch.Tensor | None = None) -> torch.Tensor:
+        """(batch, sequence, width) -> the same shape; every position attends to those that are `visible`."""
+        x = x + self.dropout_1(self.project(self._attention(self.norm_1(x), visible)))
         return x + self.dropout_2(self.narrow(functional.gelu(self.widen(self.norm_2(x)))))
 
-    def _attention(self, x: torch.Tensor, seen: torch.Tensor | None) -> torch.Tensor:
+    def _attention(self, x: torch.Tensor, visible: torch.Tensor | None) -> torch.Tensor:
         batch, sequence, width = x.shape
         query, key, value = (
             part.view(batch, sequence, self.heads, width // self.heads).transpose(1, 2)
             for part in self.attend(x).split(width, dim=2)
         )  # each (batch, heads, sequence, width / heads)
-        mask = None if seen is None else seen[:, None, None, :]
+        mask = None if visible is None else visible[:, None, None, :]
         mixed = functional.scaled_dot_product_attention(query, key, value, attn_mask=mask, is_causal=mask is None)
         return mixed.transpose(1, 2).reshape(batch, sequence, width)
 
@@ -173,9 +173,9 @@ class Head(nn.Module):
         return self.logits(self.norm(x))
 
 
-def drawn(kind: Callable[..., nn.Module], config: Model, *place: int) -> nn.Module:
+def build_initialised(kind: Callable[..., nn.Module], config: Model, *layer_number: int) -> nn.Module:
     """Build a layer with initial weights from torch's global generator, smaller where it adds to the residual."""
-    layer = kind(config, *place)
+    layer = kind(config, *layer_number)
     residual_std = INIT_STD / math.sqrt(2 * config.layers)
     with torch.no_grad():
         for name, parameter in layer.named_parameters():
@@ -201,9 +201,12 @@ class GPT:
         embedding, block, head = self.parts
         first, last = ({"token.weight": "token"}, {"logits.weight": "token"}) if self._tied else ({}, {})
         return [
-            LayerSpec(partial(drawn, embedding, config), ties=first, name="embedding"),
-            *(LayerSpec(partial(drawn, block, config, n + 1), name=f"blocks.{n}") for n in range(config.layers)),
-            LayerSpec(partial(drawn, head, config), ties=last, name="head"),
+            LayerSpec(partial(build_initialised, embedding, config), ties=first, name="embedding"),
+            *(
+                LayerSpec(partial(build_initialised, block, config, n + 1), name=f"blocks.{n}")
+                for n in range(config.layers)
+            ),
+            LayerSpec(partial(build_initialised, head, config), ties=last, name="head"),
         ]
 
     def loss_sum(self, logits: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
@@ -230,16 +233,16 @@ class EncoderBlock(Block):
     """A block in which every position attends to all visible ones."""
 
     def forward(self, parts: Parts) -> Parts:  # type: ignore[override]
-        x, seen = parts
-        return super().forward(x, seen), seen
+        x, visible = parts
+        return super().forward(x, visible), visible
 
 
 class MaskedHead(Head):
     """Logits at the masked positions; every sample has the same number of them."""
 
     def forward(self, parts: Parts) -> torch.Tensor:  # type: ignore[override]  # -> (batch, masked, vocabulary)
-        x, seen = parts
-        return super().forward(x[~seen].view(x.shape[0], -1, x.shape[2]))
+        x, visible = parts
+        return super().forward(x[~visible].view(x.shape[0], -1, x.shape[2]))
 
 
 class Encoder(GPT):

@@ -6,7 +6,7 @@ import torch
 from support.payloads import FOLDER
 
 from elaswave.config import load
-from elaswave.engines.layers.data.dataset import build_dataset, span_of
+from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import gem_protocol
 from elaswave.lab.continual import mnist
@@ -52,7 +52,9 @@ def test_the_ready_configs_have_the_images_and_settings_of_the_bench(kind):
     config = load(FOLDER / f"{kind}_mnist.toml")
     benchmark = gem_protocol.BENCHMARKS[f"gem, {kind}"]
     data = build_dataset(config)
-    assert [span_of(data, 100 * task + 100) for task in range(20)] == [(100 * t + 1, 1000 * t, 1000) for t in range(20)]
+    assert [task_span_of(data, 100 * task + 100) for task in range(20)] == [
+        (100 * t + 1, 1000 * t, 1000) for t in range(20)
+    ]
     images, digits = data.inputs_and_targets(torch.stack([data.sample(index) for index in range(19_000, 20_000)]))
     expected_images, expected_digits = mnist.training_images(benchmark.pixel_map, config.training.seed, 19)
     torch.testing.assert_close(images, expected_images.long())

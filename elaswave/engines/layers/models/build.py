@@ -1,4 +1,4 @@
-"""Built-in models that start from weights in a file: all are trained, or only adapters beside frozen weights."""
+"""Build the model that a config names. It may start from weights in a file, and train all of them or only adapters."""
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -30,23 +30,24 @@ class LowRank(nn.Module):
     ) -> None:
         """The product is multiplied by alpha / rank; `generator` draws `down`."""
         super().__init__()
-        if not 1 <= rank <= (most := min(base.weight.shape)):
-            raise ValueError(f"rank = {rank}: use 1 to {most} for a layer of {tuple(base.weight.shape)}")
+        if not 1 <= rank <= (rank_max := min(base.weight.shape)):
+            raise ValueError(f"rank = {rank}: use 1 to {rank_max} for a layer of {tuple(base.weight.shape)}")
         if not 0 <= dropout < 1:
             raise ValueError(f"dropout = {dropout}: must be from 0 to below 1")
         self.base = base.requires_grad_(False)
         self.scale = alpha / rank
         self.dropout = dropout
-        like = base.weight
-        self.down = nn.Parameter(torch.empty(rank, like.shape[1], dtype=like.dtype, device=like.device))
-        nn.init.normal_(self.down, std=1 / math.sqrt(like.shape[1]), generator=generator)
-        self.up = nn.Parameter(torch.zeros(like.shape[0], rank, dtype=like.dtype, device=like.device))
+        weight = base.weight
+        self.down = nn.Parameter(torch.empty(rank, weight.shape[1], dtype=weight.dtype, device=weight.device))
+        nn.init.normal_(self.down, std=1 / math.sqrt(weight.shape[1]), generator=generator)
+        self.up = nn.Parameter(torch.zeros(weight.shape[0], rank, dtype=weight.dtype, device=weight.device))
 
     def forward(self, x: Tensor) -> Tensor:  # (..., in) -> (..., out)
         thin = functional.dropout(x, self.dropout, self.training) @ self.down.T
         return self.base(x) + self.scale * (thin @ self.up.T)
 
     def change(self) -> Tensor:
+        """What the adapter adds to the frozen weight."""
         return self.scale * (self.up @ self.down)
 
 
@@ -93,25 +94,27 @@ IMPORTANCE = "importance"
 """Suffix: the importance of the weight `w`, as the optimizer `ewc` keeps it, is stored as `w.importance`."""
 
 
-class Based:
+class PretrainedModel:
+    """A model of layers whose initial weights come from the file `model.base`, with adapters if the config has them."""
+
     def __init__(self, model: LayeredModel, config: Model) -> None:
         self._model = model
         self._config = config
         self._specs = [entry for entry in model.layers() if isinstance(entry, LayerSpec)]
-        self._file = File(config.base)
-        self._shared = _first_uses(self._specs)
+        self._file = WeightsFile(config.base)
+        self._shared_names = _first_uses(self._specs)
 
     def layers(self) -> list[LayerSpec]:
         """The layers of the model; with adapters, they pass a penalty on after the activations."""
         if not self._config.adapter_rank:
             return [
-                LayerSpec(partial(self._filled, spec), ties=spec.ties, name=spec.name, cost=spec.cost)
+                LayerSpec(partial(self._build_with_weights, spec), ties=spec.ties, name=spec.name, cost=spec.cost)
                 for spec in self._specs
             ]
         shape = shape_of(self._config.model_copy(update={"adapter_rank": 0}))
         costs = [spec.cost for spec in self._specs] if shape is None else shape.costs
         return [
-            LayerSpec(partial(self._adapted, spec, first=number == 0), name=spec.name, cost=cost)
+            LayerSpec(partial(self._build_with_adapters, spec, first=number == 0), name=spec.name, cost=cost)
             for number, (spec, cost) in enumerate(zip(self._specs, costs, strict=True))
         ]
 
@@ -122,23 +125,23 @@ class Based:
         *parts, earlier_penalty = output
         return self._model.loss_sum(_as_argument(parts), targets) + earlier_penalty.float().sum() * targets.numel()
 
-    def _filled(self, spec: LayerSpec) -> nn.Module:
+    def _build_with_weights(self, spec: LayerSpec) -> nn.Module:
         layer = spec.build()
         with torch.no_grad():
             for name, parameter in layer.named_parameters():
-                parameter.copy_(self._file.read(self._stored(spec, name), parameter.shape))
+                parameter.copy_(self._file.read(self._name_in_file(spec, name), parameter.shape))
         return layer
 
-    def _stored(self, spec: LayerSpec, name: str) -> str:
-        return self._shared.get((spec.name, name), f"{spec.name}.{name}")
+    def _name_in_file(self, spec: LayerSpec, name: str) -> str:
+        return self._shared_names.get((spec.name, name), f"{spec.name}.{name}")
 
-    def _adapted(self, spec: LayerSpec, *, first: bool) -> nn.Module:
+    def _build_with_adapters(self, spec: LayerSpec, *, first: bool) -> nn.Module:
         config = self._config
-        layer = self._filled(spec)
+        layer = self._build_with_weights(spec)
         importance = {}
         if config.adapter_hold:
             for name, parameter in layer.named_parameters():
-                importance[name] = self._file.read(f"{self._stored(spec, name)}.{IMPORTANCE}", parameter.shape)
+                importance[name] = self._file.read(f"{self._name_in_file(spec, name)}.{IMPORTANCE}", parameter.shape)
         return Adapted(layer, importance, config, first=first)
 
 
@@ -152,7 +155,7 @@ class Adapted(nn.Module):
         self._strength = config.adapter_hold
         targets = {name.rpartition(".")[2] for name, part in self.named_modules() if type(part) is nn.Linear}
         self._adapters = adapt(self, targets, config.adapter_rank, config.adapter_rank * config.adapter_scale)
-        _freeze(self)
+        _frozen_to_buffers(self)
         for number, name in enumerate(self._adapters if importance else ()):
             self.register_buffer(f"importance_{number}", importance[f"{name}.weight".removeprefix("layer.")])
 
@@ -169,7 +172,9 @@ class Adapted(nn.Module):
         return penalty(self._adapters, fisher, self._strength).reshape(1)
 
 
-class File:
+class WeightsFile:
+    """The safetensors file that `model.base` names."""
+
     def __init__(self, path: str) -> None:
         self._path = path
         try:
@@ -196,7 +201,8 @@ def _first_uses(specs: Sequence[LayerSpec]) -> Mapping[tuple[str, str], str]:
     return {(layer, name): first.setdefault(key, f"{layer}.{name}") for layer, name, key in shared}
 
 
-def _freeze(module: nn.Module) -> None:
+def _frozen_to_buffers(module: nn.Module) -> None:
+    """Turn frozen parameters into buffers, so that the optimizer keeps no state for them."""
     for part in module.modules():
         for name, parameter in list(part.named_parameters(recurse=False)):
             if not parameter.requires_grad:
@@ -221,7 +227,7 @@ def build_model(config: Model, seed: int) -> LayeredModel:
     """
     if config.name in KNOWN:
         model = KNOWN[config.name](config)
-        return Based(model, config) if config.base else model
+        return PretrainedModel(model, config) if config.base else model
     custom = call_factory("model.name", config.name, import_named("model.name", config.name, KNOWN), config, seed)
     if missing := [method for method in ("layers", "loss_sum") if not hasattr(custom, method)]:
         raise ConfigError("model.name", config.name, f"lacks {' and '.join(missing)}")

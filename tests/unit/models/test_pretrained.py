@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import save_file
 
 from elaswave.config import Model
-from elaswave.engines.layers.models.based import build_model
+from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.layers.models.transformer import MASK
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.errors import ConfigError
