@@ -165,6 +165,7 @@ class BatchwiseTraining:
         role.is_main()  # a successor takes over here at the latest
         yield batch
         role.pass_barrier()
+        loop_of(self.job).script.end_iteration()
         if self._awaits_backward:
             why = (
                 "every batch needs it once, before the script takes the next one. To count the tokens of several "

@@ -88,6 +88,19 @@ def test_wrong_steps_before_the_fault_was_found_are_named_and_repeated(more, job
     assert "cpu left out: wrong results" in console.file.getvalue()
 
 
+def test_checked_steps_need_no_more_memory_than_others(job: TrainJob):
+    """With one batch for each worker, and with two; steps that are powers of two compute a batch twice in any case."""
+    agent = job.torchrun(2, command=[str(ROOT / "tests/support/counting_script.py")])
+    assert job.ended(agent) == 0, job.story()
+    checked = {commit.step for commit in job.history().commits if commit.rechecked}
+    for report in map(json.loads, re.findall(r"\{.*\}", job.output(agent))):
+        peaks = {int(step): peak for step, peak in report["peaks"].items() if int(step).bit_count() > 1}
+        assert peaks.keys() & checked & {*report["audited"]}
+        usual = max(peak for step, peak in peaks.items() if step not in checked)
+        assert max(peaks.values()) <= 1.01 * usual
+    assert job.output(agent).count("peaks") == 4
+
+
 def test_a_wrong_step_of_the_optimizer_never_counts(job: TrainJob):
     shown = train(job, [wrong(1, 10, operations="optimizer")])
     check_healed(job, shown)

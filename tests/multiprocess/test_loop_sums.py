@@ -12,6 +12,7 @@ from torch import nn
 from elaswave.base.device import CPU
 from elaswave.config import Collectives, Numerics
 from elaswave.core.carrier import Carrier, gather_json
+from elaswave.core.recheck.verdict import wrong_shares
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
 from elaswave.run.events import Recorder
@@ -73,6 +74,33 @@ def test_sums_do_not_depend_on_who_computes_what(shares, transport: str, expecte
     with start(len(shares), body, transport=transport) as ranks:
         ranks.view(range(len(shares)))
         assert [ranks.result(rank) for rank in range(len(shares))] == [[True, True]] * len(shares)
+
+
+@pytest.mark.parametrize("numerics", [Numerics.EXACT, Numerics.COMPACT])
+def test_an_audit_changes_no_bit_and_its_digests_add_up(numerics: Numerics, monkeypatch: pytest.MonkeyPatch):
+    """Blocks end within parameters; an infinite gradient, as a GradScaler expects it, is no wrong result."""
+    monkeypatch.setattr("elaswave.state.numerics.sums.BLOCK", 10_000)
+    compute(alone := new_sums(numerics), range(BATCHES))
+    usual = mean(alone, ALONE)  # type: ignore[arg-type]
+
+    def body(me: Rank) -> list[Any]:
+        group = me.enter()
+        sums = new_sums(numerics)
+        audits = list[Any]()
+        sums.reduce = lambda *arguments: audits.append(sums.reduce_audited(*arguments))  # type: ignore[method-assign]
+        compute(sums, [[0, 3, 4], [], [1, 2, 5]][me.rank])
+        has_same_bits = mean(sums, group) == usual
+        sums.prepare_batch()
+        sums.parameters[0].grad = torch.full(SHAPES[0], torch.inf)
+        sums.accumulate(1.0, is_last=True)
+        mean(sums, group)
+        return [has_same_bits, *audits]
+
+    with start(3, body) as ranks:
+        ranks.view(range(3))
+        have_same_bits, *audits = zip(*map(ranks.result, range(3)), strict=True)
+    assert all(have_same_bits)
+    assert [wrong_shares(*zip(*digests, strict=True)) for digests in audits] == [[], []]
 
 
 def test_float64_sums_do_not_depend_on_who_computes_what():

@@ -23,10 +23,10 @@ if IS_SHARDED:
     from torch.distributed.fsdp import fully_shard
 
 if HABIT == "sums" and os.environ.get("LOCAL_RANK") == "1":
-    from elaswave.state.numerics.sums import Sums
+    from elaswave.state.numerics.audit import SumAudit
 
-    summed = Sums._sum_own_share
-    Sums._sum_own_share = lambda *arguments: summed(*arguments) ^ 1 << 40
+    add_total = SumAudit.add_total
+    SumAudit.add_total = lambda audit, ranges, sums: add_total(audit, ranges, sums.bitwise_xor_(1 << 40))
 
 torch.manual_seed(0)
 inputs = torch.randn(512, 16)

@@ -61,15 +61,15 @@ class Epochs:
         Args:
             missing: returns the numbers of its remaining batches in this step.
             even: number of batches -> the worker's share of them, for later steps.
-            rechecked: a step and its number of batches -> those of others that the worker computes behind its own.
+            rechecked: a step and its number of batches -> those of others that the worker computes before its own.
         """
         epoch, numbers = self.batches_of(step)
-        yield from ((epoch, numbers[index]) for index in missing() if numbers[index] > place[1])
-        yield from ((epoch, numbers[index]) for index in rechecked(step, len(numbers)) if numbers[index] != place[1])
+        is_of_other = place[1] - numbers.start in {*rechecked(step, len(numbers))} - {*missing()}
+        yield from ((epoch, numbers[index]) for index in missing() if is_of_other or numbers[index] > place[1])
         while step < self.last and numbers.stop != self.size:
             step += 1
             epoch, numbers = self.batches_of(step)
-            yield from ((epoch, numbers[index]) for index in (*even(len(numbers)), *rechecked(step, len(numbers))))
+            yield from ((epoch, numbers[index]) for index in (*rechecked(step, len(numbers)), *even(len(numbers))))
 
     def ends(self, step: int) -> bool:
         return step == self.last if self.size is None else self.batches_of(step)[1].stop == self.size

@@ -1,6 +1,6 @@
 """The checks for wrong results in a loop of the script's own; `core.recheck` has the rules.
 
-A worker computes the batch of another one behind its own, and the script sees no trace of that. The digests travel
+A worker computes the batch of another one before its own, and the script sees no trace of that. The digests travel
 with the reports of the pass, so nothing of a step counts before they have been compared.
 """
 
@@ -19,8 +19,8 @@ from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, judge_unproved, wrong_shares
 from elaswave.script.data.streams import Lanes
 from elaswave.script.variables.objects import is_of_script
+from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.numerics.sums import SumDigests
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -37,7 +37,7 @@ class Recheck(NamedTuple):
 
 class Rechecks:
     """Attributes:
-    pending: what this worker has still to compute behind its own batches.
+    pending: what this worker has still to compute before its own batches.
     num_compared: batches of the present step whose results were compared.
     """
 

@@ -27,8 +27,9 @@ from elaswave.script.replay.replay import ReplayKind
 from elaswave.script.replay.stand_ins import forms_in
 from elaswave.script.variables import openings
 from elaswave.state import states
+from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.collectives import Collectives
-from elaswave.state.numerics.sums import SumDigests, Sums, largest_of_workers, magnitudes_as_json
+from elaswave.state.numerics.sums import Sums, largest_of_workers, magnitudes_as_json
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -153,8 +154,8 @@ class Step(SharedBatches):
         """Until every batch is in the sums once, or the step is abandoned."""
         while True:
             try:
-                yield from self._compute_own_batches(sums)
                 yield from self._compute_batches_of_others()
+                yield from self._compute_own_batches(sums)
                 if self._finish_batches(sums):
                     return
             except PeerLost:
@@ -185,7 +186,7 @@ class Step(SharedBatches):
             if is_proof or is_hidden:
                 loop.script.note()
             self._begin_batch()
-            if is_last and loop.engine.computes_alone and not loop.rechecks.pending:
+            if is_last and loop.engine.computes_alone:
                 sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
             is_compared = loop.assignment.counts and loop.rechecks.is_compared(number)
             yield from self._compute(number, batch, is_compared=is_compared)
@@ -203,17 +204,17 @@ class Step(SharedBatches):
                 loop.gradients.discard()  # they would become part of the next batch's
 
     def _compute_batches_of_others(self) -> Iterator[Any]:
-        """Only the digests of their gradients stay. They follow this worker's own, and the script is put back."""
+        """Only the digests of their gradients stay. They come first, while the sums are empty and take no memory."""
         loop = self._loop
-        takes_part = bool(loop.assignment.done) or not loop.engine.computes_alone
-        while loop.rechecks.pending and takes_part:
+        while loop.rechecks.pending and (loop.assignment.missing() or not loop.engine.computes_alone):
             number, log = loop.rechecks.pending[0]
             batch = self._load(number)
+            watcher = log.recording() if log else self._guard_of_first_batch()
             loop.assignment.repeat(number)
-            loop.script.note()
+            loop.script.note(is_first_batch=not self._has_handed_out)
             self._begin_batch()
             try:
-                yield from self._compute(number, batch, is_compared=True, watcher=log and log.recording())
+                yield from self._compute(number, batch, is_compared=True, watcher=watcher)
             except PeerLost:
                 loop.script.put_back()
                 raise
@@ -245,10 +246,14 @@ class Step(SharedBatches):
     def _compute_for_proof(self, number: int, batch: Any) -> Iterator[Any]:
         """The first of two computations of a batch; only the digests of its gradients stay."""
         loop = self._loop
-        may_communicate = not (loop.engine.computes_alone and has_process_group())
-        yield from self._hand_out(number, batch, None if may_communicate else NoCommunication())
+        yield from self._hand_out(number, batch, self._guard_of_first_batch())
         loop.gradients.remember()
         loop.buffers.end_batch(None)
+
+    def _guard_of_first_batch(self) -> Watcher:
+        """Until a batch has been proved, the script may yet wait for other workers in it."""
+        loop = self._loop
+        return NoCommunication() if loop.must_prove and loop.engine.computes_alone and has_process_group() else None
 
     def _hand_out(self, number: int, batch: Any, watcher: Watcher) -> Iterator[Any]:
         """Let the script compute a batch."""

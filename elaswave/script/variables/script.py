@@ -35,6 +35,7 @@ class Script:
         self.shown = set[int]()
         self._repeated = set[int]()  # batches of this pass that the script has seen, and that are computed again
         self._before_batch: Undo | None = None
+        self._before_iteration: Undo | None = None
         self._before_step: Undo | None = None
 
     def begin(self, loader: Any) -> None:
@@ -83,14 +84,28 @@ class Script:
         """The batches that the script has seen in this pass are computed again, such as with other scales."""
         self._repeated |= self.shown
 
-    def note(self) -> None:
-        """The batch that follows is to leave no trace."""
-        self._before_batch = self._noted()
+    def note(self, *, is_first_batch: bool = False) -> None:
+        """The batch that follows is to leave no trace.
+
+        A script that gets batches one by one ends each in the middle of its loop's body. So what is put back reaches
+        from there to there; but for the first batch of a step, from the top of the body to `end_iteration`.
+        """
+        if is_first_batch and self.one_of:
+            self._before_iteration = self._noted()
+        else:
+            self._before_batch = self._noted()
+
+    def end_iteration(self) -> None:
+        """A script that gets batches one by one asks for the next."""
+        undo = self._before_iteration
+        self._before_iteration = None
+        if undo is not None:
+            undo.put_back()
 
     @property
     def will_put_back(self) -> bool:
         """Whether the script computes a batch that it is not to see."""
-        return self._before_batch is not None
+        return self._before_batch is not None or self._before_iteration is not None
 
     def carried(self) -> list[str]:
         """A batch has been computed twice: paths of the values that the second time has left otherwise."""

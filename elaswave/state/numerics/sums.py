@@ -4,8 +4,10 @@ Exact sums have the same bits, whichever worker computes which batch; see `numer
 """
 
 import math
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property, partial
+from operator import itemgetter
 from typing import NamedTuple
 
 import torch
@@ -15,8 +17,9 @@ from elaswave.base.device import CPU, PendingRead, allocate, scratch
 from elaswave.base.kernels import loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics
+from elaswave.state.numerics.audit import SumAudit, SumDigests
 from elaswave.state.numerics.collectives import Collectives, can_overlap, equal_shares
-from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.state.numerics.digests import flat
 from elaswave.state.numerics.flat_sums import (
     MagnitudeReader,
     Magnitudes,
@@ -26,20 +29,22 @@ from elaswave.state.numerics.flat_sums import (
     dtype_of_sums,
     to_float,
 )
-from elaswave.state.numerics.in_place_means import InPlaceMeans
-from elaswave.state.numerics.overlapped_reduction import OverlappedReduction, on_stream
+from elaswave.state.numerics.in_place_means import BLOCK, InPlaceMeans
+from elaswave.state.numerics.overlapped_reduction import NUM_BUCKETS, OverlappedReduction, on_stream
 from elaswave.state.numerics.scales import Scaled
 
 ALIGNED = 16  # float32 elements in the widest vector that a kernel loads
 
 FlatGradients = Mapping[int, torch.Tensor]  # by index of the parameter
+Scale = tuple[int, int, int]  # start and stop of some elements, and their exponent
 
 
-class SumDigests(NamedTuple):
-    """Digests are linear, so those of all workers' parts of a share add up to that of its total."""
+class Piece(NamedTuple):
+    """The elements that a parameter has in a block of all elements."""
 
-    parts: list[int]  # of what this worker has added to the share of each worker
-    total: int  # of its own share, which it has summed
+    number: int  # of the parameter
+    in_parameter: slice
+    in_block: slice
 
 
 class Sums(Scaled):
@@ -253,18 +258,6 @@ class Sums(Scaled):
         self._has_unit_weights = weight == self._num_batches
 
     @torch.no_grad()
-    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
-        """As `reduce`, for exact sums of several workers, in a way that shows what each has added."""
-        self.discard_overlapped()
-        self._means = []
-        total = self._complete_total()
-        parts = [digest_of_all({"": total[start:stop].long()}) for start, stop in equal_shares(len(total), workers)]
-        own_sums = self._sum_own_share(workers, total)
-        self._means = self._share_means(workers, weight, self._indices, len(total), own_sums)
-        self._has_unit_weights = weight == self._num_batches
-        return SumDigests(parts, digest_of_all({"": own_sums.long()}))
-
-    @torch.no_grad()
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean as every parameter's gradient; None if no batch of any worker had one."""
         self._last_gradients = {}
@@ -344,26 +337,95 @@ class Sums(Scaled):
     ) -> list[torch.Tensor]:
         first = self._bounds[bucket.start][0] if bucket else 0
         bounds = [(low - first, high - first) for low, high in self._bounds[bucket.start : bucket.stop]]
-        shares = equal_shares(size, workers)
-        spans = [(share,) for share in shares]
-        start, stop = shares[workers.rank]
         # kernels such as that of the norm add in an order that depends on the address, whatever the bucket
         offset = first % ALIGNED
         means = torch.empty(offset + size, dtype=torch.float32, device=self.device)[offset:]
-        own_means = means[start:stop]
+        scales = [(*bound, self._kernel_exponent(index)) for bound, index in zip(bounds, bucket, strict=True)]
+        padding = (bounds[-1][1] if bounds else 0, size, 0)
+        self._gather_means(workers, weight, own_sums, [*scales, padding], means)
+        if self.device == CPU:  # separate memory for each, as in `InPlaceMeans`
+            return [scratch(high - low).copy_(means[low:high]) for low, high in bounds]
+        return [means[low:high] for low, high in bounds]
+
+    def _gather_means(
+        self, workers: Collectives, weight: float, own_sums: torch.Tensor, scales: Sequence[Scale], out: torch.Tensor
+    ) -> None:
+        """Turn this worker's share of the sums into means, and get those of the others."""
+        shares = equal_shares(len(out), workers)
+        start, stop = shares[workers.rank]
+        own_means = out[start:stop]
         if self._is_exact:
-            scales = [(*bound, self._kernel_exponent(index)) for bound, index in zip(bounds, bucket, strict=True)]
-            padding = (bounds[-1][1] if bounds else 0, len(means), 0)
-            to_float(own_sums, [(start, stop)], means, [*scales, padding])
+            to_float(own_sums, [(start, stop)], out, scales)
         else:
             own_means.copy_(own_sums)
         if weight != 1.0:
             own_means.div_(divisor_on(self.device, weight))
         if workers.size > 1:
-            workers.all_gather(own_means, means, spans)
-        if self.device == CPU:  # separate memory for each, as in `InPlaceMeans`
-            return [scratch(high - low).copy_(means[low:high]) for low, high in bounds]
-        return [means[low:high] for low, high in bounds]
+            workers.all_gather(own_means, out, [(share,) for share in shares])
+
+    # -- the same means, with an audit -----------------------------------------------------------------------------
+
+    @torch.no_grad()
+    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+        """As `reduce`, for exact sums of several workers; in blocks, so that it needs no more memory than that."""
+        self.discard_overlapped()
+        self._means = []
+        block_size = BLOCK * workers.size
+        if self.device == CPU:
+            means = [scratch(high - low) for low, high in self._bounds]
+        else:
+            all_means = torch.empty(self._size, dtype=torch.float32, device=self.device)
+            means = [all_means[low:high] for low, high in self._bounds]
+            block_size = max(block_size, self._size // (2 * NUM_BUCKETS) // block_size * block_size)
+        audit = SumAudit(workers.size)
+        for start in range(0, self._size, block_size):
+            self._reduce_block(workers, weight, (start, min(self._size, start + block_size)), audit, means)
+        self._means = means
+        self._has_unit_weights = weight == self._num_batches
+        return audit.digests()
+
+    def _reduce_block(
+        self, workers: Collectives, weight: float, block: Range, audit: SumAudit, means: Sequence[torch.Tensor]
+    ) -> None:
+        start, stop = block
+        pieces = _pieces_in(self._bounds, block)
+        addends = self._pack_pieces(pieces, stop - start)
+        shares = equal_shares(len(addends), workers)
+        for receiver, (low, high) in enumerate(shares):
+            audit.add_part(receiver, [(start + low, start + high)], addends[low:high])
+        low, high = shares[workers.rank]
+        own_sums = addends.new_empty(high - low)
+        workers.reduce_scatter(addends, own_sums, [(share,) for share in shares])
+        audit.add_total([(start + low, start + high)], own_sums)
+        scales = [(span.start, span.stop, self._kernel_exponent(index)) for index, _, span in pieces]
+        block_means = torch.empty(len(addends), dtype=torch.float32, device=self.device)
+        self._gather_means(workers, weight, own_sums, scales, block_means)
+        for index, in_parameter, in_block in pieces:
+            means[index][in_parameter] = block_means[in_block]
+
+    def _pack_pieces(self, pieces: Sequence[Piece], size: int) -> torch.Tensor:
+        """This worker's sums of a block, as int64."""
+        packed = torch.zeros(size, dtype=torch.int64, device=self.device)
+        for index, in_parameter, in_block in pieces:
+            if (total := self._total_of(index)) is not None:
+                packed[in_block] = total[in_parameter]
+        of_last_batch = [piece for piece in pieces if piece.number in self._last_gradients]
+        gradients = [self._last_gradients[piece.number][piece.in_parameter] for piece in of_last_batch]
+        targets = [packed[piece.in_block] for piece in of_last_batch]
+        add_exactly(gradients, targets, targets, [self._kernel_exponent(piece.number) for piece in of_last_batch])
+        return packed
+
+
+def _pieces_in(bounds: Sequence[Range], block: Range) -> list[Piece]:
+    start, stop = block
+    pieces = list[Piece]()
+    for index in range(bisect_right(bounds, start, key=itemgetter(1)), bisect_left(bounds, stop, key=itemgetter(0))):
+        offset, end = bounds[index]
+        low = max(start, offset)
+        high = min(stop, end)
+        if low < high:
+            pieces.append(Piece(index, slice(low - offset, high - offset), slice(low - start, high - start)))
+    return pieces
 
 
 def _bounds_of(parameters: Sequence[nn.Parameter]) -> list[Range]:
