@@ -5,4 +5,4 @@
 
 from elaswave.launch.unedited import frameworks
 
-frameworks.follow()
+frameworks.make_elastic_on_import()

@@ -4,7 +4,7 @@ EXPORTS = {
     "arrival": "EVERY_OPERATION ON_HOST is_late is_spare job_paths wait_for_first_step",
     "bootstrap": "EMULATED EXIT_DIFFERS EXIT_FENCED EXIT_GOES_BACK EXIT_REFUSED PARENT_PID SUPERVISE SUPERVISED "
     "die_with_parent is_worker_itself start worker_variables",
-    "child_signals": "follow log_of_worker",
+    "child_signals": "ignore_signals_shared_with worker_signal_log",
     "exit_report": "NODE_SOCKET exit_status_of exit_with install report_of send this_worker",
     "import_hooks": "replace_everywhere",
     "late_compiler": "import_compiler",
@@ -18,7 +18,7 @@ EXPORTS = {
     "on_host": "before_move",
     "restarts": "shell_status",
     "seal": "begin end is_sealed move_to_ends print_line tighten",
-    "understudy": "announce leave_copy",
-    "unedited.frameworks": "follow",
+    "understudy": "announce_copy leave_copy",
+    "unedited.frameworks": "make_elastic_on_import",
     "unedited.marks": "OWN_MARK any_keeps_processes describe_end note_elastic",
 }

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from elaswave.base.clock import SYSTEM
 
-TOGETHER_S = 0.2  # a signal to all processes reaches them within this time
+SAME_SIGNAL_S = 0.2  # a signal to all processes reaches them within this time
 POLL_S = 0.01
 LINGER_S = 60.0  # after such a signal a process of the script ends by itself, if the worker has not ended it by then
 
@@ -30,7 +30,7 @@ _worker_log = SignalLog()
 _ignored_counts: dict[int, int] = {}  # how many signals this process has ignored, by number
 
 
-def record(numbers: Iterable[int]) -> Callable[[], None]:
+def record_signals(numbers: Iterable[int]) -> Callable[[], None]:
     """Begin to write down the signals of this process, for those that it starts; returns a function that ends this."""
     global _worker_log
     descriptor = os.memfd_create("elaswave-signals")
@@ -38,7 +38,7 @@ def record(numbers: Iterable[int]) -> Callable[[], None]:
     previous = signal.set_wakeup_fd(descriptor, warn_on_full_buffer=False)  # written at once, even if Python is busy
     if previous >= 0:
         signal.set_wakeup_fd(previous)  # of an event loop of the script
-    _follow_after_forks()
+    _register_fork_handler()
     _worker_log = SignalLog(f"/proc/{os.getpid()}/fd/{descriptor}", tuple(numbers))
 
     def stop_recording() -> None:
@@ -52,17 +52,17 @@ def record(numbers: Iterable[int]) -> Callable[[], None]:
     return stop_recording
 
 
-def log_of_worker() -> SignalLog:
-    """What a process that this one starts must pass to `follow`."""
+def worker_signal_log() -> SignalLog:
+    """What a process that this one starts must pass to `ignore_signals_shared_with`."""
     return _worker_log
 
 
 @cache
-def _follow_after_forks() -> None:
-    os.register_at_fork(after_in_child=lambda: follow(_worker_log))
+def _register_fork_handler() -> None:
+    os.register_at_fork(after_in_child=lambda: ignore_signals_shared_with(_worker_log))
 
 
-def follow(worker_log: SignalLog) -> None:
+def ignore_signals_shared_with(worker_log: SignalLog) -> None:
     """In a process of the script: ignore the signals that the worker gets, too; does nothing if it handles none."""
     global _worker_log
     if worker_log.numbers:
@@ -74,7 +74,7 @@ def follow(worker_log: SignalLog) -> None:
 
 
 def _on_signal(number: int, frame: FrameType | None) -> None:
-    for _ in range(round(TOGETHER_S / POLL_S)):
+    for _ in range(round(SAME_SIGNAL_S / POLL_S)):
         if _has_reached_worker(number):
             _ignored_counts[number] = _ignored_counts.get(number, 0) + 1
             timer = threading.Timer(LINGER_S, os._exit, [128 + number])
@@ -95,4 +95,4 @@ def _has_reached_worker(number: int) -> bool:
     except OSError:
         return False
     is_new = worker_signals.count(number) > _ignored_counts.get(number, 0)
-    return is_new and SYSTEM.wall() - last_signal_s < TOGETHER_S
+    return is_new and SYSTEM.wall() - last_signal_s < SAME_SIGNAL_S

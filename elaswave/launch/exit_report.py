@@ -26,15 +26,15 @@ NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 TEXT_MAX = 2000
 TRACE_MAX = 20_000
 FILE_MAX = 1 << 20
-_LASTING = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
-_LASTING |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
+_LASTING_ERRORS = errors.ConfigError | errors.RefusedError | errors.AuthenticationError | errors.LaunchError
+_LASTING_ERRORS |= errors.Unrecoverable | errors.CorruptState | errors.NumericsError
 """Errors that a restarted worker would hit again: a wrong setting, a job that refuses this worker or has failed, lost
 or corrupt state, a gradient beyond the range of exact sums."""
-_STATUSES = (
+_EXIT_STATUSES = (
     (errors.Dismissed, 0),
     (errors.Fenced, bootstrap.EXIT_FENCED),
     (errors.Differs, bootstrap.EXIT_DIFFERS),
-    (_LASTING, bootstrap.EXIT_REFUSED),
+    (_LASTING_ERRORS, bootstrap.EXIT_REFUSED),
 )
 
 
@@ -42,7 +42,7 @@ def exit_status_of(error: BaseException) -> int | None:
     """Exit status of a worker that ends with `error`; None when the error doesn't decide about a restart."""
     if this_worker.is_replaying and isinstance(error, errors.ConfigError):
         return bootstrap.EXIT_DIFFERS  # the others have passed this place of the script
-    return next((status for kind, status in _STATUSES if isinstance(error, kind)), None)
+    return next((status for kind, status in _EXIT_STATUSES if isinstance(error, kind)), None)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -144,6 +144,7 @@ def _write(path: Path, report: ExitReport) -> None:
 
 
 def _shares_stderr() -> bool:
+    """Whether the agent prints to the same place as this worker, so that an error need not be shown twice."""
     try:
         our_stderr = os.fstat(2)
         agent_stderr = os.stat(f"/proc/{os.getppid()}/fd/2")
@@ -153,13 +154,14 @@ def _shares_stderr() -> bool:
 
 
 def read(path: str) -> ExitReport | None:
+    """The report in an error file; None if there is none, or if torch has written the file."""
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         if path not in ("", os.devnull) and os.path.getsize(path) <= FILE_MAX:
             return ExitReport(**json.loads(Path(path).read_text())["elaswave"])
     return None
 
 
-def failed_at_the_end(exit_code: int, report: ExitReport | None) -> bool:
+def failed_after_loop(exit_code: int, report: ExitReport | None) -> bool:
     """Whether a script failed, or chose an exit status, after its training loop rather than inside it."""
     if exit_code <= 0 or exit_code in (bootstrap.EXIT_FENCED, bootstrap.EXIT_ORPHAN):
         return False

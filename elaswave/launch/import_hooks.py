@@ -20,7 +20,7 @@ class AfterImport(importlib.abc.MetaPathFinder):
         self._waiting = list(dict.fromkeys(names))
         self._on_import = on_import
         self._being_found: set[str] = set()  # the other finders are looking for these
-        self._unfinished = 0  # imports and calls that are under way
+        self._busy_count = 0  # imports and calls that are under way
 
     def begin(self) -> None:
         sys.meta_path.insert(0, self)
@@ -39,28 +39,28 @@ class AfterImport(importlib.abc.MetaPathFinder):
         loader: Any = spec and spec.loader
         if loader is None:
             return spec
-        run = loader.exec_module
+        plain_exec_module = loader.exec_module
 
         def exec_module(module: ModuleType) -> None:
-            with self._under_way():
-                run(module)
+            with self._busy():
+                plain_exec_module(module)
             self._call_for_imported()
 
         loader.exec_module = exec_module
         return spec
 
     @contextlib.contextmanager
-    def _under_way(self) -> Iterator[None]:
-        self._unfinished += 1
+    def _busy(self) -> Iterator[None]:
+        self._busy_count += 1
         try:
             yield
         finally:
-            self._unfinished -= 1
+            self._busy_count -= 1
 
     def _call_for_imported(self) -> None:
-        while not self._unfinished and (imported := [name for name in self._waiting if name in sys.modules]):
+        while not self._busy_count and (imported := [name for name in self._waiting if name in sys.modules]):
             self._waiting.remove(imported[0])
-            with self._under_way():
+            with self._busy():
                 self._on_import(imported[0])
 
 

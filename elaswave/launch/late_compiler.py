@@ -26,9 +26,9 @@ def install() -> None:
     if COMPILER in sys.modules:
         return
     if OPTIMIZERS in sys.modules:
-        _unwrap(sys.modules[OPTIMIZERS])
-    elif not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())
+        _bypass_wrappers(sys.modules[OPTIMIZERS])
+    elif not any(isinstance(finder, _OptimizersFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _OptimizersFinder())
 
 
 def import_compiler() -> None:
@@ -36,7 +36,7 @@ def import_compiler() -> None:
     import_module(COMPILER)
 
 
-class _Finder(MetaPathFinder):
+class _OptimizersFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
@@ -45,17 +45,17 @@ class _Finder(MetaPathFinder):
         sys.meta_path[:] = [finder for finder in sys.meta_path if finder is not self]
         spec = PathFinder.find_spec(fullname, path, target)
         if spec is not None and spec.loader is not None:
-            run = spec.loader.exec_module
+            plain_exec_module = spec.loader.exec_module
 
             def load(module: ModuleType) -> None:
-                run(module)
-                _unwrap(module)
+                plain_exec_module(module)
+                _bypass_wrappers(module)
 
             spec.loader.exec_module = load
         return spec
 
 
-def _unwrap(optimizers: ModuleType) -> None:
+def _bypass_wrappers(optimizers: ModuleType) -> None:
     for wrapper in vars(optimizers.Optimizer).values():
         method = getattr(wrapper, "__wrapped__", None)
         if method is not None and not hasattr(method, CACHED_CALLEE):

@@ -14,9 +14,9 @@ from elaswave.config.schema import Checkpoint
 from elaswave.errors import ConfigError
 
 DEFAULT_PORT = 29400
-EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
-DEFAULT_EPHEMERAL = 32768
-PORTS = 12_000
+EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+DEFAULT_FIRST_EPHEMERAL = 32768
+PORT_CANDIDATES = 12_000
 PORT_TRIES = 100
 SETTINGS = "ELASWAVE_ELASTICITY"
 """A JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers get both from their agent."""
@@ -78,7 +78,7 @@ def are_loopback(seeds: Sequence[tuple[str, int]]) -> bool:
 def free_port() -> int:
     """A free loopback port below the ephemeral range, so that the kernel won't assign it to another process."""
     for _ in range(PORT_TRIES):
-        port = _first_ephemeral() - 1 - secrets.randbelow(PORTS)
+        port = _first_ephemeral() - 1 - secrets.randbelow(PORT_CANDIDATES)
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             return port
@@ -89,10 +89,10 @@ def free_port() -> int:
 
 def _first_ephemeral() -> int:
     try:
-        first = int(EPHEMERAL.read_text().split()[0])
+        first = int(EPHEMERAL_RANGE_FILE.read_text().split()[0])
     except (OSError, ValueError, IndexError):
-        return DEFAULT_EPHEMERAL
-    return max(first, PORTS + 1025)
+        return DEFAULT_FIRST_EPHEMERAL
+    return max(first, PORT_CANDIDATES + 1025)
 
 
 def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
@@ -100,7 +100,7 @@ def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Se
     values: dict[str, Any] = {}
     if command and command[0] == TRAINER:
         values.update(load_command(command[1:], TRAINER).elasticity.model_dump(exclude_unset=True))
-    values.update(_in_environment(environ))
+    values.update(_elasticity_in(environ))
     for key, value in conf.items():
         if key in Elasticity.model_fields:
             values[key] = value
@@ -129,7 +129,7 @@ def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
         config = config.model_copy(
             update={"checkpoint": from_mapping({"checkpoint": checkpoint | script_choices}).checkpoint}
         )
-    if not (values := _in_environment(environ)):
+    if not (values := _elasticity_in(environ)):
         return config
     script_values = config.elasticity.model_dump(mode="json", exclude_unset=True)
     return config.model_copy(update={"elasticity": _validated({**script_values, **values})})
@@ -140,7 +140,7 @@ def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
     return {key: value for key, value in values.items() if value}
 
 
-def _in_environment(environ: Mapping[str, str]) -> dict[str, Any]:
+def _elasticity_in(environ: Mapping[str, str]) -> dict[str, Any]:
     text = environ.get(SETTINGS)
     try:
         return dict(json.loads(text)) if text else {}

@@ -37,9 +37,10 @@ ERROR_MAX = 2000
 
 @dataclass(slots=True, eq=False)
 class NodeClientCore:
-    # identify this process; the last two are empty before the node's welcome
+    """What a worker knows from its node's messages; without sockets, so that simulations can use it."""
+
     worker_id: str
-    node_id: str = ""
+    node_id: str = ""  # empty before the node's welcome, as is `host_id`
     host_id: str = ""
     rank: int = -1  # -1 until it has joined
     local_rank: int | None = None  # the local rank that a spare has taken over; None before
@@ -54,7 +55,7 @@ class NodeClientCore:
     def handle(self, message: msg.Message) -> None:
         match message:
             case msg.NewView():
-                self._new_view(msg.apply_delta(self.view, message))
+                self._on_new_view(msg.apply_delta(self.view, message))
             case msg.WorkerWelcome():
                 self.node_id = message.node_id
                 self.host_id = message.host_id
@@ -70,7 +71,7 @@ class NodeClientCore:
             case _:
                 pass
 
-    def _new_view(self, view: View) -> None:
+    def _on_new_view(self, view: View) -> None:
         if self.view is not None and view.epoch <= self.view.epoch:
             return
         rank = view.rank_of(self.worker_id)
@@ -97,18 +98,18 @@ def rank_variables(local_rank: int, environ: Mapping[str, str]) -> dict[str, str
 class NodeClient(NodeClientCore):
     """This process's connection to its node, for its main thread; `on_readable` and `wait_view` call `on_view`."""
 
-    def __init__(self, stream: Stream, life: LifeMutex, worker_id: str) -> None:
+    def __init__(self, stream: Stream, life_mutex: LifeMutex, worker_id: str) -> None:
         super().__init__(worker_id)
         self._stream = stream
-        self._life = life
+        self._life_mutex = life_mutex
         self._inbox: collections.deque[msg.Message] = collections.deque()
         self._pulse = msg.Pulse()
-        self._stands_by = False
+        self._is_standing_by = False
         self._lock = threading.Lock()
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
         self.was_signalled = False
-        self.memory = os.fstat(life.descriptor).st_ino
+        self.memory = os.fstat(life_mutex.descriptor).st_ino
 
     @classmethod
     def connect(cls, *, deadline: Deadline, secret: bytes | None = None) -> Self:
@@ -119,7 +120,7 @@ class NodeClient(NodeClientCore):
         """
         client = cls(*_open_connection(secret))
         try:
-            client._introduce(deadline)
+            client._send_hello(deadline)
         except BaseException:
             client.close()
             raise
@@ -129,16 +130,16 @@ class NodeClient(NodeClientCore):
     def close_in_fork(self) -> None:
         """In a fork of this client's process: close the connection here, and leave it to that process."""
         self._stream.close()
-        os.close(self._life.descriptor)
+        os.close(self._life_mutex.descriptor)
 
     def reconnect(self, deadline: Deadline) -> None:
         """After `close_in_fork`: be the client of this process, with the worker id that the environment has now."""
         on_view = self.on_view
         NodeClient.__init__(self, *_open_connection(None))
         self.on_view = on_view
-        self._introduce(deadline)
+        self._send_hello(deadline)
 
-    def _introduce(self, deadline: Deadline) -> None:
+    def _send_hello(self, deadline: Deadline) -> None:
         while not self._stream.channel.ready:
             self._exchange_messages(deadline, "authenticate")
         spare = is_spare()
@@ -150,7 +151,7 @@ class NodeClient(NodeClientCore):
             spare=spare,
         )
         self._flush_all(deadline)
-        socket.send_fds(self._stream.socket, [self._stream.channel.frame(hello)], [self._life.descriptor])
+        socket.send_fds(self._stream.socket, [self._stream.channel.frame(hello)], [self._life_mutex.descriptor])
         while not self.node_id:
             self._exchange_messages(deadline, "accept this worker")
 
@@ -190,7 +191,7 @@ class NodeClient(NodeClientCore):
         configuration or versions differ from the job's, Dismissed when the job is finished, LaunchError when it has
         failed, and Fenced when the node declared this worker dead.
         """
-        self._post(msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
+        self._send(msg.Join(address=dict(address), config_digest=config_digest, versions=dict(versions)))
         if is_spare():
             self._wait_activated()
             deadline = Deadline(deadline.timeout_s)
@@ -216,9 +217,9 @@ class NodeClient(NodeClientCore):
 
     def stand_by(self) -> None:
         """Tell the node that this spare can take over a rank; it joins when it has one."""
-        if not self._stands_by:
-            self._stands_by = True
-            self._post(msg.Standby())
+        if not self._is_standing_by:
+            self._is_standing_by = True
+            self._send(msg.Standby())
 
     def _wait_activated(self, until: Callable[[], bool] = lambda: False) -> None:
         while self.local_rank is None and not until():
@@ -275,18 +276,18 @@ class NodeClient(NodeClientCore):
     def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""
         self.progress(this_worker.step, msg.RESTS)
-        self._post(self._pulse)
+        self._send(self._pulse)
 
     def suspect(self, worker_id: str, why: str) -> None:
         """Report that another worker doesn't respond; its node will check it."""
-        self._post(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
+        self._send(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
 
     def awaits(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
-        self._post(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess))
+        self._send(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess))
 
     def depart(self, *, replace: bool = False) -> None:
         """Leave by the next view, which interrupts no other worker; `replace`: a spare takes over the rank in it."""
-        self._post(msg.Depart(replace=replace))
+        self._send(msg.Depart(replace=replace))
 
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
@@ -296,7 +297,7 @@ class NodeClient(NodeClientCore):
 
     def report_error(self, error: str, *, lasting: bool = False, bars_place: bool = False) -> None:
         """Tell the other workers the error with which this one is about to exit; see `msg.Failed`."""
-        self._post(
+        self._send(
             msg.Failed(
                 worker_id=self.worker_id,
                 error=error[:ERROR_MAX],
@@ -309,9 +310,9 @@ class NodeClient(NodeClientCore):
 
     def finish(self) -> None:
         """Report that this worker has done all its steps; from now on no lost worker is replaced."""
-        self._post(msg.Depart(fate=msg.Fate.FINISHED))
+        self._send(msg.Depart(fate=msg.Fate.FINISHED))
 
-    def _post(self, message: msg.Message) -> None:
+    def _send(self, message: msg.Message) -> None:
         with self._lock:
             self._stream.channel.send(message)
             self._send_queued()
@@ -321,12 +322,12 @@ class NodeClient(NodeClientCore):
         self._stopping.set()
         if self._stream.fileno() >= 0:
             if self._stream.channel.ready:
-                self._post(msg.Bye())
+                self._send(msg.Bye())
                 with contextlib.suppress(ElasWaveError, Closed):
                     self._flush_all(Deadline(CLOSE_TIMEOUT_S))
             with self._lock:
                 self._stream.close()
-        self._life.release()
+        self._life_mutex.release()
 
     def _send_heartbeats(self, interval_s: float) -> None:
         """Send heartbeats from a separate thread, so that a long computation doesn't look like a dead process."""
@@ -347,8 +348,8 @@ def _open_connection(secret: bytes | None) -> tuple[Stream, LifeMutex, str]:
     worker_id = os.environ.get(WORKER_ID, "")
     worker_id = worker_id if msg.is_id(worker_id) else secrets.token_hex(6)
     secret = job_secret(os.environ.get(RUN_ID, "")) if secret is None else secret
-    life = LifeMutex()
-    return Stream(_dial(path), Channel(secret, initiator=True, context=WORKER_CONTEXT)), life, worker_id
+    life_mutex = LifeMutex()
+    return Stream(_dial(path), Channel(secret, initiator=True, context=WORKER_CONTEXT)), life_mutex, worker_id
 
 
 def _dial(path: str) -> socket.socket:

@@ -20,12 +20,18 @@ from elaswave.base.clock import SYSTEM, Clock
 from elaswave.launch import child_signals
 from elaswave.launch.exit_report import this_worker
 
-NOTICES = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)  # the last is what Slurm's users ask for before the end
+NOTICE_SIGNALS = (
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGUSR1,
+)  # the last is what Slurm's users ask for before the end
 ONE_NOTICE_S = 2.0  # a signal within this time of the first is a repetition of it, unless a person has pressed Ctrl-C
-_DEFAULTS = (signal.SIG_DFL, signal.default_int_handler)
+_DEFAULT_HANDLERS = (signal.SIG_DFL, signal.default_int_handler)
 
 
 class Notice:
+    """The first signal that has asked this process to end."""
+
     def __init__(self, clock: Clock = SYSTEM) -> None:
         self.signal: signal.Signals | None = None
         self._clock = clock
@@ -43,7 +49,7 @@ class Notice:
 
 def launcher_signals() -> tuple[signal.Signals, ...]:
     """The signals at which a launcher stops its job: also that of a closed terminal, unless `nohup` has started it."""
-    return NOTICES if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*NOTICES, signal.SIGHUP)
+    return NOTICE_SIGNALS if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN else (*NOTICE_SIGNALS, signal.SIGHUP)
 
 
 def forwarded_signal(number: int) -> int:
@@ -75,7 +81,7 @@ def end_as_first_process() -> None:
 
 
 def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
-    """Call `leave` at the first of the `NOTICES`, unless the script handles it; returns a function to end this."""
+    """Call `leave` at the first notice signal, unless the script handles it; returns a function to end this."""
     replaced_handlers = dict[int, Any]()
     if threading.current_thread() is not threading.main_thread():
         return replaced_handlers.clear
@@ -98,9 +104,9 @@ def leave_at_notice(leave: Callable[[int], None]) -> Callable[[], None]:
         while replaced_handlers:
             signal.signal(*replaced_handlers.popitem())
 
-    for number in NOTICES:
-        if (handler := signal.getsignal(number)) in _DEFAULTS:
+    for number in NOTICE_SIGNALS:
+        if (handler := signal.getsignal(number)) in _DEFAULT_HANDLERS:
             signal.signal(number, on_signal)
             replaced_handlers[number] = handler
-    stop_recording = child_signals.record(replaced_handlers)
+    stop_recording = child_signals.record_signals(replaced_handlers)
     return release

@@ -33,8 +33,8 @@ class OnHost(TorchFunctionMode):
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self.device = device
-        self.visible = os.environ.get(VISIBLE, "")
-        self.count = torch.accelerator.device_count()
+        self.visible_devices = os.environ.get(VISIBLE, "")
+        self.device_count = torch.accelerator.device_count()
         self.patches = ExitStack()
         self.before_move: Callable[[], None] = lambda: devices.enter(device, exactly=False, replaces=True)
         self.wait_for_rank: Callable[[], object] = lambda: None
@@ -61,7 +61,7 @@ class OnHost(TorchFunctionMode):
         if kwargs.get("device") is not None and (is_on_device := self._means_device(kwargs["device"])):
             kwargs["device"] = CPU
         results = func(*args, **kwargs)
-        return _marked(results, inputs) if is_on_device else results
+        return _mark_on_device(results, inputs) if is_on_device else results
 
     def _means_device(self, device: Any) -> bool:
         return isinstance(device, int) or torch.device(device).type == self.device.type
@@ -81,7 +81,7 @@ class OnHost(TorchFunctionMode):
         must_copy = kwargs.get("copy", False) or is_on_device != _is_marked(tensor)
         memory_format = kwargs.get("memory_format", torch.preserve_format)
         result = tensor.to(CPU if is_on_device else target, dtype, copy=must_copy, memory_format=memory_format)
-        return _marked(result, [tensor]) if is_on_device else result
+        return _mark_on_device(result, [tensor]) if is_on_device else result
 
 
 def _storage_of(tensor: torch.Tensor) -> torch.UntypedStorage | None:
@@ -93,7 +93,7 @@ def _is_marked(tensor: torch.Tensor) -> bool:
     return hasattr(_storage_of(tensor), ON_DEVICE_MARK)
 
 
-def _marked(results: Any, inputs: list[torch.Tensor]) -> Any:
+def _mark_on_device(results: Any, inputs: list[torch.Tensor]) -> Any:
     """New memory is on the device; that of an input, as in `on_cpu.copy_(on_device)`, stays where it is."""
     input_storages = [_storage_of(tensor) for tensor in inputs]
     for tensor in tree_leaves(results):
@@ -117,7 +117,7 @@ def begin() -> None:
     for owner, name, stand_in in [
         (torch.cuda, "_lazy_init", _refuse_device),
         (torch.optim.Optimizer, "_accelerator_graph_capture_health_check", lambda _: None),  # asks for a stream
-        (DeviceMesh, "__init__", _with_rank(_mode, DeviceMesh.__init__)),
+        (DeviceMesh, "__init__", _waiting_for_rank(_mode, DeviceMesh.__init__)),
     ]:
         _mode.patches.callback(setattr, owner, name, getattr(owner, name, None))
         setattr(owner, name, stand_in)
@@ -129,7 +129,7 @@ def _refuse_device() -> None:
     raise DeviceNeeded("the script needs CUDA itself, which the understudy must not start")
 
 
-def _with_rank(mode: OnHost, create_mesh: Callable[..., None]) -> Callable[..., None]:
+def _waiting_for_rank(mode: OnHost, create_mesh: Callable[..., None]) -> Callable[..., None]:
     """A device mesh is the beginning of every sharded model, whose tensors can't be moved later."""
 
     def wait_and_create(*arguments: Any, **options: Any) -> None:
@@ -140,13 +140,13 @@ def _with_rank(mode: OnHost, create_mesh: Callable[..., None]) -> Callable[..., 
 
 
 def before_sharding(wait_for_rank: Callable[[], object]) -> None:
-    """Call this function before the script shards a model: it returns when the understudy has left the host."""
+    """Have `wait_for_rank` called before the script shards a model; it returns when the tensors have moved."""
     assert _mode is not None
     _mode.wait_for_rank = wait_for_rank
 
 
 def before_move(enter_device: Callable[[], None]) -> None:
-    """Let this function make the device the current one, in place of the default."""
+    """Have `enter_device` called before the tensors move, in place of the default way to choose the device."""
     assert _mode is not None
     _mode.before_move = enter_device
 
@@ -162,8 +162,8 @@ def end(local_rank: int) -> None:
         if other is not mode:
             _push_mode(other)
     mode.patches.close()
-    if mode.count > 1:
-        os.environ[VISIBLE] = devices.visible_device_name(mode.visible, mode.count, local_rank)
+    if mode.device_count > 1:
+        os.environ[VISIBLE] = devices.visible_device_name(mode.visible_devices, mode.device_count, local_rank)
     mode.before_move()
     tensors = [
         candidate
@@ -172,7 +172,8 @@ def end(local_rank: int) -> None:
     ]
     gradients = [(tensor, tensor.grad) for tensor in tensors if tensor.is_leaf and tensor.grad is not None]
     moved = dict[int, Any]()  # by the id of a storage: itself, so that the id stays its own, and its copy
-    for tensor in {id(tensor): tensor for tensor in (*tensors, *(gradient for _, gradient in gradients))}.values():
+    tensors += [gradient for _, gradient in gradients]
+    for tensor in {id(tensor): tensor for tensor in tensors}.values():  # each one once
         _move(tensor, mode.device, moved)
     for tensor, gradient in gradients:
         tensor.grad = gradient
@@ -186,9 +187,10 @@ def _move(tensor: torch.Tensor, device: torch.device, moved: dict[int, Any]) -> 
         moved[id(storage)] = storage, torch.empty(0, dtype=torch.uint8).set_(storage).to(device).untyped_storage()
     on_device = torch.empty(0, dtype=tensor.dtype, device=device)
     on_device.set_(moved[id(storage)][1], tensor.storage_offset(), tensor.shape, tensor.stride())
-    hooks = tensor._backward_hooks, tensor._post_accumulate_grad_hooks
+    backward_hooks = tensor._backward_hooks
+    accumulate_hooks = tensor._post_accumulate_grad_hooks
     torch._C._swap_tensor_impl(tensor, on_device.requires_grad_(tensor.requires_grad))
-    if hooks[0] is not None:
-        tensor._backward_hooks = hooks[0]
-    if hooks[1] is not None:
-        tensor._post_accumulate_grad_hooks = hooks[1]
+    if backward_hooks is not None:
+        tensor._backward_hooks = backward_hooks
+    if accumulate_hooks is not None:
+        tensor._post_accumulate_grad_hooks = accumulate_hooks

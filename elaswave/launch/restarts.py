@@ -30,8 +30,8 @@ class Action(StrEnum):
 class RestartHistory:
     restarts: int = 0
     failures: int = 0  # processes in a row that have failed before they took part
-    error_kind: str = ""  # of the last death
-    same_errors: int = 0  # deaths in a row with that error
+    error_kind: str = ""  # of the last process
+    same_errors: int = 0  # processes in a row that have ended with that error
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -41,7 +41,7 @@ class WorkerEnd:
     is_job_finished: bool = False
     failed_after_loop: bool = False  # the script raised an error after its training loop
     # These are only for a script that keeps its processes, whose errors no primary learns of.
-    error_kind: str = ""  # see `kind_of`; empty if its end says nothing about the script
+    error_kind: str = ""  # see `error_kind_of`; empty if its end says nothing about the script
     has_progressed: bool = False  # it had got further than the process before it
     is_wrong_use: bool = False  # it has refused its arguments
 
@@ -54,45 +54,45 @@ class RestartDecision:
     why: str = ""
 
 
-def decide(death: WorkerEnd, history: RestartHistory, max_restarts: int) -> RestartDecision:
-    """Decide about one death; `max_restarts` is the limit of a rank during the life of its agent."""
-    if death.exit_code == 0:
+def decide(end: WorkerEnd, history: RestartHistory, max_restarts: int) -> RestartDecision:
+    """Decide about the end of one process; `max_restarts` is the limit of a rank during the life of its agent."""
+    if end.exit_code == 0:
         return RestartDecision(action=Action.DONE, history=history)
-    if death.is_job_finished and death.failed_after_loop and death.has_joined:
+    if end.is_job_finished and end.failed_after_loop and end.has_joined:
         return RestartDecision(action=Action.GIVE_UP, history=history, why="it failed after the last step")
-    if death.is_job_finished:
+    if end.is_job_finished:
         return RestartDecision(action=Action.DONE, history=history, why="the job is complete")
-    if why := _why_restart_is_useless(death):
+    if why := _why_restart_is_useless(end):
         return RestartDecision(action=Action.GIVE_UP, history=history, why=why)
-    updated = _with_death(history, death)
-    if why := _limit_reached(death, updated, max_restarts):
+    updated = _history_after(history, end)
+    if why := _limit_reached(end, updated, max_restarts):
         return RestartDecision(action=Action.GIVE_UP, history=updated, why=why)
     return RestartDecision(action=Action.RESTART, history=updated, delay_s=_backoff_s(updated.failures))
 
 
-def _why_restart_is_useless(death: WorkerEnd) -> str:
-    if death.exit_code == EXIT_DIFFERS:
+def _why_restart_is_useless(end: WorkerEnd) -> str:
+    if end.exit_code == EXIT_DIFFERS:
         return "another worker would differ from the others, too"
-    if death.exit_code == EXIT_REFUSED:
+    if end.exit_code == EXIT_REFUSED:
         return "it was refused, or failed with an error that a restart cannot fix; see its message"
-    return "wrong use" if death.is_wrong_use else ""
+    return "wrong use" if end.is_wrong_use else ""
 
 
-def _with_death(history: RestartHistory, death: WorkerEnd) -> RestartHistory:
-    is_failed_start = not death.has_joined and death.exit_code != EXIT_FENCED
-    is_same_error = bool(death.error_kind) and death.error_kind == history.error_kind and not death.has_progressed
+def _history_after(history: RestartHistory, end: WorkerEnd) -> RestartHistory:
+    is_failed_start = not end.has_joined and end.exit_code != EXIT_FENCED
+    is_same_error = bool(end.error_kind) and end.error_kind == history.error_kind and not end.has_progressed
     return RestartHistory(
         restarts=history.restarts + 1,
         failures=history.failures + 1 if is_failed_start else 0,
-        error_kind=death.error_kind,
+        error_kind=end.error_kind,
         same_errors=history.same_errors + 1 if is_same_error else 1,
     )
 
 
-def _limit_reached(death: WorkerEnd, history: RestartHistory, max_restarts: int) -> str:
+def _limit_reached(end: WorkerEnd, history: RestartHistory, max_restarts: int) -> str:
     if history.same_errors >= SAME_ERRORS_MAX:
         return f"it has ended in this way {history.same_errors} times in a row"
-    if death.exit_code > 0 and history.failures >= FAILURES_MAX:
+    if end.exit_code > 0 and history.failures >= FAILURES_MAX:
         return f"it failed {history.failures} times in a row before it could join; see its message"
     if history.restarts > max_restarts:
         return f"it has used up its restarts (--max-restarts={max_restarts})"
@@ -106,7 +106,7 @@ def _backoff_s(failures: int) -> float:
     return min(BACKOFF_MAX_S, BACKOFF_S * 2.0**doublings)
 
 
-def kind_of(error: str) -> str:
+def error_kind_of(error: str) -> str:
     """The error without its numbers, such as sample indices or addresses, by which equal errors are recognized."""
     return re.sub(r"0x[0-9a-f]+|\d+", "0", error)
 

@@ -17,13 +17,13 @@ FAILURES_UNTIL_WARNING = 5  # the user is told after this many failures in a row
 log = logging.getLogger("elaswave.launch")
 
 
-def _request(url: str, method: str, path: str, headers: Mapping[str, str], *, may_lack: bool = False) -> str:
-    """The answer; empty if there is none, and `may_lack`. Uses no proxy: the service is on this machine's own link."""
+def _request(url: str, method: str, path: str, headers: Mapping[str, str], *, may_be_missing: bool = False) -> str:
+    """The body of the answer; empty for a 404 if `may_be_missing`. Uses no proxy: the service is link-local."""
     connection = HTTPConnection(urlsplit(url).netloc, timeout=TIMEOUT_S)
     try:
         connection.request(method, path, headers=dict(headers))
         response = connection.getresponse()
-        if may_lack and response.status == HTTPStatus.NOT_FOUND:
+        if may_be_missing and response.status == HTTPStatus.NOT_FOUND:
             return ""
         if response.status != HTTPStatus.OK:
             raise HTTPException(f"{path} answers with status {response.status}")
@@ -32,18 +32,18 @@ def _request(url: str, method: str, path: str, headers: Mapping[str, str], *, ma
         connection.close()
 
 
-def _aws(url: str) -> bool:
+def _has_aws_notice(url: str) -> bool:
     token = _request(url, "PUT", "/latest/api/token", {"X-aws-ec2-metadata-token-ttl-seconds": "60"})
     headers = {"X-aws-ec2-metadata-token": token}
-    return bool(_request(url, "GET", "/latest/meta-data/spot/instance-action", headers, may_lack=True))
+    return bool(_request(url, "GET", "/latest/meta-data/spot/instance-action", headers, may_be_missing=True))
 
 
-def _gcp(url: str) -> bool:
+def _has_gcp_notice(url: str) -> bool:
     return _request(url, "GET", "/computeMetadata/v1/instance/preempted", {"Metadata-Flavor": "Google"}) == "TRUE"
 
 
-def _azure(url: str) -> bool:
-    """Its events are also about other machines of the same group."""
+def _has_azure_notice(url: str) -> bool:
+    """Azure's events are also about other machines of the same group, so look for this machine's name."""
     headers = {"Metadata": "true"}
     events = json.loads(_request(url, "GET", "/metadata/scheduledevents?api-version=2020-07-01", headers))["Events"]
     preempted = [name for event in events if event["EventType"] == "Preempt" for name in event["Resources"]]
@@ -51,18 +51,22 @@ def _azure(url: str) -> bool:
     return bool(preempted) and _request(url, "GET", name_path, headers) in preempted
 
 
-HAS_NOTICE: Mapping[str, Callable[[str], bool]] = {"aws": _aws, "gcp": _gcp, "azure": _azure}
+HAS_NOTICE: Mapping[str, Callable[[str], bool]] = {
+    "aws": _has_aws_notice,
+    "gcp": _has_gcp_notice,
+    "azure": _has_azure_notice,
+}
 """By cloud: whether the service at a URL has given notice."""
 
 
 def watch(cloud: str, url: str) -> threading.Event:
     """Ask in a thread until the cloud gives notice; returns what is set then."""
     notice = threading.Event()
-    threading.Thread(target=_ask, args=(cloud, url, notice), name="elaswave-spot", daemon=True).start()
+    threading.Thread(target=_poll_until_notice, args=(cloud, url, notice), name="elaswave-spot", daemon=True).start()
     return notice
 
 
-def _ask(cloud: str, url: str, notice: threading.Event) -> None:
+def _poll_until_notice(cloud: str, url: str, notice: threading.Event) -> None:
     failures = 0
     while True:
         try:

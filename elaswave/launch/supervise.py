@@ -18,8 +18,8 @@ from elaswave.base.processes import kill_session
 from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.restarts import JOINED_S, Action, RestartHistory, WorkerEnd, decide, describe_exit, shell_status
 
-_FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
-_STOPPING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
+_FORWARDED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2)
+_STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT)
 
 
 class Supervisor:
@@ -31,7 +31,7 @@ class Supervisor:
 
     def run(self) -> int:
         """Run the command; returns the exit status of the last worker: after a signal, 128 plus its number."""
-        for number in _FORWARDED:
+        for number in _FORWARDED_SIGNALS:
             signal.signal(number, self._forward)
         history = RestartHistory()
         while True:
@@ -74,7 +74,7 @@ class Supervisor:
         return exit_code, SYSTEM.monotonic() - started_s
 
     def _forward(self, number: int, _frame: FrameType | None) -> None:
-        if number in _STOPPING:
+        if number in _STOP_SIGNALS:
             self._stop_signal = number
         self._kill_group(number)
 

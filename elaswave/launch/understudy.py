@@ -35,7 +35,7 @@ NO_COPIES_MARK = "no-copies"  # a file in the run folder: the user knows why the
 _agent_connection: socket.socket | None = None
 
 
-def announce() -> None:
+def announce_copy() -> None:
     """Tell the agent that this spare will leave a copy, or close the connection if it can't."""
     global _agent_connection
     if _agent_connection is None and ADOPTION_SOCKET in os.environ:
@@ -148,9 +148,9 @@ def _separate_from_original(
         elif (
             stat.S_ISSOCK(status.st_mode) or stat.S_ISFIFO(status.st_mode)
         ) and descriptor != agent_connection.fileno():
-            near, far = socket.socketpair()  # a pool of connections finds it closed, and makes another
-            far.close()
-            seal.replace_descriptor(descriptor, near.detach())
+            stand_in, peer = socket.socketpair()  # a pool of connections finds it closed, and makes another
+            peer.close()
+            seal.replace_descriptor(descriptor, stand_in.detach())
     map_memory = ctypes.CDLL(None).mmap
     map_memory.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
     for start, content in contents.items():

@@ -16,7 +16,7 @@ CONNECTIONS_MAX = 64
 CREDENTIALS = struct.Struct("3i")  # process, user and group
 
 
-class Copies:
+class CopyListener:
     """Listens for understudies, and holds a connection to each.
 
     Attributes:
@@ -31,7 +31,7 @@ class Copies:
         self._connections: dict[int, socket.socket] = {}  # by the process that has made each
 
     def _accept(self) -> None:
-        """Only children of this agent are heard."""
+        """Accept the connections that wait, but only those of this agent's children."""
         while _is_readable(self._listener):
             connection, _ = self._listener.accept()
             pid, user, _ = CREDENTIALS.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
@@ -57,13 +57,13 @@ class Copies:
         }
         return ready
 
-    def drop(self) -> None:
+    def drop_all(self) -> None:
         """Adopt none of the copies that were announced."""
         while self._connections:
             self._connections.popitem()[1].close()
 
     def close(self) -> None:
-        self.drop()
+        self.drop_all()
         self._listener.close()
 
 

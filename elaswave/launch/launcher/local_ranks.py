@@ -16,7 +16,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import get_sub
 from elaswave.base.clock import SYSTEM
 from elaswave.launch import exit_report
 from elaswave.launch.exit_report import ERROR_FILE, ExitReport
-from elaswave.launch.launcher.output import Destination, ErrorPrinter, WorkerLogs, last_line
+from elaswave.launch.launcher.output import ErrorPrinter, OutputPaths, WorkerLogs, last_line
 from elaswave.launch.launcher.worker_process import Program, WorkerProcess
 from elaswave.launch.restarts import RestartHistory, describe_exit
 
@@ -45,12 +45,12 @@ class LocalRanks:
 
     Attributes:
         service: of this node; another one after the node has joined its job anew.
-        errors: shows each error of the script once.
+        error_printer: shows each error of the script once.
     """
 
     def __init__(self, context: SubprocessContext, program: Program, service: "NodeService") -> None:
         self.service = service
-        self.errors = ErrorPrinter()
+        self.error_printer = ErrorPrinter()
         self.logs = WorkerLogs(context)
         self._context = context
         self._program = program
@@ -59,7 +59,7 @@ class LocalRanks:
             for local_rank, process in sorted(context.subprocess_handlers.items())
         ]
         for rank in self._ranks:
-            self.expect(rank.process)
+            self.expect_to_join(rank.process)
 
     def __iter__(self) -> Iterator[Rank]:
         return iter(self._ranks)
@@ -73,7 +73,7 @@ class LocalRanks:
         return [rank for rank in self._ranks if rank.local_rank in self._context._running_local_ranks]
 
     @property
-    def run_one_command(self) -> bool:
+    def have_same_command(self) -> bool:
         """Whether any process could take any rank: torchrun may put the local rank into the arguments."""
         return len(set(self._context.args.values())) == 1
 
@@ -105,10 +105,10 @@ class LocalRanks:
         self.assign(rank, process, destination)
 
     def start_process(
-        self, like: Rank, variables: Mapping[str, str], destination: Destination, copy: socket.socket | None = None
+        self, template: Rank, variables: Mapping[str, str], destination: OutputPaths, copy: socket.socket | None = None
     ) -> WorkerProcess:
         """Start a process with the command and variables of a rank, or adopt a `copy`; raises OSError."""
-        environment = {**like.environment, **variables}
+        environment = {**template.environment, **variables}
         if environment.get(ERROR_FILE):
             environment[ERROR_FILE] = destination.error_file
         options: dict[str, Any] = {}
@@ -119,17 +119,17 @@ class LocalRanks:
             environment,
             copy,
             entrypoint=str(self._context.entrypoint),
-            args=self._context.args[like.local_rank],
+            args=self._context.args[template.local_rank],
             stdout=destination.stdout,
             stderr=destination.stderr,
-            local_rank_id=like.local_rank,
+            local_rank_id=template.local_rank,
             **options,
         )
-        self.expect(process)
+        self.expect_to_join(process)
         return process
 
-    def assign(self, rank: Rank, process: WorkerProcess, destination: Destination) -> None:
-        """Make a process that runs already the one of a rank."""
+    def assign(self, rank: Rank, process: WorkerProcess, destination: OutputPaths) -> None:
+        """Make a running process the process of a rank."""
         process.local_rank_id = rank.local_rank
         self._context.subprocess_handlers[rank.local_rank] = process
         self.logs.switch(rank.local_rank, destination)
@@ -138,7 +138,7 @@ class LocalRanks:
         rank.is_replacement = True
         rank.restart_at_s = None
 
-    def expect(self, process: WorkerProcess) -> None:
+    def expect_to_join(self, process: WorkerProcess) -> None:
         """The service waits for this process to join, and ends it if that takes too long."""
         self.service.expect(process.worker_id, process.pid)
 

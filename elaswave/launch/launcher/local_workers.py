@@ -62,7 +62,7 @@ class LocalWorkers:
         """Handle processes that have ended; returns a result once no local rank is running or will be restarted."""
         for rank in self.ranks:
             if rank in self.ranks.active:  # the check of an earlier one may have retired it
-                self._check(rank)
+                self._check_rank(rank)
         if not self.ranks.active:
             result = self.ranks.close(has_job_failed=self._has_job_failed or self._has_failed_after_loop)
             self.rounds.tell_peers_of_finish()  # they wait for that, also if the job has ended in this very call
@@ -73,7 +73,7 @@ class LocalWorkers:
         return None
 
     def _will_script_join(self) -> bool:
-        """As far as that is known before it has."""
+        """Whether the script will join the job, as far as that is known before it has."""
         if self.rounds.keeps_processes:
             return False
         are_all_elastic = all(marks.has_become_elastic(rank.process.worker_id) for rank in self.ranks)
@@ -87,7 +87,7 @@ class LocalWorkers:
 
     # -- one rank ----------------------------------------------------------------------------------------------
 
-    def _check(self, rank: Rank) -> None:
+    def _check_rank(self, rank: Rank) -> None:
         if self._has_job_failed and not rank.has_joined:
             rank.process.kill()
             self._give_up(rank, "the job has failed", None)
@@ -107,7 +107,7 @@ class LocalWorkers:
             self._go_back()
         elif (exit_code := rank.process.exit_code) is not None:
             self.ranks.service.forget(rank.process.worker_id)
-            if not self.rounds.ends_with(rank):
+            if not self.rounds.ends_round(rank):
                 self._handle_exit(rank, exit_code)
 
     def _replace_if_due(self, rank: Rank, due_s: float) -> None:
@@ -119,8 +119,8 @@ class LocalWorkers:
 
     def _handle_exit(self, rank: Rank, exit_code: int) -> None:
         report = self.ranks.exit_report(rank) if exit_code else None
-        death = self._death_of(rank, exit_code, report)
-        decision = decide(death, rank.history, self._max_restarts)
+        worker_end = self._worker_end_of(rank, exit_code, report)
+        decision = decide(worker_end, rank.history, self._max_restarts)
         rank.history = decision.history
         self._show_traceback(rank, report)
         if decision.action is Action.DONE:
@@ -129,14 +129,14 @@ class LocalWorkers:
         self._explain_exit(rank, exit_code, report)
         self._report_to_primary(rank, exit_code, report)
         self._has_job_failed |= exit_code == EXIT_REFUSED and rank.has_joined
-        self.spares.learn_from(report)
+        self.spares.note_failure(report)
         is_hopeless = exit_code in (EXIT_REFUSED, EXIT_DIFFERS) or decision.history.failures >= FAILURES_MAX
         if not is_hopeless and self.spares.take_over(rank):
             return
         if decision.action is Action.GIVE_UP:
             if report is not None and report.lacks_state and exit_code != EXIT_DIFFERS:
                 log.warning("elaswave: local rank %d is not replaced any more: %s", rank.local_rank, decision.why)
-            self._has_failed_after_loop |= death.is_job_finished
+            self._has_failed_after_loop |= worker_end.is_job_finished
             self._give_up(rank, decision.why, report)
             return
         rank.restart_at_s = SYSTEM.monotonic() + decision.delay_s
@@ -144,20 +144,20 @@ class LocalWorkers:
             log.warning(
                 "elaswave: local rank %d is crash-looping; restart in %.1f s", rank.local_rank, decision.delay_s
             )
-        self._check(rank)
+        self._check_rank(rank)
 
-    def _death_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
+    def _worker_end_of(self, rank: Rank, exit_code: int, report: ExitReport | None) -> WorkerEnd:
         has_finished_steps = exit_code > 0 and self.ranks.service.has_finished(rank.process.worker_id)
         return WorkerEnd(
             exit_code=exit_code,
             has_joined=rank.has_joined and (report is None or not report.lacks_state),
             is_job_finished=self.ranks.is_job_finished or has_finished_steps,
-            failed_after_loop=exit_report.failed_at_the_end(exit_code, report),
+            failed_after_loop=exit_report.failed_after_loop(exit_code, report),
         )
 
     def _show_traceback(self, rank: Rank, report: ExitReport | None) -> None:
         if report is not None and report.trace:
-            self.ranks.errors.show(_describe(rank), report)
+            self.ranks.error_printer.show(_describe(rank), report)
 
     def _explain_exit(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
         service = self.ranks.service
@@ -172,7 +172,7 @@ class LocalWorkers:
             log.warning("elaswave: %s is not replaced any more, as %s %s", _describe(rank), who, report.error)
 
     def _report_to_primary(self, rank: Rank, exit_code: int, report: ExitReport | None) -> None:
-        """Only failures count that could happen to the members as well."""
+        """Report a worker's failure, but only one that could happen to the members as well."""
         was_catching_up = report is not None and report.lacks_state and exit_code != EXIT_REFUSED
         if was_catching_up or exit_code in (EXIT_FENCED, EXIT_ORPHAN, EXIT_DIFFERS):
             return

@@ -16,22 +16,21 @@ from torch.distributed.elastic.multiprocessing.tail_log import TailLog
 
 from elaswave.base.topology import View
 from elaswave.launch.exit_report import ExitReport
-from elaswave.launch.restarts import kind_of
+from elaswave.launch.restarts import error_kind_of
 
 TERMINAL = ""  # torch's value for "not redirected"
 LINE_BYTES_MAX = 4096
-KINDS_MAX = 50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
+ERROR_KINDS_MAX = (
+    50  # different errors printed in full, so that a script with a new error each time doesn't fill the disk
+)
 FORMING_S = 15.0  # a job that has not formed after this time is waiting for something other than its workers' imports
 PAUSED_S = 1.0  # no message for a shorter pause: the job soon resumes, or ends with a message of its own
 EMPTY_S = 10.0  # the same when no worker is left: processes that end with an error may need some seconds to exit
 STOP_TIMEOUT_S = 5.0
-SUPERVISOR_VARIABLES = (
-    "ELASWAVE_SUPERVISE",
-    "ELASWAVE_SUPERVISED",
-)  # variables that would turn the process into a supervisor
+SUPERVISOR_VARIABLES = ("ELASWAVE_SUPERVISE", "ELASWAVE_SUPERVISED")  # they would turn a process into a supervisor
 
 
-class Destination(NamedTuple):
+class OutputPaths(NamedTuple):
     """The three files of one process, in torch's notation: empty is the terminal, /dev/null discards."""
 
     stdout: str
@@ -46,21 +45,22 @@ class WorkerLogs:
         self._context = context
         self._tails: list[TailLog] = []
 
-    def for_restart(self, local_rank: int, count: int) -> Destination:
+    def for_restart(self, local_rank: int, count: int) -> OutputPaths:
         paths = (self._context.stdouts, self._context.stderrs, self._context.error_files)
-        return _writable(Destination(*(_numbered(path[local_rank], count) for path in paths)))
+        return _writable(OutputPaths(*(_numbered(path[local_rank], count) for path in paths)))
 
-    def for_spare(self, count: int) -> Destination:
+    def for_spare(self, count: int) -> OutputPaths:
         context = self._context
         error_file = Path(context.error_files[0])
         if str(error_file) != os.devnull:
             error_file = error_file.parent.parent / f"spare{count}" / "error.json"
         stdout, stderr = (error_file.with_name(name) for name in ("stdout.log", "stderr.log"))
         return _writable(
-            Destination(_log_of_spare(context.stdouts, stdout), _log_of_spare(context.stderrs, stderr), str(error_file))
+            OutputPaths(_log_of_spare(context.stdouts, stdout), _log_of_spare(context.stderrs, stderr), str(error_file))
         )
 
-    def switch(self, local_rank: int, destination: Destination) -> None:
+    def switch(self, local_rank: int, destination: OutputPaths) -> None:
+        """Make torch's context, and the threads that echo its logs, use these files for a rank."""
         for paths, path in ((self._context.stdouts, destination.stdout), (self._context.stderrs, destination.stderr)):
             old_path = paths[local_rank]
             paths[local_rank] = path
@@ -99,7 +99,7 @@ def _tails_of(context: SubprocessContext) -> list[TailLog]:
     return [tail for tail in tails if tail is not None]
 
 
-def _writable(destination: Destination) -> Destination:
+def _writable(destination: OutputPaths) -> OutputPaths:
     """Make the folders of these files: those of a long job may have been cleaned away, as from /tmp after ten days."""
     for path in set(destination) - {TERMINAL, os.devnull}:
         with contextlib.suppress(OSError):  # the start of the process fails if it needs the file, and is tried again
@@ -124,7 +124,7 @@ def _log_of_spare(paths: dict[int, str], path: Path) -> str:
 
 
 def last_line(path: str) -> str:
-    """Of a worker's log file; empty if it has none."""
+    """The last line of a worker's log file; empty if it has none."""
     if path in (TERMINAL, os.devnull):
         return ""
     try:
@@ -141,15 +141,15 @@ def last_line(path: str) -> str:
 class ErrorPrinter:
     """Shows each kind of error once in full, and counts its repetitions."""
 
-    _counts: Counter[str] = field(default_factory=Counter)
+    _counts_by_kind: Counter[str] = field(default_factory=Counter)
 
     def line(self, who: str, report: ExitReport) -> str:
-        kind = kind_of(report.error)
-        self._counts[kind] += 1
-        count = self._counts[kind]
+        kind = error_kind_of(report.error)
+        self._counts_by_kind[kind] += 1
+        count = self._counts_by_kind[kind]
         if count > 1:
             return f"{who} ended with the same error ({count} times now)"
-        if len(self._counts) > KINDS_MAX:
+        if len(self._counts_by_kind) > ERROR_KINDS_MAX:
             return f"{who} ended with an error: {report.error}"
         return f"{who} ended with an error:\n{report.trace or report.error}".rstrip()
 
@@ -160,14 +160,16 @@ class ErrorPrinter:
 
 @dataclass(slots=True)
 class WaitNotice:
+    """Tells the user when the job waits for workers, and when it resumes."""
+
     started_s: float  # when the agent started
     min_workers: int  # with fewer the job pauses
     wait_s: float  # how long the job waits for missing workers before it fails
     max_nodes: int = 1  # limit of the job
     start_timeout_s: float = 0.0  # how long it waits for workers that start up
     _next_forming_s: float = FORMING_S
-    _reported_paused: int | None = None
-    _paused_since: float | None = None
+    _reported_size: int | None = None  # workers at the last message about this pause
+    _paused_since_s: float | None = None
 
     def next_line(self, now: float, view: View | None, waits_for: Callable[[], str] = str) -> str | None:
         """A line for the user, or None; `waits_for` tells what a job that does not form lacks, if this node knows.
@@ -186,25 +188,26 @@ class WaitNotice:
             )
         self._next_forming_s = math.inf  # a node that joins again has no view for a moment, but the job has begun
         if not view.paused:
-            has_resumed = self._reported_paused is not None and not view.finished
-            self._reported_paused = None
-            self._paused_since = None
+            has_resumed = self._reported_size is not None and not view.finished
+            self._reported_size = None
+            self._paused_since_s = None
             return f"the job resumes with {len(view.members)} workers" if has_resumed else None
-        self._paused_since = now if self._paused_since is None else self._paused_since
+        if self._paused_since_s is None:
+            self._paused_since_s = now
         patience_s = PAUSED_S if view.members else EMPTY_S
-        if now - self._paused_since < patience_s or self._reported_paused == len(view.members):
+        if now - self._paused_since_s < patience_s or self._reported_size == len(view.members):
             return None
-        self._reported_paused = len(view.members)
-        has_room = len({member.node_id for member in view.members}) < self.max_nodes > 1
-        return (
-            f"the job is paused and waits {self.wait_s:g} s for more workers: it has {len(view.members)}, "
-            f"elasticity.min_workers = {self.min_workers}; "
-            + (
+        self._reported_size = len(view.members)
+        node_count = len({member.node_id for member in view.members})
+        remedy = "restart it with more workers"
+        if self.max_nodes > 1 and node_count < self.max_nodes:
+            remedy = (
                 "start another torchrun with the same --rdzv-id and endpoint "
                 f"(the job takes up to {self.max_nodes} nodes, --nnodes)"
-                if has_room
-                else "restart it with more workers"
             )
+        return (
+            f"the job is paused and waits {self.wait_s:g} s for more workers: it has {len(view.members)}, "
+            f"elasticity.min_workers = {self.min_workers}; {remedy}"
         )
 
 

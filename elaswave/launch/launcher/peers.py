@@ -91,7 +91,7 @@ class Peers:
 
 
 def announcements_in(view: View) -> Nodes:
-    """None in a view of workers."""
+    """The announcements of the nodes in a view; empty if its members are workers."""
     try:
         return {member.worker_id: from_json(Announcement, dict(member.address)) for member in view.members}
     except ProtocolError:

@@ -42,12 +42,12 @@ class RoundRunner:
         self._history = RestartHistory()
         self._has_restarted = False
         self._was_refused = False  # by an elastic class, so that the script has begun again as it is
-        self._expected_at_s = SYSTEM.monotonic()
+        self._expectations_renewed_s = SYSTEM.monotonic()
 
         self._peers: NoPeers | Peers = NoPeers()
         self._announce(self._first_announcement())
         self._round_nodes = self._peers.nodes()  # of the round that runs, or ran last
-        self._announce(rounds.aligned(self._announcement, self._round_nodes))
+        self._announce(rounds.caught_up(self._announcement, self._round_nodes))
         self._shortage_deadline: Deadline | None = None  # while there are too few nodes
 
         self._is_round_running = True
@@ -55,7 +55,7 @@ class RoundRunner:
         self._began_wall_s = SYSTEM.wall()
         self._stopped_s = self._began_s
         self._stop_deadline = Deadline(0.0)  # for processes that have got a signal
-        self._has_seen_error = False  # in the last poll, and has waited for a kill that may have caused it
+        self._has_deferred_error = False  # the last poll saw an error, and waits for a kill that may be its cause
         self._loss_report: ExitReport | None = None  # of the loss that this node has announced
         self._snapshots_read = set[str]()  # by the round before
         self._restart_message = ""  # to show as soon as all have begun again
@@ -74,7 +74,7 @@ class RoundRunner:
         """Whether the script keeps its own processes, and joins no job."""
         if self.has_peers or self._was_refused:
             return True
-        if self._no_worker_has_joined and (self._has_restarted or any(map(_has_begun_as_it_is, self._ranks))):
+        if self._no_worker_has_joined and (self._has_restarted or any(map(_runs_unchanged_script, self._ranks))):
             return True
         return self._ranks.service.error is not None and any(map(self._refusal_of, self._ranks))
 
@@ -88,7 +88,7 @@ class RoundRunner:
         """Whether this node's processes depend on the job: they join it, or they need those of other nodes."""
         return self.has_peers or not self.keeps_processes
 
-    def ends_with(self, rank: Rank) -> bool:
+    def ends_round(self, rank: Rank) -> bool:
         """Whether the end of this rank's process is that of a round, and not only the loss of a worker."""
         is_between_rounds = not self._is_round_running
         return is_between_rounds or self.keeps_processes or self._needs_peers(rank) or bool(self._refusal_of(rank))
@@ -115,7 +115,7 @@ class RoundRunner:
 
     def poll(self) -> None:
         """Call this after the processes have been polled."""
-        if self._restart_message and all(map(_has_begun_as_it_is, self._ranks)):
+        if self._restart_message and all(map(_runs_unchanged_script, self._ranks)):
             log.warning("elaswave: %s after %.1f s", self._restart_message, SYSTEM.monotonic() - self._stopped_s)
             self._restart_message = ""
         if any(map(self._needs_peers, self._ranks)):
@@ -131,7 +131,7 @@ class RoundRunner:
 
     @property
     def _exit_codes(self) -> dict[Rank, int]:
-        """Of the processes of this round that have ended."""
+        """Exit codes of the processes of this round that have ended."""
         started = (rank for rank in self._ranks.active if rank.restart_at_s is None)
         return {rank: rank.process.exit_code for rank in started if rank.process.exit_code is not None}
 
@@ -141,23 +141,23 @@ class RoundRunner:
         return [rank for rank in self._ranks.active if rank not in exit_codes]
 
     def _renew_expectations(self) -> None:
-        """These processes never join the job, and don't come late."""
+        """Keep the service from ending these processes for coming late: they never join the job."""
         renew_after_s = self._ranks.service.timeouts.start_timeout_s / 2
-        if SYSTEM.monotonic() - self._expected_at_s >= renew_after_s and self.keeps_processes:
-            self._expected_at_s = SYSTEM.monotonic()
+        if SYSTEM.monotonic() - self._expectations_renewed_s >= renew_after_s and self.keeps_processes:
+            self._expectations_renewed_s = SYSTEM.monotonic()
             for rank in self._living_ranks:
-                self._ranks.expect(rank.process)
+                self._ranks.expect_to_join(rank.process)
 
     def _watch_round(self) -> None:
         nodes = self._peers.nodes()
         failures = {rank: exit_code for rank, exit_code in self._exit_codes.items() if exit_code}
         if failures:
             # The kernel may report a killed process later than those that fail as they miss it: look once more.
-            is_cause_known = self._has_seen_error or any(exit_code < 0 for exit_code in failures.values())
-            self._has_seen_error = not is_cause_known
+            is_cause_known = self._has_deferred_error or any(exit_code < 0 for exit_code in failures.values())
+            self._has_deferred_error = not is_cause_known
             if is_cause_known:
                 self._stop_round(self._first_loss(failures))
-        elif rounds.is_over(self._announcement, nodes):
+        elif rounds.is_ended_elsewhere(self._announcement, nodes):
             self._stop_round(None)
         elif not self._living_ranks:
             self._announce(replace(self._announcement, phase=RoundPhase.DONE))
@@ -198,7 +198,7 @@ class RoundRunner:
         """Pass a signal on to scripts that have begun, and kill processes that have not, which might miss it."""
         for rank in self._living_ranks:
             rank.restart_at_s = None
-            if _has_begun_as_it_is(rank):
+            if _runs_unchanged_script(rank):
                 rank.process.send_signal(number)
             else:
                 rank.process.kill()
@@ -234,12 +234,12 @@ class RoundRunner:
         if is_stopping and not self._stop_deadline.passed():
             return
         self._kill_processes()
-        self._announce(rounds.aligned(replace(self._announcement, phase=RoundPhase.READY), self._peers.nodes()))
+        self._announce(rounds.caught_up(replace(self._announcement, phase=RoundPhase.READY), self._peers.nodes()))
         nodes = self._peers.nodes()
-        if nodes and self._has_enough(nodes) and rounds.all_ready(self._announcement, nodes):
+        if nodes and self._has_enough_nodes(nodes) and rounds.all_ready(self._announcement, nodes):
             self._begin_round(nodes, delay_s=self._judge_last_round(nodes))
 
-    def _has_enough(self, nodes: Nodes) -> bool:
+    def _has_enough_nodes(self, nodes: Nodes) -> bool:
         """Ends the job if there have been too few nodes for too long."""
         if len(nodes) >= self._peers.min_nodes:
             self._shortage_deadline = None
@@ -272,8 +272,8 @@ class RoundRunner:
         if loss == self._announcement.loss:
             self._show_traceback(loss)
         has_progressed = any(node.has_progressed for node in nodes.values())
-        death = rounds.death_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
-        decision = decide(death, self._history, self._max_restarts)
+        worker_end = rounds.worker_end_of(loss, lived_s=self._stopped_s - self._began_s, has_progressed=has_progressed)
+        decision = decide(worker_end, self._history, self._max_restarts)
         self._history = decision.history
         if decision.action is not Action.RESTART:
             self._fail(loss, decision.why)
@@ -283,7 +283,7 @@ class RoundRunner:
 
     def _show_traceback(self, loss: ProcessLoss) -> None:
         if self._loss_report is not None and self._loss_report.trace:
-            self._ranks.errors.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
+            self._ranks.error_printer.show(f"rank {loss.rank} (pid {loss.pid})", self._loss_report)
 
     def _begin_round(self, nodes: Nodes, delay_s: float) -> None:
         variables = self._variables_of_round()
@@ -331,7 +331,7 @@ class RoundRunner:
         _exit(error, 1 if loss.error else shell_status(loss.exit_code))
 
     def let_end(self, deadline: Deadline) -> None:
-        """Another node has ended the job."""
+        """Another node has ended the job: stop the processes of this one."""
         loss = self._announcement.loss
         if not self._is_round_running and loss is not None and loss.error == str(self._ranks.service.error):
             self._show_traceback(loss)  # another node was the first to judge it
@@ -354,7 +354,7 @@ class RoundRunner:
         return any(node.phase is not RoundPhase.LEAVING for node in announcements_in(view).values())
 
 
-def _has_begun_as_it_is(rank: Rank) -> bool:
+def _runs_unchanged_script(rank: Rank) -> bool:
     """Whether the script of a rank's process has begun, and uses nothing elastic so far."""
     return marks.keeps_processes(rank.process.worker_id)
 

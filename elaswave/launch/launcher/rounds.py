@@ -15,10 +15,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
-from elaswave.launch.restarts import JOINED_S, WorkerEnd, describe_exit, kind_of
+from elaswave.launch.restarts import JOINED_S, WorkerEnd, describe_exit, error_kind_of
 
-WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
-OUTSIDE = (signal.SIGKILL, signal.SIGTERM, signal.SIGINT, signal.SIGHUP)  # signals that say nothing about the script
+EXIT_WRONG_USE = 2  # exit status of a script that was called with wrong arguments, as argparse has it
+EXTERNAL_SIGNALS = (
+    signal.SIGKILL,
+    signal.SIGTERM,
+    signal.SIGINT,
+    signal.SIGHUP,
+)  # signals that say nothing about the script
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,13 +71,13 @@ def digest_of(nodes: Nodes) -> str:
     return hashlib.sha256(" ".join(nodes).encode()).hexdigest()[:16]
 
 
-def is_over(running: Announcement, nodes: Nodes) -> bool:
+def is_ended_elsewhere(running: Announcement, nodes: Nodes) -> bool:
     """Whether something elsewhere has ended the round that this node runs."""
     has_stopped = any(node.round > running.round or node.phase is RoundPhase.LEAVING for node in nodes.values())
     return has_stopped or digest_of(nodes) != running.nodes_seen
 
 
-def aligned(waiting: Announcement, nodes: Nodes) -> Announcement:
+def caught_up(waiting: Announcement, nodes: Nodes) -> Announcement:
     """The announcement of a node that is ready, for the newest round and the present nodes."""
     newest = max((node.round for node in nodes.values()), default=0)
     if newest > waiting.round:  # its loss is of an earlier round than the one before that
@@ -126,13 +131,13 @@ def variables_of(nodes: Nodes, node_id: str, local_rank: int) -> dict[str, str]:
     return {name: str(value) for name, value in values.items()}
 
 
-def death_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
+def worker_end_of(loss: ProcessLoss, *, lived_s: float, has_progressed: bool) -> WorkerEnd:
     """The end of a round, as `restarts` judges it: all begin again, unless the script itself is wrong."""
-    is_from_outside = -loss.exit_code in OUTSIDE
+    is_from_outside = -loss.exit_code in EXTERNAL_SIGNALS
     return WorkerEnd(
         exit_code=loss.exit_code,
         has_joined=has_progressed or lived_s >= JOINED_S,
-        error_kind="" if is_from_outside else kind_of(loss.error) or describe_exit(loss.exit_code),
+        error_kind="" if is_from_outside else error_kind_of(loss.error) or describe_exit(loss.exit_code),
         has_progressed=has_progressed,
-        is_wrong_use=not loss.error and loss.exit_code == WRONG_USE,
+        is_wrong_use=not loss.error and loss.exit_code == EXIT_WRONG_USE,
     )

@@ -10,14 +10,14 @@ from elaswave.base.clock import SYSTEM
 from elaswave.launch import exit_report
 from elaswave.launch.arrival import EVERY_OPERATION, SPARE
 from elaswave.launch.exit_report import ExitReport
-from elaswave.launch.launcher.copies import Copies
+from elaswave.launch.launcher.copies import CopyListener
 from elaswave.launch.launcher.local_ranks import LocalRanks, Rank
-from elaswave.launch.launcher.output import Destination
+from elaswave.launch.launcher.output import OutputPaths
 from elaswave.launch.launcher.worker_process import WorkerProcess
 from elaswave.launch.restarts import Action, RestartHistory, WorkerEnd, decide
 from elaswave.launch.understudy import ADOPTION_SOCKET
 
-DELAY = "ELASWAVE_SPARE_DELAY_S"
+DELAY_VARIABLE = "ELASWAVE_SPARE_DELAY_S"
 DEFAULT_DELAY_S = 3.0
 """How long the members must have been unchanged before a spare is started, as its imports would slow a recovery."""
 READY_WITHIN_S = 3.0  # a lost rank waits this long for a spare that has started with the workers, and is a bit behind
@@ -28,25 +28,25 @@ log = logging.getLogger("elaswave.launch")
 @dataclass(frozen=True, slots=True)
 class _Spare:
     process: WorkerProcess
-    destination: Destination
+    destination: OutputPaths
     is_copy: bool  # of an understudy: it is ready in a moment
 
 
 class Spares:
-    """Keeps `wanted` spares running, while any rank has restarts left."""
+    """Keeps `wanted_count` spares running, while any rank has restarts left."""
 
-    def __init__(self, ranks: LocalRanks, wanted: int, max_restarts: int) -> None:
+    def __init__(self, ranks: LocalRanks, wanted_count: int, max_restarts: int) -> None:
         self._ranks = ranks
-        self._wanted = wanted if ranks.run_one_command else 0
+        self._wanted_count = wanted_count if ranks.have_same_command else 0
         self._max_restarts = max_restarts
-        self._delay_s = float(os.environ.get(DELAY, DEFAULT_DELAY_S))
+        self._delay_s = float(os.environ.get(DELAY_VARIABLE, DEFAULT_DELAY_S))
         self._spares: list[_Spare] = []
-        self._copies = Copies()
+        self._copies = CopyListener()
         self._adopts_copies = True
         self._started_count = 0
         self._history = RestartHistory()  # since a spare has last taken a rank
         self._view_epoch = -1
-        self._calm_since_s = SYSTEM.monotonic()
+        self._last_change_s = SYSTEM.monotonic()
 
     def poll(self, will_script_join: Callable[[], bool]) -> None:
         """Handle spares that have ended, and start or adopt new ones.
@@ -57,11 +57,11 @@ class Spares:
         for spare in list(self._spares):
             if (exit_code := spare.process.poll()) is not None:
                 self._handle_exit(spare, exit_code)
-        while (copy := self._copies.take_ready(self._pids)) is not None:
+        while (copy := self._copies.take_ready(self._spare_pids)) is not None:
             with copy:
                 if self._adopts_copies and self._has_restarts_left and not self._ranks.is_job_finished:
                     self._start(copy)
-        if len(self._spares) < self._wanted and self._is_next_due(will_script_join):
+        if len(self._spares) < self._wanted_count and self._is_next_due(will_script_join):
             self._start()
 
     def take_over(self, rank: Rank) -> bool:
@@ -87,7 +87,7 @@ class Spares:
         is_training = view is not None and not view.paused
         return any(spare.is_copy or (is_training and waited_s < READY_WITHIN_S) for spare in self._spares)
 
-    def learn_from(self, report: ExitReport | None) -> None:
+    def note_failure(self, report: ExitReport | None) -> None:
         """If a process has failed in its replay, so would its copies: the next begins anew, without shortcuts."""
         if report is not None and (report.is_replaying or report.is_on_host):
             self._adopts_copies = False
@@ -101,14 +101,14 @@ class Spares:
     def kill_all(self) -> None:
         while self._spares:
             self._spares.pop().process.kill()
-        self._copies.drop()
+        self._copies.drop_all()
 
     def close(self) -> None:
         self.kill_all()
         self._copies.close()
 
     @property
-    def _pids(self) -> list[int]:
+    def _spare_pids(self) -> list[int]:
         return [spare.process.pid for spare in self._spares]
 
     @property
@@ -116,7 +116,7 @@ class Spares:
         return any(rank.history.restarts < self._max_restarts for rank in self._ranks)
 
     def _is_copy_pending(self) -> bool:
-        return self._adopts_copies and bool(self._copies.pending(self._pids))
+        return self._adopts_copies and bool(self._copies.pending(self._spare_pids))
 
     def _handle_exit(self, spare: _Spare, exit_code: int) -> None:
         service = self._ranks.service
@@ -124,14 +124,14 @@ class Spares:
         service.forget(spare.process.worker_id)
         report = exit_report.read(spare.destination.error_file)
         if report is not None and report.trace and self._history.failures:  # not the first: the next may do better
-            self._ranks.errors.show(f"a spare (pid {spare.process.pid})", report)
-        self.learn_from(report)
+            self._ranks.error_printer.show(f"a spare (pid {spare.process.pid})", report)
+        self.note_failure(report)
         decision = decide(WorkerEnd(exit_code=exit_code, has_joined=False), self._history, self._max_restarts)
         self._history = decision.history
-        self._calm_since_s = SYSTEM.monotonic()
+        self._last_change_s = SYSTEM.monotonic()
         if decision.action is Action.RESTART:
             return
-        self._wanted = 0
+        self._wanted_count = 0
         is_unneeded = service.view is None or (exit_code == 0 and service.has_finished(spare.process.worker_id))
         if report is not None and report.is_replaying:
             log.warning("elaswave: lost workers probably can't be replaced; a spare has ended: %s", report.error)
@@ -142,16 +142,16 @@ class Spares:
         if not self._has_restarts_left or self._is_copy_pending():
             return False
         view = self._ranks.service.view
-        is_among_first = self._started_count < self._wanted
+        is_among_first = self._started_count < self._wanted_count
         if view is None:
             return is_among_first and will_script_join()
         if view.paused or view.finished or not any(rank.has_joined for rank in self._ranks):
             return False
         if view.epoch != self._view_epoch:
             self._view_epoch = view.epoch
-            self._calm_since_s = SYSTEM.monotonic()
-        is_calm = SYSTEM.monotonic() - self._calm_since_s >= self._delay_s
-        return (is_among_first or is_calm) and not self._ranks.service.at_rest()
+            self._last_change_s = SYSTEM.monotonic()
+        is_settled = SYSTEM.monotonic() - self._last_change_s >= self._delay_s
+        return (is_among_first or is_settled) and not self._ranks.service.at_rest()
 
     def _start(self, copy: socket.socket | None = None) -> None:
         self._started_count += 1
@@ -162,6 +162,6 @@ class Spares:
             process = self._ranks.start_process(last_rank, variables, destination, copy)
         except OSError as error:
             log.warning("elaswave: cannot start a spare: %s", error)
-            self._calm_since_s = SYSTEM.monotonic()
+            self._last_change_s = SYSTEM.monotonic()
             return
         self._spares.append(_Spare(process, destination, is_copy=copy is not None))

@@ -18,24 +18,26 @@ from elaswave.launch.seal import descriptors, programs
 from elaswave.launch.seal.rules import SealRules, absolute, is_special
 
 Function = Callable[..., Any]
-CHANGING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+WRITE_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 
-_thread = threading.local()  # `is_free`: within a call that makes a temporary file
-_locks: dict[int, int] = {}  # descriptors of real files that are locked, by that of their stand-in
+_thread = threading.local()  # `is_making_temporary`: within a call that makes a temporary file
+_lock_descriptors: dict[int, int] = {}  # descriptors of real files that are locked, by that of their stand-in
 
 
 def _open_descriptor(rules: SealRules, real: Function, path: Any, flags: int, *more: Any, **options: Any) -> int:
-    if flags & CHANGING and not getattr(_thread, "is_free", False):
+    if not flags & WRITE_FLAGS:
+        return real(descriptors.path_to_read(path, options.get("dir_fd")), flags, *more, **options)
+    if not getattr(_thread, "is_making_temporary", False):
         full_path = absolute(path, options.get("dir_fd"))
         if not is_special(full_path) and not rules.allows(full_path):
-            return descriptors.stand_in(full_path, flags)
-    return real(path if flags & CHANGING else descriptors.to_read(path, options.get("dir_fd")), flags, *more, **options)
+            return descriptors.open_stand_in(full_path, flags)
+    return real(path, flags, *more, **options)
 
 
-def _read(_: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
+def _read_path(_: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
     if not options.get("follow_symlinks", True):  # as `lstat` does, this tells what is on the disk
         return real(*arguments, **options)
-    paths = [descriptors.to_read(path, options.get("dir_fd")) for path in arguments[:1]]
+    paths = [descriptors.path_to_read(path, options.get("dir_fd")) for path in arguments[:1]]
     return real(*paths, *arguments[1:], **options)
 
 
@@ -46,7 +48,7 @@ def _open_file(rules: SealRules, real: Function, *arguments: Any, **options: Any
 
 
 def _make_folder(rules: SealRules, real: Function, path: Any, *more: Any, **options: Any) -> None:
-    if getattr(_thread, "is_free", False) or rules.allows(absolute(path, options.get("dir_fd"))):
+    if getattr(_thread, "is_making_temporary", False) or rules.allows(absolute(path, options.get("dir_fd"))):
         real(path, *more, **options)
 
 
@@ -55,14 +57,14 @@ def _make_link(rules: SealRules, real: Function, src: Any, dst: Any, *more: Any,
         real(src, dst, *more, **options)
 
 
-def _change(rules: SealRules, real: Function, path: Any, *more: Any, **options: Any) -> None:
+def _change_metadata_or_size(rules: SealRules, real: Function, path: Any, *more: Any, **options: Any) -> None:
     if isinstance(path, int) or rules.owns(absolute(path, options.get("dir_fd"))):
         real(path, *more, **options)
 
 
 def _remove(rules: SealRules, real: Function, path: Any, *, dir_fd: int | None = None) -> None:
     full_path = absolute(path, dir_fd)
-    descriptors.forget([full_path])
+    descriptors.forget_stand_ins([full_path])
     if rules.owns(full_path):
         real(path, dir_fd=dir_fd)
         rules.forget(full_path)
@@ -82,11 +84,11 @@ def _rename(rules: SealRules, real: Function, src: Any, dst: Any, **options: Any
 
 
 def _make_temporary(rules: SealRules, real: Function, *arguments: Any, **options: Any) -> Any:
-    _thread.is_free = True
+    _thread.is_making_temporary = True
     try:
         temporary = real(*arguments, **options)
     finally:
-        _thread.is_free = False
+        _thread.is_making_temporary = False
     rules.temporary.add(absolute(temporary[1] if isinstance(temporary, tuple) else temporary))
     return temporary
 
@@ -99,13 +101,13 @@ def _lock(_: SealRules, real: Function, file: Any, operation: int) -> None:
         real(descriptor, operation)
         return
     with contextlib.suppress(KeyError):
-        os.close(_locks.pop(descriptor))
+        os.close(_lock_descriptors.pop(descriptor))
     if not operation & fcntl.LOCK_UN:
-        _locks[descriptor] = posix.open(path, os.O_RDONLY)
-        real(_locks[descriptor], operation)
+        _lock_descriptors[descriptor] = posix.open(path, os.O_RDONLY)
+        real(_lock_descriptors[descriptor], operation)
 
 
-def _status(_: SealRules, real: Function, fd: int) -> os.stat_result:
+def _file_status(_: SealRules, real: Function, fd: int) -> os.stat_result:
     """A stand-in looks like a file with a name: filelock opens its file again and again while that seems deleted."""
     status = real(fd)
     if status.st_nlink or descriptors.real_path(fd) is None:
@@ -130,16 +132,16 @@ def _write_safetensors(
         real(tensors, filename, *more, **options)
 
 
-REPLACED: dict[str, dict[str, Function]] = {
+SEALED_FUNCTIONS: dict[str, dict[str, Function]] = {
     "io": {"open": _open_file},
     "os": {
         "open": _open_descriptor,
-        "stat": _read,
-        "fstat": _status,
+        "stat": _read_path,
+        "fstat": _file_status,
         "mkdir": _make_folder,
         **dict.fromkeys(("system", "posix_spawn", "posix_spawnp"), _start_program),
         **dict.fromkeys(("link", "symlink"), _make_link),
-        **dict.fromkeys(("truncate", "chmod", "chown", "utime", "setxattr"), _change),
+        **dict.fromkeys(("truncate", "chmod", "chown", "utime", "setxattr"), _change_metadata_or_size),
         **dict.fromkeys(("remove", "unlink", "rmdir"), _remove),
         **dict.fromkeys(("rename", "replace"), _rename),
     },
@@ -148,6 +150,6 @@ REPLACED: dict[str, dict[str, Function]] = {
     "subprocess": {"_fork_exec": _start_program},
     "torch.serialization": {"_open_zipfile_writer": _open_torch_archive},  # these two write from native code
     "safetensors": {"serialize_file": _write_safetensors},
-    "pyarrow": dict.fromkeys(("memory_map", "input_stream"), _read),
+    "pyarrow": dict.fromkeys(("memory_map", "input_stream"), _read_path),
 }
 """By module and name."""

@@ -12,15 +12,15 @@ from typing import Any
 
 from elaswave.launch.seal.rules import absolute
 
-STAND_IN = "elaswave-sealed-"
-COPIED_MAX = 256 << 20
+STAND_IN_PREFIX = "elaswave-sealed-"
+COPIED_BYTES_MAX = 256 << 20
 """A larger file that is opened to be read and written, such as a memory-mapped data set, has no stand-in."""
 RECENT_MAX = 8
-BUFFERED = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
+BUFFERED_FILE_TYPES = (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom)
 NEW_OR_EMPTIED = os.O_CREAT | os.O_EXCL | os.O_TRUNC
 
 _path_numbers: dict[str, int] = {}  # of the paths that have had a stand-in; the name of a stand-in ends with it
-_recent: dict[str, int] = {}  # descriptors of the newest stand-ins that were written anew, by path
+_recent_stand_ins: dict[str, int] = {}  # descriptors of the newest stand-ins that were written anew, by path
 
 
 def link_of(descriptor: int) -> str:
@@ -42,14 +42,14 @@ def replace_descriptor(descriptor: int, other: int) -> None:
     os.close(other)
 
 
-def stand_in(path: str, flags: int) -> int:
+def open_stand_in(path: str, flags: int) -> int:
     """Open a file in memory, as `os.open` would open the one at `path`."""
     is_read = flags & os.O_ACCMODE != os.O_WRONLY and not flags & os.O_TRUNC and os.path.isfile(path)
     if not flags & os.O_CREAT:
         os.stat(path)  # raises what `open` would
-    if is_read and os.path.getsize(path) > COPIED_MAX:
+    if is_read and os.path.getsize(path) > COPIED_BYTES_MAX:
         return posix.open(path, flags & ~NEW_OR_EMPTIED)
-    memory = os.memfd_create(f"{STAND_IN}{_path_numbers.setdefault(path, len(_path_numbers))}")
+    memory = os.memfd_create(f"{STAND_IN_PREFIX}{_path_numbers.setdefault(path, len(_path_numbers))}")
     try:
         if is_read:
             with open(path, "rb") as real, open(memory, "wb", closefd=False) as copy:
@@ -62,30 +62,36 @@ def stand_in(path: str, flags: int) -> int:
 
 
 def _remember(path: str, descriptor: int) -> None:
-    forget([path])
-    forget([old_path for old_path, memory in _recent.items() if posix.fstat(memory).st_size > COPIED_MAX // RECENT_MAX])
-    _recent[path] = descriptor
-    forget([*_recent][:-RECENT_MAX])
+    forget_stand_ins([path])
+    forget_stand_ins(
+        [
+            old_path
+            for old_path, memory in _recent_stand_ins.items()
+            if posix.fstat(memory).st_size > COPIED_BYTES_MAX // RECENT_MAX
+        ]
+    )
+    _recent_stand_ins[path] = descriptor
+    forget_stand_ins([*_recent_stand_ins][:-RECENT_MAX])
 
 
-def forget(paths: Iterable[str] | None = None) -> None:
-    """The real files are read from now on; by default, all."""
-    for path in [*_recent] if paths is None else paths:
-        if path in _recent:
-            os.close(_recent.pop(path))
+def forget_stand_ins(paths: Iterable[str] | None = None) -> None:
+    """From now on, read the real files at these paths; by default, at all paths."""
+    for path in [*_recent_stand_ins] if paths is None else paths:
+        if path in _recent_stand_ins:
+            os.close(_recent_stand_ins.pop(path))
 
 
-def to_read(path: Any, dir_fd: int | None = None) -> Any:
+def path_to_read(path: Any, dir_fd: int | None = None) -> Any:
     """Where this process finds what it has written to a path: libraries pass data on through scratch files."""
-    if not _recent or not isinstance(path, str | bytes | os.PathLike):
+    if not _recent_stand_ins or not isinstance(path, str | bytes | os.PathLike):
         return path
-    descriptor = _recent.get(absolute(path, dir_fd))
+    descriptor = _recent_stand_ins.get(absolute(path, dir_fd))
     return path if descriptor is None else link_of(descriptor)
 
 
 def real_path(descriptor: int) -> str | None:
     """The path in whose place a descriptor was opened; None if it is no stand-in."""
-    _, is_stand_in, rest = os.readlink(link_of(descriptor)).partition(STAND_IN)
+    _, is_stand_in, rest = os.readlink(link_of(descriptor)).partition(STAND_IN_PREFIX)
     return [*_path_numbers][int(rest.split()[0])] if is_stand_in else None
 
 
@@ -103,30 +109,30 @@ def _open_logs(is_left_alone: Callable[[int, str], bool]) -> dict[int, str]:
 
 def _flush(descriptors: dict[int, str]) -> None:
     """Write what Python has buffered for these files, before it would go to another file or position."""
-    for file in gc.get_objects() if descriptors else ():
-        if issubclass(type(file), BUFFERED):
+    if not descriptors:
+        return
+    for file in gc.get_objects():
+        if issubclass(type(file), BUFFERED_FILE_TYPES):
             with contextlib.suppress(OSError, ValueError):
                 if file.fileno() in descriptors:
                     file.flush()
 
 
-def divert(is_left_alone: Callable[[int, str], bool]) -> None:
+def divert_open_logs(is_left_alone: Callable[[int, str], bool]) -> None:
     """Give stand-ins to the files that are open already."""
     paths = _open_logs(is_left_alone)
     _flush(paths)
     for descriptor, path in paths.items():
-        memory = stand_in(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_CREAT)
+        memory = open_stand_in(path, fcntl.fcntl(descriptor, fcntl.F_GETFL) | os.O_CREAT)
         os.lseek(memory, os.lseek(descriptor, 0, os.SEEK_CUR), os.SEEK_SET)
         replace_descriptor(descriptor, memory)
 
 
-def restore() -> None:
+def restore_real_files() -> None:
     """Put the real files in the place of all stand-ins, at the position that the other workers have in them."""
-    paths = (
-        {descriptor: path for descriptor, _ in open_descriptors() if (path := real_path(descriptor))}
-        if _path_numbers
-        else {}
-    )
+    if not _path_numbers:
+        return
+    paths = {descriptor: path for descriptor, _ in open_descriptors() if (path := real_path(descriptor))}
     _flush(paths)
     for descriptor, path in paths.items():
         flags = fcntl.fcntl(descriptor, fcntl.F_GETFL) & (os.O_ACCMODE | os.O_APPEND)

@@ -1,4 +1,4 @@
-"""Seal this process, and end that."""
+"""Begin and end the seal of this process, and hide its output meanwhile."""
 
 import contextlib
 import os
@@ -10,14 +10,14 @@ from typing import Any
 
 from elaswave.launch.import_hooks import AfterImport, replace_everywhere
 from elaswave.launch.seal import descriptors
-from elaswave.launch.seal.calls import REPLACED, Function
+from elaswave.launch.seal.calls import SEALED_FUNCTIONS, Function
 from elaswave.launch.seal.rules import SealRules
 
 STREAMS = (1, 2)
 
 _rules: SealRules | None = None
 _is_installed = False
-_streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
+_real_streams: dict[int, int] = {}  # descriptors of the real standard streams, while output is hidden
 
 
 class _Guarded:
@@ -37,10 +37,10 @@ class _Guarded:
         return self._sealed(_rules, self._real, *arguments, **options)
 
 
-def _guard(module_name: str) -> None:
+def _guard_module(module_name: str) -> None:
     """Replace the functions of a module, also where other modules have imported them by name."""
     module = sys.modules[module_name]
-    wanted = REPLACED[module_name].items()
+    wanted = SEALED_FUNCTIONS[module_name].items()
     guarded = {id(real): _Guarded(real, sealed) for name, sealed in wanted if (real := getattr(module, name, None))}
     replace_everywhere(guarded)
     for functions in (os.supports_fd, os.supports_dir_fd, os.supports_follow_symlinks):  # shutil looks there
@@ -56,7 +56,7 @@ def install_guards() -> None:
     global _is_installed
     if not _is_installed:
         _is_installed = True
-        AfterImport([*REPLACED], _guard).begin()
+        AfterImport([*SEALED_FUNCTIONS], _guard_module).begin()
 
 
 def begin(job_paths: Sequence[str], before_creating: Callable[[], None] = lambda: None) -> None:
@@ -76,7 +76,7 @@ def tighten(job_paths: Sequence[str]) -> None:
     if rules.may_create:
         rules.may_create = False
         rules.created.clear()
-        descriptors.divert(lambda descriptor, path: descriptor in _streams.values() or rules.owns(path))
+        descriptors.divert_open_logs(lambda descriptor, path: descriptor in _real_streams.values() or rules.owns(path))
 
 
 def end() -> None:
@@ -84,8 +84,8 @@ def end() -> None:
     global _rules
     if _rules is not None:
         _rules = None
-        descriptors.forget()
-        descriptors.restore()
+        descriptors.forget_stand_ins()
+        descriptors.restore_real_files()
         show_output()
 
 
@@ -96,12 +96,12 @@ def _flush_streams() -> None:
 
 
 def _hide_output() -> None:
-    """The other workers have printed the same."""
-    if not _streams:
+    """Send the standard streams to /dev/null: the other workers have printed the same."""
+    if not _real_streams:
         _flush_streams()
         sys.excepthook = partial(_show_error, sys.excepthook)
         for stream in STREAMS:
-            _streams[stream] = os.dup(stream)
+            _real_streams[stream] = os.dup(stream)
             descriptors.replace_descriptor(stream, posix.open(os.devnull, os.O_WRONLY))
 
 
@@ -113,8 +113,8 @@ def _show_error(show: Callable[..., object], *error: object) -> None:
 def show_output() -> None:
     """Print again, also in a sealed process, such as the error that ends it."""
     _flush_streams()
-    while _streams:
-        descriptors.replace_descriptor(*_streams.popitem())
+    while _real_streams:
+        descriptors.replace_descriptor(*_real_streams.popitem())
 
 
 def begin_copy(stdout: int, stderr: int) -> None:
@@ -123,12 +123,12 @@ def begin_copy(stdout: int, stderr: int) -> None:
         _rules.temporary.clear()
         _rules.created.clear()
     for stream, descriptor in zip(STREAMS, (stdout, stderr), strict=True):
-        descriptors.replace_descriptor(_streams.get(stream, stream), descriptor)
+        descriptors.replace_descriptor(_real_streams.get(stream, stream), descriptor)
 
 
 def print_line(text: str) -> None:
     """Print a line of elaswave's own, which a sealed process doesn't hide."""
-    if _streams:
-        os.write(_streams[2], f"elaswave: {text}\n".encode(errors="replace"))
+    if _real_streams:
+        os.write(_real_streams[2], f"elaswave: {text}\n".encode(errors="replace"))
     else:
         sys.stderr.write(f"elaswave: {text}\n")

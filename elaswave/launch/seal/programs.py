@@ -38,15 +38,15 @@ def start_restricted(rules: SealRules, start: Callable[[], Result]) -> Result:
     denied = REMOVE_DIR | REMOVE_FILE | TRUNCATE
     if not rules.may_create:
         denied |= WRITE_FILE | MAKE_DIR | MAKE_FILE
-    free_folders = ["/dev", *filter(os.path.isdir, rules.temporary)]
+    writable_folders = ["/dev", *filter(os.path.isdir, rules.temporary)]
     temporary_folder = os.path.join(os.path.realpath(tempfile.gettempdir()), "")
     if not os.path.join(os.getcwd(), "").startswith(temporary_folder):  # compilers need it; but it may hold the results
-        free_folders.append(temporary_folder)
-    with ThreadPoolExecutor(1, initializer=_restrict_thread, initargs=(denied, free_folders)) as thread:
+        writable_folders.append(temporary_folder)
+    with ThreadPoolExecutor(1, initializer=_restrict_thread, initargs=(denied, writable_folders)) as thread:
         return thread.submit(start).result()
 
 
-def _restrict_thread(denied: int, free_folders: list[str]) -> None:
+def _restrict_thread(denied: int, writable_folders: list[str]) -> None:
     libc = ctypes.CDLL(None)
     version = libc.syscall(CREATE_RULESET, None, 0, ASK_VERSION)
     if version < 1:
@@ -56,7 +56,7 @@ def _restrict_thread(denied: int, free_folders: list[str]) -> None:
     ruleset = libc.syscall(CREATE_RULESET, struct.pack("Q", denied), 8, 0)
     if ruleset < 0:
         return
-    for folder in free_folders:
+    for folder in writable_folders:
         with contextlib.suppress(OSError):
             descriptor = posix.open(folder, os.O_PATH)
             libc.syscall(ADD_RULE, ruleset, PATH_BENEATH, struct.pack("=Qi", denied, descriptor), 0)

@@ -22,17 +22,17 @@ from elaswave.launch.unedited import marks, progress
 from elaswave.run.run_folder import current_run_folder
 
 INTEGRATIONS = "elaswave.integrations"
-LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every door imports it
-DOORS = {
+LAUNCHED = f"{INTEGRATIONS}.launched"  # imports accelerate, and every integration imports it
+INTEGRATION_MODULES = {
     "accelerate": f"{INTEGRATIONS}.accelerate",
     "transformers.training_args": f"{INTEGRATIONS}.training_arguments",
     "transformers.trainer": f"{INTEGRATIONS}.transformers",
     "transformers.trainer_seq2seq": f"{INTEGRATIONS}.transformers",
     "lightning": f"{INTEGRATIONS}.lightning",
 }
-"""By a framework's module: the module with the classes that replace its own. Doors are opened in this order."""
+"""By a framework's module: the module with the classes that replace its own. They are installed in this order."""
 
-TORCH = "torch.distributed.distributed_c10d"  # the module that creates process groups
+C10D = "torch.distributed.distributed_c10d"  # the module that creates process groups
 
 _uses_accelerate = True  # the user's own code imports it, and not only another package
 
@@ -45,42 +45,42 @@ def install(*, uses_accelerate: bool, creates_group: bool) -> None:
     _uses_accelerate = uses_accelerate
     must_keep_processes = bool(os.environ.pop(OWN_PROCESSES, ""))
     marks.create()
-    AfterImport([TORCH], _watch_groups).begin()
+    AfterImport([C10D], _watch_groups).begin()
     progress.watch()
     if must_keep_processes or creates_group:
         _exit_if_ranks_are_pending()
     else:
-        follow()
+        make_elastic_on_import()
 
 
-def follow(*modules: str) -> None:
-    """Replace what is to be replaced in some modules, by default the frameworks', as soon as they are imported."""
-    modules = modules or tuple(DOORS)
-    # A door imports its framework. If the script imports a door itself, that import has to end first, too.
-    ours = [LAUNCHED, *(DOORS[name] for name in modules)]
-    AfterImport([*modules, *ours], _open_door).begin()
+def make_elastic_on_import(*modules: str) -> None:
+    """Install the elastic classes in these modules of frameworks, by default all, as soon as each is imported."""
+    modules = modules or tuple(INTEGRATION_MODULES)
+    # An integration imports its framework. If the script imports one itself, that import has to end first, too.
+    integrations = [LAUNCHED, *(INTEGRATION_MODULES[name] for name in modules)]
+    AfterImport([*modules, *integrations], _install_integration).begin()
 
 
-def _open_door(name: str) -> None:
+def _install_integration(name: str) -> None:
     """Give the module of a framework the elastic classes."""
-    if name not in DOORS:
+    if name not in INTEGRATION_MODULES:
         return
     launched: Any = importlib.import_module(LAUNCHED)
     launched.unedited = os.path.basename(sys.argv[0])
     if name == "accelerate" and not _uses_accelerate:
         launched.idle = True
-    door = importlib.import_module(DOORS[name])
-    for elastic in [getattr(door, exported) for exported in door.__all__]:
+    integration = importlib.import_module(INTEGRATION_MODULES[name])
+    for elastic in [getattr(integration, exported) for exported in integration.__all__]:
         plain = next((base for base in elastic.__mro__[1:] if base.__name__ == elastic.__name__), None)
         if plain is not None:
-            replace(plain, elastic)
+            replace_class(plain, elastic)
     if name == "transformers.trainer":  # the Trainer has joined the job itself, and needs accelerate's own
         trainer: Any = sys.modules[name]
         kinds = trainer.Accelerator.__mro__
         trainer.Accelerator = next(kind for kind in kinds if kind.__module__.startswith("accelerate."))
 
 
-def replace(plain: type, elastic: type) -> None:
+def replace_class(plain: type, elastic: type) -> None:
     """Use another class in place of `plain`: in modules that know it by name, and below classes derived from it."""
     for name, module in list(sys.modules.items()):
         for attribute, value in list(getattr(module, "__dict__", {}).items()):
@@ -93,16 +93,16 @@ def replace(plain: type, elastic: type) -> None:
 
 
 def _watch_groups(name: str) -> None:
-    """Notice when this worker creates torch's default process group, or misses it; `name` is `TORCH`."""
+    """Notice when this worker creates torch's default process group, or misses it; `name` is `C10D`."""
     module: Any = sys.modules[name]
-    find_others = module.rendezvous
+    plain_rendezvous = module.rendezvous
     default_group = module._get_default_group
 
     def rendezvous(*arguments: Any, **options: Any) -> Any:
         if is_worker() and this_worker.epoch < 0:
             _refuse_group_if_elastic()
-            _before_group()
-        return find_others(*arguments, **options)
+            _before_process_group()
+        return plain_rendezvous(*arguments, **options)
 
     def get_default_group() -> Any:
         if not module.is_initialized() and is_worker():
@@ -129,7 +129,7 @@ def _exit_if_ranks_are_pending() -> None:
     raise LaunchError(f"this process could not tell its agent that it needs a rank; is {current_run_folder()} full?")
 
 
-def _before_group() -> None:
+def _before_process_group() -> None:
     if is_spare():  # it has the rank of another process, and such a script has no use for it
         os._exit(0)
     _exit_if_ranks_are_pending()

@@ -32,7 +32,7 @@ def watch() -> None:
     if not (times := os.environ.pop(ROUND_BEFORE, "")):
         return
     first_s, last_s = map(float, times.split())
-    notes = _notes_of(os.environ[WORKER_ID])
+    digests_file = _digests_file_of(os.environ[WORKER_ID])
     seen: set[tuple[int, int]] = set()
 
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
@@ -43,17 +43,17 @@ def watch() -> None:
             is_new = stat.S_ISREG(status.st_mode) and status.st_size and first_s <= status.st_mtime < last_s
             if is_new and (status.st_dev, status.st_ino) not in seen:
                 seen.add((status.st_dev, status.st_ino))  # first, as reading it below is such an event, too
-                _note(notes, arguments[0], status.st_size)
+                _append_digest(digests_file, arguments[0], status.st_size)
 
     sys.addaudithook(on_event)
 
 
-def _note(notes: Path, path: str, size: int) -> None:
+def _append_digest(digests_file: Path, path: str, size: int) -> None:
     with open(path, "rb") as file:
         file.seek(max(0, size - TAIL_BYTES))
         digest = hashlib.sha256(file.read(TAIL_BYTES)).hexdigest()
-    notes.parent.mkdir(exist_ok=True)
-    with notes.open("a") as file:
+    digests_file.parent.mkdir(exist_ok=True)
+    with digests_file.open("a") as file:
         file.write(f"{size}-{digest}\n")
 
 
@@ -62,9 +62,9 @@ def snapshots_read(worker_ids: Iterable[str]) -> set[str]:
     digests = set[str]()
     for worker_id in worker_ids:
         with contextlib.suppress(OSError):
-            digests.update(_notes_of(worker_id).read_text().split())
+            digests.update(_digests_file_of(worker_id).read_text().split())
     return digests
 
 
-def _notes_of(worker_id: str) -> Path:
+def _digests_file_of(worker_id: str) -> Path:
     return Path(os.environ[VARIABLE], FOLDER, worker_id)

@@ -47,11 +47,11 @@ class Tied:
         self._begin = begin
         self._parent = os.getpid()
         self._flushes = are_flushed()
-        self._worker = child_signals.log_of_worker()
+        self._worker = child_signals.worker_signal_log()
 
     def __call__(self, number: int) -> None:
         die_with_parent(self._parent)
-        child_signals.follow(self._worker)  # torch has replaced the handler of SIGTERM
+        child_signals.ignore_signals_shared_with(self._worker)  # torch has replaced the handler of SIGTERM
         if self._flushes:  # a process that is no fork has not inherited it
             flush(True)
         if self._begin is not None:

@@ -77,7 +77,7 @@ class Newcomer:
         """Raises Dismissed when the job has ended without this spare."""
         client = self._member.client
         assert isinstance(client, NodeClient)
-        understudy.announce()
+        understudy.announce_copy()
         client.stand_by()
         watched = select.poll()
         watched.register(client.fileno(), select.POLLIN)

@@ -95,4 +95,4 @@ def test_errors_that_differ_in_numbers_are_shown_once():
     ],
 )
 def test_only_an_error_behind_the_loop_fails_a_job_that_is_done(exit_code: int, words: ExitReport | None, failed: bool):
-    assert exit_report.failed_at_the_end(exit_code, words) is failed
+    assert exit_report.failed_after_loop(exit_code, words) is failed

@@ -54,7 +54,7 @@ from elaswave.launch.exit_report import this_worker
 
 def work(started, told, answer):
     signal.signal(signal.SIGTERM, signal.SIG_DFL)  # as torch does in a loader's process
-    child_signals.follow(told)
+    child_signals.ignore_signals_shared_with(told)
     started.set()
     answer.recv()
     answer.send("works")
@@ -65,7 +65,7 @@ if __name__ == "__main__":
     notices.leave_at_notice(lambda number: None)
     this_worker.epoch = 1
     started, (ours, theirs) = context.Event(), context.Pipe()
-    helper = context.Process(target=work, args=(started, child_signals.log_of_worker(), theirs), daemon=True)
+    helper = context.Process(target=work, args=(started, child_signals.worker_signal_log(), theirs), daemon=True)
     helper.start()
     assert started.wait(60)
     for pid in (helper.pid, os.getpid()):

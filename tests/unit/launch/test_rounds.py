@@ -43,7 +43,7 @@ def test_all_begin_again_unless_the_script_itself_is_wrong(losses, has_progresse
     history = RestartHistory()
     verdicts = []
     for ended in losses:
-        death = rounds.death_of(ended, lived_s=1.0 if has_progressed else 60.0, has_progressed=has_progressed)
+        death = rounds.worker_end_of(ended, lived_s=1.0 if has_progressed else 60.0, has_progressed=has_progressed)
         verdicts.append(decide(death, history, limit))
         history = verdicts[-1].history
     assert {verdict.action for verdict in verdicts[:-1]} <= {Action.RESTART}
@@ -62,16 +62,16 @@ def test_a_lost_node_a_killed_process_or_the_oldest_error_is_the_cause():
 
 def test_a_round_begins_when_all_have_stopped_and_seen_the_same_nodes():
     running = nodes(a={}, b={})
-    assert not rounds.is_over(running["a"], nodes(a={}, b={"phase": RoundPhase.DONE}))
-    assert rounds.is_over(running["a"], nodes(a={}, b={"round": 1}))
-    assert rounds.is_over(running["a"], nodes(a={}, b={"phase": RoundPhase.LEAVING}))
+    assert not rounds.is_ended_elsewhere(running["a"], nodes(a={}, b={"phase": RoundPhase.DONE}))
+    assert rounds.is_ended_elsewhere(running["a"], nodes(a={}, b={"round": 1}))
+    assert rounds.is_ended_elsewhere(running["a"], nodes(a={}, b={"phase": RoundPhase.LEAVING}))
 
     grown = {**running, "c": nodes(a={}, b={}, c={})["c"]}
-    assert rounds.is_over(running["a"], grown)
+    assert rounds.is_ended_elsewhere(running["a"], grown)
     assert not rounds.all_ready(grown["c"], grown), "it would enter the process group of the round that runs"
 
     stopping = nodes(a={"round": 1, "phase": RoundPhase.STOPPING}, b={"round": 1}, c={})
-    stopping["c"] = rounds.aligned(stopping["c"], stopping)
+    stopping["c"] = rounds.caught_up(stopping["c"], stopping)
     assert not rounds.all_ready(stopping["c"], stopping)
     assert rounds.all_ready(stopping["c"], stopping | {"a": replace(stopping["a"], phase=RoundPhase.READY)})
 
@@ -85,9 +85,9 @@ def test_ranks_count_through_nodes_of_any_size():
 def test_a_node_that_has_missed_a_round_forgets_what_it_knew_of_an_earlier_one():
     waiting = nodes(a={"round": 1, "loss": KILLED, "has_progressed": True})["a"]
     same, later = (nodes(a={"round": 1}, b={"round": number}) for number in (1, 2))
-    assert rounds.aligned(waiting, same) == replace(waiting, nodes_seen=rounds.digest_of(same))
-    assert rounds.aligned(waiting, later) == nodes(a={"round": 2}, b={})["a"]
-    assert rounds.aligned(replace(waiting, round=0), {}).round == 0
+    assert rounds.caught_up(waiting, same) == replace(waiting, nodes_seen=rounds.digest_of(same))
+    assert rounds.caught_up(waiting, later) == nodes(a={"round": 2}, b={})["a"]
+    assert rounds.caught_up(replace(waiting, round=0), {}).round == 0
     assert not rounds.all_ready(waiting, {})
 
 
@@ -113,4 +113,4 @@ def test_the_first_node_has_the_master_of_all():
     [(JOINED_S - 1, False, False), (JOINED_S, False, True), (0, True, True)],
 )
 def test_a_process_has_taken_part_if_it_got_further_or_lived_long(lived_s, has_progressed, has_joined):
-    assert rounds.death_of(KILLED, lived_s=lived_s, has_progressed=has_progressed).has_joined is has_joined
+    assert rounds.worker_end_of(KILLED, lived_s=lived_s, has_progressed=has_progressed).has_joined is has_joined

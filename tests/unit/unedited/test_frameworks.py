@@ -39,7 +39,7 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     module = ModuleType("script")
     module.Known = Plain
     monkeypatch.setitem(sys.modules, "script", module)
-    frameworks.replace(Plain, Elastic)
+    frameworks.replace_class(Plain, Elastic)
     assert module.Known is Elastic
     assert OfLibrary().train() == ["library", "elastic", "plain"]
     assert Inner().train() == ["plain"]
@@ -49,12 +49,12 @@ def test_a_class_is_replaced_by_name_and_below_the_classes_of_other_libraries(mo
     "text",
     [
         pytest.param(
-            "frameworks.follow(); import lightning, accelerate, sys;"
+            "frameworks.make_elastic_on_import(); import lightning, accelerate, sys;"
             "assert 'elaswave.integrations.lightning' in sys.modules;"
             "assert accelerate.Accelerator.__module__ == 'elaswave.integrations.accelerate'",
             marks=pytest.mark.slow,
         ),
-        "import sys; from importlib.util import find_spec; frameworks.follow('accelerate');"
+        "import sys; from importlib.util import find_spec; frameworks.make_elastic_on_import('accelerate');"
         "assert find_spec('accelerate') and 'accelerate' not in sys.modules;"
         "from accelerate import Accelerator; assert Accelerator.__module__ == 'elaswave.integrations.accelerate'",
         pytest.param(
