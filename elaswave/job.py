@@ -111,10 +111,10 @@ def _knows_fully_shard() -> bool:
     script = getattr(main, "__file__", None)
     folder = os.path.join(os.path.dirname(os.path.abspath(script)), "") if script else None
     for module in [*sys.modules.values()]:
-        known = getattr(module, "__dict__", {})
-        if "fully_shard" in known:
-            place = known.get("__file__") or ""
-            if module is main or (folder and place.startswith(folder) and "-packages" not in place):
+        variables = getattr(module, "__dict__", {})
+        if "fully_shard" in variables:
+            path = variables.get("__file__") or ""
+            if module is main or (folder and path.startswith(folder) and "-packages" not in path):
                 return True
     return False
 
@@ -237,7 +237,7 @@ class Job(Handle, _Inner):
         """Whether this worker prints for all; if it is lost, another one does."""
         from elaswave.script.variables import openings
 
-        return self.member.engine.note_answer(openings.answered(self._is_main()))
+        return self.member.engine.note_answer(openings.note_answer(self._is_main()))
 
     def _is_main(self) -> bool:
         member = self.member
@@ -450,6 +450,6 @@ class Job(Handle, _Inner):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        for place in (dist, device_mesh, distributed_c10d):
-            place.init_process_group = _init_process_group
+        for module in (dist, device_mesh, distributed_c10d):
+            module.init_process_group = _init_process_group
         self.member.engine.leave(self.member, error)

@@ -107,7 +107,8 @@ def finish_together(member: Member) -> bool:
 
 def note_finished(member: Member, *, is_early: bool) -> None:
     """`is_early`: the script has left its loop before the last step."""
-    member.has_finished = this_worker.has_finished = True
+    member.has_finished = True
+    this_worker.has_finished = True
     member.recorder.emit(Left, step=member.step, reason=BY_SCRIPT if is_early else "finished")
 
 

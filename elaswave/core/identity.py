@@ -145,19 +145,19 @@ TEXT_MAX = 160
 SETTINGS_BYTES_MAX = 4000  # for all settings of a worker. Its node reports them again whenever something changes there.
 
 
-def job_identity(config: Config, corpus: str, training: Mapping[str, str]) -> dict[str, str]:
+def job_identity(config: Config, data_identity: str, training: Mapping[str, str]) -> dict[str, str]:
     """Everything that decides the result of a job, by name; the most useful names first."""
-    return {DATA: corpus} | config_identity(config) | command_identity(os.environ) | dict(training)
+    return {DATA: data_identity} | config_identity(config) | command_identity(os.environ) | dict(training)
 
 
 def readable_settings(identity: Mapping[str, str]) -> dict[str, str]:
     """Readable settings behind the digest, for the message to a refused worker; as many as there is room for."""
     shown = dict[str, str]()
-    left = SETTINGS_BYTES_MAX
+    bytes_left = SETTINGS_BYTES_MAX
     for name, value in identity.items():
         text = value if len(value) <= TEXT_MAX else f"{value[: TEXT_MAX // 2]}... ({digest_of(value)})"
-        left -= len(name.encode()) + len(text.encode())
-        if left < 0:
+        bytes_left -= len(name.encode()) + len(text.encode())
+        if bytes_left < 0:
             return shown | {CUT: ""}
         shown[name] = text
     return shown
@@ -171,11 +171,13 @@ def config_identity(config: Config) -> dict[str, str]:
         if part["source"] in FILE_SOURCES:
             part["path"] = ""
     values["data"]["tokenizer"] = ""
-    by = resolve(config.elasticity.collectives, choose(config.training.device, 0))  # members agree on when to use it
+    backend = resolve(
+        config.elasticity.collectives, choose(config.training.device, 0)
+    )  # members agree on when to use it
     recheck = config.elasticity.model_dump(include={"recheck"}, exclude_defaults=True)  # all check in the same steps
     return (
         {f"elasticity.{key}": json.dumps(value) for key, value in recheck.items()}
-        | ({} if by is Collectives.LINKS else {"elasticity.collectives": json.dumps(by)})
+        | ({} if backend is Collectives.LINKS else {"elasticity.collectives": json.dumps(backend)})
         | {
             f"{section}.{key}": json.dumps(value)
             for section in SHARED_SECTIONS
@@ -214,9 +216,9 @@ def option_texts(optimizer: torch.optim.Optimizer) -> dict[str, str]:
     """Class, attributes and the options of every group, by dotted key; of an optimizer before its first step."""
     kind = type(optimizer)
     texts = {"optimizer.class": f"{kind.__module__}.{kind.__qualname__}"}
-    known = vars(Optimizer([torch.zeros(1)], {}))
+    standard_attributes = vars(Optimizer([torch.zeros(1)], {}))
     for name, value in vars(optimizer).items():
-        if name not in known and not name.startswith("_"):
+        if name not in standard_attributes and not name.startswith("_"):
             texts[f"optimizer.{name}"] = text_of(value)
     for index, group in enumerate(optimizer.param_groups):
         texts |= {

@@ -132,8 +132,8 @@ def begin_stay(stay: Stay) -> None:
 
 def _note_view(course: WorkerViews, mesh: Mesh, view: View) -> None:
     """Keep a view for the next training, which enters it."""
-    if (cut := course.note_received(view)) is not None:
-        mesh.interrupt(cut)
+    if (interrupting_epoch := course.note_received(view)) is not None:
+        mesh.interrupt(interrupting_epoch)
 
 
 def current_stay() -> Stay | None:
@@ -202,22 +202,24 @@ def connect(config: Config) -> tuple[Client, Mesh]:
     From now on the first SIGTERM or SIGINT makes this worker leave after the current step. Without a launcher that
     applies only if checkpoints are on.
     """
-    elastic = config.elasticity
-    launched = "ELASWAVE_NODE_SOCKET" in os.environ
-    if launched and this_worker.has_finished:
+    elasticity = config.elasticity
+    is_launched = "ELASWAVE_NODE_SOCKET" in os.environ
+    if is_launched and this_worker.has_finished:
         why = "the job has ended with the training of layers before; start this one with a command of its own"
         raise ConfigError("elaswave.join", "a further training", why)
     global _client_with_rank
-    placed = _client_with_rank
+    client_with_rank = _client_with_rank
     _client_with_rank = None
-    client = placed or (NodeClient.connect(deadline=Deadline(elastic.wait_for_workers_s)) if launched else SoloClient())
+    client = client_with_rank or (
+        NodeClient.connect(deadline=Deadline(elasticity.wait_for_workers_s)) if is_launched else SoloClient()
+    )
     mesh = Mesh(
         worker_id=client.worker_id,
         host_id=client.host_id,
-        secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", "")) if launched else secrets.token_bytes(32),
-        transport=elastic.transport,
-        bind=os.environ.get(BIND) or elastic.bind,
-        timeout_s=elastic.collective_timeout_s,
+        secret=job_secret(os.environ.get("ELASWAVE_RUN_ID", "")) if is_launched else secrets.token_bytes(32),
+        transport=elasticity.transport,
+        bind=os.environ.get(BIND) or elasticity.bind,
+        timeout_s=elasticity.collective_timeout_s,
         on_broken=client.suspect,
     )
     if isinstance(client, NodeClient):

@@ -58,7 +58,8 @@ class Liveness:
         self._losses = 0
         self._step = -1
         self._shapes = set[Hashable]()
-        self.is_last = self._is_new = False
+        self.is_last = False
+        self._is_new = False
 
     def note_point(self, step: int, point: StepPart | Phase) -> None:
         """The worker has reached a point of the step after `step`."""

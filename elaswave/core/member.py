@@ -102,7 +102,10 @@ class Member:
         self.is_on_one_machine = False
         self.has_stopped = False
         self.replayed_size = 0
-        self.has_committed_step = self.has_left = self.has_finished = self.is_in_with_block = False
+        self.has_committed_step = False
+        self.has_left = False
+        self.has_finished = False
+        self.is_in_with_block = False
         self.error_at_loop_exit: Exception | None = None  # occurred while the script left its loop
         self.agreed_epoch = 0
         self.leavers = set[str]()
@@ -118,7 +121,8 @@ class Member:
                 why = "DeepSpeed's sums travel by links; leave this out"
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
-        self.liveness = mesh.watcher = Liveness(config.elasticity, client)
+        self.liveness = Liveness(config.elasticity, client)
+        mesh.watcher = self.liveness
         self.finish_line = FinishLine(self)
         self.liveness.check_peers = self.finish_line.check_not_crossed
         client.on_view = self._on_view
@@ -151,12 +155,12 @@ class Member:
             on_host.before_move(lambda: self._enter(chosen, replaces=True))
             return chosen
         try:
-            place, replaces = self.client.wait_for_local_rank()
+            local_rank, replaces = self.client.wait_for_local_rank()
         except Dismissed as dismissed:
             self.has_left = True
             self.recorder.emit(Left, step=self.step, reason=str(dismissed))
             sys.exit(0)
-        chosen = device.choose(self.config.training.device, place)
+        chosen = device.choose(self.config.training.device, local_rank)
         self._enter(chosen, replaces=replaces)
         return chosen
 
@@ -209,10 +213,10 @@ class Member:
         self.explain_error(error)
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
         status = exit_status_of(error)
-        alone = this_worker.lacks_state and status is None  # the others have passed this place of the script
+        is_own_failure = this_worker.lacks_state and status is None  # the others have passed this place of the script
         if status == EXIT_DIFFERS and not this_worker.lacks_state:
             self.client.report_error(report_of(error).error, bars_place=True)
-        elif status not in (EXIT_FENCED, EXIT_DIFFERS) and not alone:
+        elif status not in (EXIT_FENCED, EXIT_DIFFERS) and not is_own_failure:
             self.client.report_error(report_of(error).error, lasting=status == EXIT_REFUSED)
 
     @cached_property
@@ -254,10 +258,10 @@ class Member:
         self.recorder.emit(Metrics, step=self.step, **values)
 
     def _on_view(self, view: View) -> None:
-        cut = self.views.note_received(view)
+        interrupting_epoch = self.views.note_received(view)
         self.timings.note_view(view)
-        if cut is not None:
-            self.mesh.interrupt(cut)
+        if interrupting_epoch is not None:
+            self.mesh.interrupt(interrupting_epoch)
         self.engine.note_view(view)
 
     @property
@@ -328,7 +332,8 @@ class Member:
         try:
             yield
         finally:
-            times[str(phase)] = duration_s = clock.monotonic() - start
+            duration_s = clock.monotonic() - start
+            times[str(phase)] = duration_s
             t1 = clock.wall()
             epoch = self.view.epoch if self.view else 0
             self.recorder.emit(Span, name=str(phase), t0=t1 - duration_s, t1=t1, step=self.step, epoch=epoch)

@@ -43,7 +43,8 @@ def connect_to_launcher() -> None:
             os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:
                 del os.environ["WANDB_RUN_ID"]
-            os.environ[VARIABLE] = folder = later_folder
+            folder = later_folder
+            os.environ[VARIABLE] = folder
         os.environ.setdefault("WANDB_RUN_ID", Path(folder).name)  # so that a replacement logs to the same run of W&B
         os.environ.setdefault("WANDB_RESUME", "allow")
 
@@ -80,6 +81,6 @@ def open_recorder(
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
     if config.run.progress and os.environ.get(FOLLOWED) != "1":
-        known = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
-        sinks.append(PlainProgress(config.training.steps if known else 0))
+        knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
+        sinks.append(PlainProgress(config.training.steps if knows_steps else 0))
     return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()})

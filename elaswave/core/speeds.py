@@ -96,13 +96,15 @@ class Speeds:
         if not member.config.planner.relieve or timings is None or timings.step_s is None or view is None:
             return None
         slow = slowdowns(self.agreed)
-        tried = self.agreed.relieved
+        relieved_ranks = self.agreed.relieved
         slow_for_long = slow.keys() & self.agreed.considered.keys()
-        waiting = [worker for worker in slow_for_long if spares.get(worker) and view.rank_of(worker) not in tried]
-        if not waiting:
+        candidates = [
+            worker for worker in slow_for_long if spares.get(worker) and view.rank_of(worker) not in relieved_ranks
+        ]
+        if not candidates:
             return None
-        worker_id = max(waiting, key=lambda worker: (slow[worker], worker))
-        others = {worker: times for worker, times in slow.items() if worker != worker_id}
+        worker_id = max(candidates, key=lambda worker: (slow[worker], worker))
+        others = {worker: factor for worker, factor in slow.items() if worker != worker_id}
         unit_s = timings.step_s / now(slow)
         known_s = [seconds for seconds in (timings.admit_s, timings.shrink_s) if seconds is not None]
         outlook = Outlook(
@@ -119,15 +121,15 @@ class Speeds:
             return None
         if member.world().rank == 0:
             rank = view.rank_of(worker_id)
-            times = slow[worker_id]
+            factor = slow[worker_id]
             assert rank is not None
             member.recorder.emit(
                 Slow,
                 step=member.step,
                 epoch=member.entered_epoch,
                 target_rank=rank,
-                factor=times,
+                factor=factor,
                 slow=True,
-                message=f"rank {rank} computes {times:.3g}x slower than its peers: a spare takes its place; {why}",
+                message=f"rank {rank} computes {factor:.3g}x slower than its peers: a spare takes its place; {why}",
             )
         return worker_id

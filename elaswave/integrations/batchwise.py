@@ -18,7 +18,7 @@ from elaswave.integrations.script_loop import ScriptLoop
 from elaswave.integrations.shared_outputs import SharedOutputs
 from elaswave.job import Job, loop_of
 from elaswave.script.data import bookmark
-from elaswave.script.data.streams import NONE
+from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.step import Step
 
@@ -58,7 +58,7 @@ class BatchwiseTraining:
         self._awaits_backward = False
         self._step: Step | None = None
         self._batches: Iterator[Any] = iter(())
-        self._next_batch: Any = NONE
+        self._next_batch: Any = NO_BATCH
         self._script_loop: ScriptLoop | None = None  # set while the script's loop has a batch
         self._unfinished_epoch: Iterator[Any] | None = (
             None  # the epoch of a loop that the script is about to enter again
@@ -110,7 +110,7 @@ class BatchwiseTraining:
         if saved is not None or skipped:
             bookmark.resume(loader, start)
         self._epochs_begun = epoch + 1
-        loop_of(job).script.one_of = workers
+        loop_of(job).script.visible_every = workers
         steps = job.steps(loader, batches_per_step=self.accumulate * workers, epochs=1, epoch=epoch)
         self._is_training = True
         try:
@@ -123,7 +123,7 @@ class BatchwiseTraining:
             self._step = None
             self._is_training = False
             self.is_step_complete = True
-            loop_of(job).script.one_of = 0
+            loop_of(job).script.visible_every = 0
 
     def _check_skipped(self, batch: int, skipped: int) -> None:
         """Check that a script which goes on with steps of another size has counted with that size.
@@ -148,8 +148,8 @@ class BatchwiseTraining:
         loop = loop_of(self.job)
         self._batches = batches_of(loop, step)
         loop.has_stepped = False
-        self._next_batch = next(self._batches, NONE)
-        while self._next_batch is not NONE:
+        self._next_batch = next(self._batches, NO_BATCH)
+        while self._next_batch is not NO_BATCH:
             yield from self._offer_batch(self._next_batch)
         if not loop.has_stepped and not self.was_step_skipped():
             why = (
@@ -172,7 +172,7 @@ class BatchwiseTraining:
                 f"batches, weigh each instead; to ignore a batch, use a loss of 0: {self._backward_name}(0 * loss)"
             )
             raise ConfigError(self._backward_name, "not called", why)
-        if self._next_batch is not NONE and self._learning_rates() != rates:
+        if self._next_batch is not NO_BATCH and self._learning_rates() != rates:
             why = "changed a learning rate before the step was complete; prepare the scheduler with the optimizer"
             raise ConfigError("scheduler.step", f"step {self.job.step + 1}", why)
 
@@ -193,8 +193,8 @@ class BatchwiseTraining:
             why = "was called again for the same batch; add the losses and call it once, or see docs/loop.md"
             raise ConfigError(self._backward_name, "called twice", why)
         self._awaits_backward = False
-        self._next_batch = next(self._batches, NONE)
-        self.is_step_complete = self._next_batch is NONE
+        self._next_batch = next(self._batches, NO_BATCH)
+        self.is_step_complete = self._next_batch is NO_BATCH
         if self._script_loop is not None and loop_of(self.job).script.will_put_back:
             # The script counts the step as done and may leave its loop, but this worker has a further batch in the
             # step. There the count is put back, and the script will leave its loop again.
@@ -284,7 +284,7 @@ class Loader:
                 with outputs.for_batch(batch):
                     yield batch
                 replay = loop_of(training.job).replay
-                if replay.has_run and not replay.follows:
+                if replay.has_replayed and not replay.is_following:
                     return  # a script that skips the loops before a checkpoint needs no more than a batch
         finally:
             training.shared_outputs = outer_outputs

@@ -145,7 +145,7 @@ def job_state(job: Job) -> dict[str, Any]:
     return {
         "exponents": loop.gradients.exponents,
         "position": position_for_framework(loop),
-        "trackers": loop.trackers.known,
+        "trackers": loop.trackers.run_ids,
     }
 
 

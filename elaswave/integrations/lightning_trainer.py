@@ -34,7 +34,7 @@ from elaswave.integrations.launched import role
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
 from elaswave.run.run_folder import VARIABLE
-from elaswave.script.data.streams import NONE
+from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import trackers
 from elaswave.script.loop.idle import batches_of
 from elaswave.script.loop.position import go_on
@@ -84,7 +84,7 @@ def refuse_inelastic_options(trainer: Any, module: Any) -> None:
 def run_ids_of(loggers: Sequence[Any]) -> dict[str, str]:
     """Ids of the runs that loggers have open, by tracker."""
     ids = [logger._run_id for logger in loggers if isinstance(logger, MLFlowLogger) and logger._run_id]
-    return {trackers.MLFLOW: ids[0]} if ids else trackers.active()
+    return {trackers.MLFLOW: ids[0]} if ids else trackers.open_run_ids()
 
 
 def take_over_logs(loggers: Sequence[Any], runs: Mapping[str, str]) -> None:
@@ -235,7 +235,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__sigterm_handler: Any = None
         self.__step: Any = None
         self.__batches: Iterator[Any] = iter(())
-        self.__further_batch = NONE
+        self.__further_batch = NO_BATCH
         self.__is_first_pass = False
         self.__outputs: SharedOutputs | None = None
         self.__log_arguments: dict[str, Any] = {}
@@ -258,7 +258,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor."""
         self.__update_role()
-        take_over_logs(self.trainer.loggers, loop_of(self.job).trackers.known)
+        take_over_logs(self.trainer.loggers, loop_of(self.job).trackers.run_ids)
 
     @property
     def is_global_zero(self) -> bool:
@@ -357,8 +357,8 @@ class TrainerStrategy(SingleDeviceStrategy):
             limit=fit.max_batches * per_step,
         )
         self.lightning_module.log = self.__log
-        loop_of(job).by_closure = True
-        loop_of(job).trackers.find = partial(run_ids_of, trainer.loggers)
+        loop_of(job).steps_by_closure = True
+        loop_of(job).trackers.find_run_ids = partial(run_ids_of, trainer.loggers)
         loaders[0].begin(steps, progress)
         self.__update_role()
 
@@ -434,7 +434,7 @@ class TrainerStrategy(SingleDeviceStrategy):
             return super().validation_step(batch, *args, **more)
 
     def training_step(self, *args: Any, **more: Any) -> Any:
-        if self.__further_batch is not NONE:  # the Trainer knows only the first batch of a step
+        if self.__further_batch is not NO_BATCH:  # the Trainer knows only the first batch of a step
             args = (self.__further_batch, *args[1:])
         return super().training_step(*args, **more)
 
@@ -443,15 +443,15 @@ class TrainerStrategy(SingleDeviceStrategy):
         step = self.__step
 
         def compute_all_batches() -> torch.Tensor:
-            self.__further_batch = NONE if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
+            self.__further_batch = NO_BATCH if self.__is_first_pass else self.__prepare_batch(self.__begin_pass(step))
             self.__is_first_pass = False
             while True:
                 if (loss := closure()) is not None:
                     step.log(loss=loss)
-                if (batch := next(self.__batches, NONE)) is NONE:
+                if (batch := next(self.__batches, NO_BATCH)) is NO_BATCH:
                     break
                 self.__further_batch = self.__prepare_batch(batch)
-            self.__further_batch = NONE
+            self.__further_batch = NO_BATCH
             self.__update_role()
             self.__log_means(step)
             return torch.tensor(step.means.get("loss", math.nan), device=self.root_device)

@@ -96,7 +96,7 @@ class Role:
         is_main = self.is_main()
         if self._acts_as_main:
             return is_main
-        openings.answered(is_main)
+        openings.note_answer(is_main)
         loop = self._loop()
         return is_main if loop is None else loop.note_answer(is_main)
 

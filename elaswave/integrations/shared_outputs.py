@@ -13,7 +13,7 @@ import torch
 from torch.utils._pytree import TreeSpec, tree_flatten, tree_unflatten
 
 from elaswave.job import Job, loop_of
-from elaswave.script.data.streams import NONE
+from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop.evaluation import share_list
 from elaswave.state import rng
 
@@ -88,7 +88,7 @@ class SharedOutputs:
         self._source: Iterator[Any] = iter(())
         self._prefetched = deque[Any]()
         self._batch_number = -1
-        self._batch = NONE
+        self._batch = NO_BATCH
         self._is_in_forward = False
         self._forms: dict[str, OutputForm | None] = {}  # by call; None if its outputs can't be shared
         self._received: dict[tuple[int, str], deque[Any]] = {}  # outputs, by batch number and call
@@ -109,14 +109,14 @@ class SharedOutputs:
         """In this context the loop processes the last batch that it got; `batch` is that one on the device."""
         self._batch = batch
         self._received = {key: outputs for key, outputs in self._received.items() if key[0] >= self._batch_number}
-        own_forwards = [(module, vars(module).get("forward", NONE)) for module in self._modules]
+        own_forwards = [(module, vars(module).get("forward", NO_BATCH)) for module in self._modules]
         for index, module in enumerate(self._modules):
             module.forward = partial(self._forward, index, module.forward)
         try:
             yield
         finally:
             for module, forward in own_forwards:
-                if forward is NONE:
+                if forward is NO_BATCH:
                     vars(module).pop("forward", None)
                 else:
                     module.forward = forward

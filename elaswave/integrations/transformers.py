@@ -99,7 +99,7 @@ class Elastic(_AnyTrainer):
     def __take_over(self) -> None:
         """The main worker was lost, and this one is its successor: only that had progress bars and loggers open."""
         self.__update_role()
-        openings.answered(True)
+        openings.note_answer(True)
         set_verbosity(self.args.get_process_log_level())
         handler = self.callback_handler
         all_callbacks = self.callback_handler.callbacks

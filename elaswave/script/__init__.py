@@ -2,7 +2,7 @@
 
 EXPORTS = {
     "data.bookmark": "resume",
-    "data.streams": "NONE",
+    "data.streams": "NO_BATCH",
     "kept": "Kept is_sharded",
     "loop.assignment": "BatchAssignment",
     "loop.checkpoints": "StateSaver",
@@ -14,11 +14,11 @@ EXPORTS = {
     "loop.position": "go_on position_for_framework position_for_script",
     "loop.state": "load_state script_state_of state_of",
     "loop.step": "Step",
-    "loop.trackers": "MLFLOW active",
+    "loop.trackers": "MLFLOW open_run_ids",
     "loop.workers": "ActiveWorkers",
     "once_store": "Span",
     "optimizer_trials": "steps_alone steps_by_row",
     "replay.replay": "ReplayKind",
     "replay.shortcuts": "worthless_like",
-    "variables.openings": "NotMain answered",
+    "variables.openings": "NotMain note_answer",
 }

@@ -27,8 +27,8 @@ These are parameters that only an optimizer knows, frozen parameters, the groups
 saved. A script sets most of this up before it trains, perhaps in another way when it resumes. So only what has changed
 in the steps of some loop belongs to the state.
 """
-ORDER = GROUPS, TRAINED, BUFFERS
-Key = tuple[str, str]  # one of the words above, and a name or number
+SETUP_KINDS = GROUPS, TRAINED, BUFFERS
+SetupKey = tuple[str, str]  # one of these kinds, and a name or number
 
 
 class KeptValues:
@@ -43,31 +43,31 @@ class KeptValues:
         self.values.update(state)
 
 
-class Attributes:
+class KeptAttributes:
     """Gives an object without a state one: its attributes, as far as they can be sent."""
 
-    def __init__(self, thing: Any) -> None:
-        self.thing = thing
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
 
     def state_dict(self) -> dict[str, Any]:
-        return {name: value for name, value in attributes_of(self.thing).items() if states.is_storable(value)}
+        return {name: value for name, value in attributes_of(self.owner).items() if states.is_storable(value)}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         for name, value in state.items():
-            set_attribute(self.thing, name, value)
+            set_attribute(self.owner, name, value)
 
 
 @contextmanager
-def _same_groups(thing: Any) -> Iterator[None]:
+def _keeping_group_objects(kept_object: Any) -> Iterator[None]:
     """An optimizer that loads a state makes new parameter groups, but the script may hold the old ones."""
-    groups = thing.param_groups if isinstance(thing, Optimizer) else None
+    groups = kept_object.param_groups if isinstance(kept_object, Optimizer) else None
     yield
-    if groups is not None and len(groups) == len(thing.param_groups):
-        for group, loaded in zip(groups, [*map(dict, thing.param_groups)], strict=True):
+    if groups is not None and len(groups) == len(kept_object.param_groups):
+        for group, loaded in zip(groups, [*map(dict, kept_object.param_groups)], strict=True):
             for option in group.keys() - loaded.keys():
                 del group[option]
             group.update(loaded)
-        thing.param_groups = groups
+        kept_object.param_groups = groups
 
 
 def is_sharded(tensor: torch.Tensor) -> bool:
@@ -81,77 +81,82 @@ class Kept:
     takes_sharded = False
 
     def __init__(self) -> None:
-        self.things: list[Any] = []
+        self.objects: list[Any] = []
         self.modules: list[nn.Module] = []
         self.optimizers: list[Optimizer] = []
         self.buffer_rules: dict[str, str] = {}  # see `Job.keep`
-        self._known: list[Any] = []
-        self._checked: set[int] = set()
-        self._stored: dict[Any, Any] = {}
+        self._given: list[Any] = []
+        self._checked_optimizers: set[int] = set()
+        self._checked_values: dict[Any, Any] = {}
         self._digested_apart: dict[str, nn.Parameter] = {}
-        self._in_loop: list[nn.Parameter] = []
-        self._begun: dict[Key, Any] = {}
-        self._changed: set[Key] = set()
+        self._loop_parameters: list[nn.Parameter] = []
+        self._setup_at_loop_start: dict[SetupKey, Any] = {}
+        self._changed_setup: set[SetupKey] = set()
 
-    def add(self, thing: Any) -> bool:
+    def add(self, kept_object: Any) -> bool:
         """Keep an object; returns false if it is kept already."""
-        if any(kept is thing for kept in self._known):
+        if any(kept is kept_object for kept in self._given):
             return False
-        stateful = KeptValues(thing) if isinstance(thing, dict) else thing
+        stateful = KeptValues(kept_object) if isinstance(kept_object, dict) else kept_object
         if not (hasattr(stateful, "state_dict") and hasattr(stateful, "load_state_dict")):
-            stateful = Attributes(thing)
-            if isinstance(thing, type | FunctionType) or not stateful.state_dict():
+            stateful = KeptAttributes(kept_object)
+            if isinstance(kept_object, type | FunctionType) or not stateful.state_dict():
                 why = "has no state: keep models, optimizers, schedulers, dicts, or objects with attributes"
-                raise ConfigError("job.keep", type(thing).__name__, why)
-        if isinstance(thing, nn.Module):
-            _check(thing, takes_sharded=self.takes_sharded)
-            self.modules.append(thing)
-        if isinstance(thing, Optimizer):
-            self.optimizers.append(thing)
-        self._known.append(thing)
-        self.things.append(stateful)
+                raise ConfigError("job.keep", type(kept_object).__name__, why)
+        if isinstance(kept_object, nn.Module):
+            _check_module(kept_object, takes_sharded=self.takes_sharded)
+            self.modules.append(kept_object)
+        if isinstance(kept_object, Optimizer):
+            self.optimizers.append(kept_object)
+        self._given.append(kept_object)
+        self.objects.append(stateful)
         return True
 
     def check_optimizer(self, optimizer: Optimizer) -> None:
         """Refuse an optimizer that trains a kept model and isn't kept itself: new workers would lack its state."""
-        if id(optimizer) in self._checked:
+        if id(optimizer) in self._checked_optimizers:
             return
         # a wrapper's state includes its optimizer's; a scheduler's does not
-        wrappers = [thing for thing in self._known if not isinstance(thing, LRScheduler) and hasattr(thing, "__dict__")]
-        held = [*self._known, *(value for thing in wrappers for value in vars(thing).values())]
-        names = self.names()
-        trains = next((names[id(p)] for group in optimizer.param_groups for p in group["params"] if id(p) in names), "")
-        if trains and not any(candidate is optimizer for candidate in held):
-            why = f"trains {trains} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
+        wrappers = [
+            kept_object
+            for kept_object in self._given
+            if not isinstance(kept_object, LRScheduler) and hasattr(kept_object, "__dict__")
+        ]
+        candidates = [*self._given, *(value for kept_object in wrappers for value in vars(kept_object).values())]
+        names = self.names_by_id()
+        parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        trained_name = next((names[id(parameter)] for parameter in parameters if id(parameter) in names), "")
+        if trained_name and not any(candidate is optimizer for candidate in candidates):
+            why = f"trains {trained_name} of a kept model, and is not kept: call job.keep(model, optimizer) with it"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
-        self._checked.add(id(optimizer))
+        self._checked_optimizers.add(id(optimizer))
 
     def states(self, start: int = 0) -> list[Any]:
-        return [thing.state_dict() for thing in self.things[start:]]
+        return [kept_object.state_dict() for kept_object in self.objects[start:]]
 
     def load(self, states: Sequence[Any], start: int = 0) -> None:
-        things = self.things[start:]
-        if len(states) != len(things):
+        objects = self.objects[start:]
+        if len(states) != len(objects):
             why = f"the state is of {len(states)} objects; keep the same, in the same order"
-            raise ConfigError("job.keep", len(things), why)
-        for thing, state in zip(things, states, strict=True):
-            with _same_groups(thing):
-                self._load_one(thing, state)
+            raise ConfigError("job.keep", len(objects), why)
+        for kept_object, state in zip(objects, states, strict=True):
+            with _keeping_group_objects(kept_object):
+                self._load_object(kept_object, state)
 
-    def _load_one(self, thing: Any, state: Any) -> None:
-        thing.load_state_dict(state)
+    def _load_object(self, kept_object: Any, state: Any) -> None:
+        kept_object.load_state_dict(state)
 
-    def check(self) -> None:
+    def check_storable(self) -> None:
         """Check that all states can be sent to new workers; of dicts, only values that are new."""
-        for thing in self.things:
-            if isinstance(thing, KeptValues):
-                for key, value in thing.values.items():
-                    if self._stored.get((id(thing), key), self) is not value:
+        for kept_object in self.objects:
+            if isinstance(kept_object, KeptValues):
+                for key, value in kept_object.values.items():
+                    if self._checked_values.get((id(kept_object), key), self) is not value:
                         states.storable({key: value}, "values")
-                        self._stored[id(thing), key] = value
-            elif id(thing) not in self._stored:
-                states.storable(thing.state_dict(), f"{type(thing).__name__}.state_dict()")
-                self._stored[id(thing)] = thing
+                        self._checked_values[id(kept_object), key] = value
+            elif id(kept_object) not in self._checked_values:
+                states.storable(kept_object.state_dict(), f"{type(kept_object).__name__}.state_dict()")
+                self._checked_values[id(kept_object)] = kept_object
 
     def parameters(self) -> list[nn.Parameter]:
         """All parameters that may be trained, in the same order on every worker; some may be frozen in a step."""
@@ -165,40 +170,40 @@ class Kept:
             dict.fromkeys(of_optimizers or [parameter for module in self.modules for parameter in module.parameters()])
         )
 
-    def names(self) -> dict[int, str]:
+    def names_by_id(self) -> dict[int, str]:
         return {id(parameter): name for module in self.modules for name, parameter in module.named_parameters()}
 
-    def _of_modules(self) -> dict[str, nn.Parameter]:
+    def _module_parameters(self) -> dict[str, nn.Parameter]:
         modules = enumerate(self.modules)
         return {
             f"{number}.{name}": parameter for number, module in modules for name, parameter in module.named_parameters()
         }
 
-    def named(self) -> dict[str, nn.Parameter]:
+    def named_parameters(self) -> dict[str, nn.Parameter]:
         """All parameters by name, each once; those that belong to no module come last, in order of the optimizers."""
         names = dict[nn.Parameter, str]()
-        for name, parameter in self._of_modules().items():
+        for name, parameter in self._module_parameters().items():
             names.setdefault(parameter, name)
         loose = [parameter for parameter in self.parameters() if parameter not in names]
         return {name: parameter for parameter, name in names.items()} | {
             f"{LOOSE}.{i}": parameter for i, parameter in enumerate(loose)
         }
 
-    def _loose(self) -> list[nn.Parameter]:
-        return [parameter for name, parameter in self.named().items() if name.startswith(LOOSE)]
+    def _loose_parameters(self) -> list[nn.Parameter]:
+        return [parameter for name, parameter in self.named_parameters().items() if name.startswith(LOOSE)]
 
-    def _buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
+    def _all_buffers(self) -> Iterator[tuple[str, nn.Module, str]]:
         """All buffers, also missing ones: name, module, and name there."""
         for number, module in enumerate(self.modules):
             for path, owner in module.named_modules(prefix=str(number)):
                 yield from ((f"{path}.{name}", owner, name) for name in owner._buffers)
 
-    def name_of_buffer(self, place: tuple[nn.Module, str] | None) -> str:
-        names = (name for name, *ref in self._buffers() if tuple(ref) == place)
+    def name_of_buffer(self, ref: tuple[nn.Module, str] | None) -> str:
+        names = (name for name, *owner_and_name in self._all_buffers() if tuple(owner_and_name) == ref)
         return next(names, "").partition(".")[2]
 
     def shapes(self) -> dict[str, tuple[int, ...]]:
-        return {name: tuple(parameter.shape) for name, parameter in self._of_modules().items()}
+        return {name: tuple(parameter.shape) for name, parameter in self._module_parameters().items()}
 
     def training_identity(self) -> dict[str, str]:
         identity = dict[str, str]()
@@ -217,7 +222,7 @@ class Kept:
 
     def start_digest(self, read: Read = fetch_all) -> Digests:
         """As `digest`, without waiting: it is the `total` of the result."""
-        weights = {name: flat(parameter) for name, parameter in self._of_modules().items()}
+        weights = {name: flat(parameter) for name, parameter in self._module_parameters().items()}
         others = {name: weights.pop(name) for name in [*weights] if weights[name].dtype is not torch.float32}
         digests = start_digest_of_all(weights, read)
         for name, weight in others.items():  # one at a time, as the copies of all may not fit into memory
@@ -231,62 +236,63 @@ class Kept:
 
     def digest_each(self) -> dict[str, int]:
         """Digests of all parameters by name, and whether they are trained, to find out which one differs."""
-        named = self.named()
+        named = self.named_parameters()
         digests = Digests()
         for name, parameter in named.items():
             digests.add(name, ((0, flat(parameter).numel()),), {"": flat(parameter)})
         results = digests.results()
         return {name: 2 * results.get(name, 0) + parameter.requires_grad for name, parameter in named.items()}
 
-    def begin(self) -> None:
-        """A loop begins: new workers will not run the code of its steps."""
-        facts = self._facts()
-        wide = (torch.float64, torch.complex128)
-        self._changed |= self._differing(facts)
-        self._begun = facts
-        named = self.named().items()
-        self._in_loop = [parameter for _, parameter in named]
+    def begin_loop(self) -> None:
+        """Note the setup: what the code of the steps changes in it belongs to the state."""
+        setup = self._setup()
+        wide_dtypes = (torch.float64, torch.complex128)
+        self._changed_setup |= self._differing_setup(setup)
+        self._setup_at_loop_start = setup
+        named = self.named_parameters().items()
+        self._loop_parameters = [parameter for _, parameter in named]
         self._digested_apart = {
             name: parameter
             for name, parameter in named
-            if (name.startswith(LOOSE) or parameter.dtype in wide) and not is_sharded(parameter)
+            if (name.startswith(LOOSE) or parameter.dtype in wide_dtypes) and not is_sharded(parameter)
         }
 
     def discard_gradients(self) -> None:
         """A step begins without gradients, also of frozen parameters: an optimizer would go on applying theirs."""
-        for parameter in (*self._in_loop, *self.parameters()):
+        for parameter in (*self._loop_parameters, *self.parameters()):
             parameter.grad = None
 
     def note_buffers(self) -> None:
         """The buffers have become those of another worker."""
-        self._changed |= {key for key in self._facts() if key[0] == BUFFERS}
+        self._changed_setup |= {key for key in self._setup() if key[0] == BUFFERS}
 
-    def _differing(self, facts: Mapping[Key, Any]) -> set[Key]:
-        return {key for key, fact in facts.items() if self._begun.get(key, fact) != fact}
+    def _differing_setup(self, setup: Mapping[SetupKey, Any]) -> set[SetupKey]:
+        return {key for key, value in setup.items() if self._setup_at_loop_start.get(key, value) != value}
 
-    def _facts(self) -> dict[Key, Any]:
-        names = {parameter: name for name, parameter in self.named().items()}
-        facts: dict[Key, Any] = {(TRAINED, name): parameter.requires_grad for parameter, name in names.items()}
+    def _setup(self) -> dict[SetupKey, Any]:
+        """Which parameters are trained, how optimizers group them, and which buffers there are."""
+        names = {parameter: name for name, parameter in self.named_parameters().items()}
+        setup: dict[SetupKey, Any] = {(TRAINED, name): parameter.requires_grad for parameter, name in names.items()}
         for number, optimizer in enumerate(self.optimizers):
-            facts[GROUPS, str(number)] = [
+            setup[GROUPS, str(number)] = [
                 [names[parameter] for parameter in group["params"]] for group in optimizer.param_groups
             ]
-        for name, owner, short in self._buffers():
-            facts[BUFFERS, name] = _fingerprint(
-                owner._buffers[short], saved=short not in owner._non_persistent_buffers_set
+        for name, owner, own_name in self._all_buffers():
+            setup[BUFFERS, name] = _fingerprint(
+                owner._buffers[own_name], is_saved=own_name not in owner._non_persistent_buffers_set
             )
-        return facts
+        return setup
 
     def extra_state(self) -> dict[str, Any] | None:
-        """What has changed of all this; None if there is nothing."""
-        facts = self._facts()
-        keys = sorted(key for key in self._changed | self._differing(facts) if key in facts)
+        """What the steps have changed of the setup, see `SETUP_KINDS`, and loose parameters; None if nothing."""
+        setup = self._setup()
+        keys = sorted(key for key in self._changed_setup | self._differing_setup(setup) if key in setup)
         changes: dict[str, Any] = {
-            kind: {name: facts[kind, name] for its_kind, name in keys if its_kind == kind} for kind in ORDER
+            kind: {name: setup[kind, name] for its_kind, name in keys if its_kind == kind} for kind in SETUP_KINDS
         }
-        buffers = {name: owner._buffers[short] for name, owner, short in self._buffers()}
+        buffers = {name: owner._buffers[own_name] for name, owner, own_name in self._all_buffers()}
         changes[BUFFERS] = {name: buffers[name] for name in changes[BUFFERS]}
-        changes[LOOSE] = [parameter.detach() for parameter in self._loose()]
+        changes[LOOSE] = [parameter.detach() for parameter in self._loose_parameters()]
         return changes if any(changes.values()) else None
 
     @torch.no_grad()
@@ -294,14 +300,14 @@ class Kept:
         """Continue with what `extra_state` returned; called before `load`, as states may refer to it."""
         if state is None:
             return
-        named = self.named()
+        named = self.named_parameters()
         for number, groups in state[GROUPS].items():
             _regroup(
                 self.optimizers[int(number)], [[_parameter_named(named, name) for name in group] for group in groups]
             )
         for name, is_trained in state[TRAINED].items():
             _parameter_named(named, name).requires_grad_(is_trained)
-        loose = self._loose()
+        loose = self._loose_parameters()
         if len(loose) != len(state[LOOSE]):
             why = (
                 f"the training has {len(state[LOOSE])} parameters that belong to no kept model, and this script "
@@ -310,28 +316,28 @@ class Kept:
             raise ConfigError("job.keep", "parameters of optimizers", why)
         for parameter, value in zip(loose, state[LOOSE], strict=True):
             parameter.copy_(value)
-        for name, owner, short in self._buffers():
+        for name, owner, own_name in self._all_buffers():
             if name in state[BUFFERS]:
-                set_buffer(owner, short, state[BUFFERS][name])
-        self._changed |= {(kind, name) for kind in ORDER for name in state[kind]}
+                set_buffer(owner, own_name, state[BUFFERS][name])
+        self._changed_setup |= {(kind, name) for kind in SETUP_KINDS for name in state[kind]}
 
 
 def set_buffer(owner: nn.Module, name: str, value: torch.Tensor | None) -> None:
     """Set a buffer; it stays the same tensor if it can."""
     old = owner._buffers[name]
     if old is None or value is None or old.shape != value.shape or old.dtype != value.dtype:
-        place = next((parameter.device for parameter in owner.parameters()), None) if old is None else old.device
-        owner._buffers[name] = value if value is None else value.detach().clone().to(place)
+        device = next((parameter.device for parameter in owner.parameters()), None) if old is None else old.device
+        owner._buffers[name] = value if value is None else value.detach().clone().to(device)
     else:
         old.copy_(value, non_blocking=True)
 
 
-def _fingerprint(buffer: torch.Tensor | None, *, saved: bool) -> Any:
-    """Tells whether a buffer has changed in a way that the state of its module doesn't have, if it is `saved`."""
+def _fingerprint(buffer: torch.Tensor | None, *, is_saved: bool) -> Any:
+    """Tells whether a buffer has changed in a way that the state of its module doesn't have, if it is `is_saved`."""
     if buffer is None:
         return None
-    tell = () if saved or buffer.layout is not torch.strided else (digest_of_all({"": flat(buffer)}),)
-    return (*buffer.shape, str(buffer.dtype), *tell)
+    content_digest = () if is_saved or buffer.layout is not torch.strided else (digest_of_all({"": flat(buffer)}),)
+    return (*buffer.shape, str(buffer.dtype), *content_digest)
 
 
 def _parameter_named(named: Mapping[str, nn.Parameter], name: str) -> nn.Parameter:
@@ -350,7 +356,7 @@ def _regroup(optimizer: Optimizer, groups: Sequence[list[nn.Parameter]]) -> None
         optimizer.add_param_group({"params": wanted})
 
 
-def _check(module: nn.Module, *, takes_sharded: bool) -> None:
+def _check_module(module: nn.Module, *, takes_sharded: bool) -> None:
     """Refuse modules that can't be trained batch by batch, by name."""
     for name, layer in module.named_modules():
         if isinstance(layer, nn.SyncBatchNorm):

@@ -5,17 +5,14 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import torch
 from torch import nn
 
 from elaswave.base.device import CPU
 
-if TYPE_CHECKING:
-    pass
-
-ROWS, WIDTH = 64, 7  # of the parameters with which optimizers are tried out; a row is shorter than a processor's vector
+ROWS = 64  # of the parameters with which optimizers are tried out
+WIDTH = 7  # a row is shorter than a processor's vector
 TRIAL_RATE = 0.1  # in place of a learning rate that a scheduler has made too small to show any difference
 
 
@@ -34,7 +31,7 @@ def steps_alone(optimizer: torch.optim.Optimizer) -> bool:
             of_first = torch.randn(first, generator=random)
             return [of_first, *(torch.randn(shape, generator=random) * (1e4 if loud else 1) for shape in others)]
 
-        _try(optimizer, groups, gradients)
+        _run_trial_steps(optimizer, groups, gradients)
         return groups[0][0].detach()
 
     try:
@@ -61,7 +58,7 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
             return [[part.clone() for part in whole.tensor_split(parts)] for whole in placed]
 
         groups = [[*map(nn.Parameter, group)] for group in drawn()]
-        _try(optimizer, groups, lambda: [*chain(*drawn())])
+        _run_trial_steps(optimizer, groups, lambda: [*chain(*drawn())])
         return [torch.cat([*group]).detach().cpu() for group in groups]
 
     dtypes = {torch.float32, *(like.dtype for like in likes if exactly)}  # narrow ones hide most differences
@@ -72,13 +69,12 @@ def steps_by_row(optimizer: torch.optim.Optimizer, *, exactly: bool) -> bool:
         return False
 
 
-def _try(
+def _run_trial_steps(
     optimizer: torch.optim.Optimizer, groups: Sequence[list[nn.Parameter]], gradients: Callable[[], list[torch.Tensor]]
 ) -> None:
     """Do a few steps with other parameters, which leave no trace in the optimizer."""
     trial = copy.copy(optimizer)
     trial.state = defaultdict(dict)
-    trial.param_groups = []
     trial._optimizer_step_pre_hooks = OrderedDict()
     trial._optimizer_step_post_hooks = OrderedDict()
     trial.param_groups = [

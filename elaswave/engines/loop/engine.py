@@ -41,11 +41,11 @@ class ReplicatedEngine(LoopEngine):
         loop = self.loop
         kept = loop.kept
         workers = loop.workers
-        num_kept = len(kept.things)
+        num_kept = len(kept.objects)
         has_new = num_kept > loop.num_shared
         data = loop.batches.identity()
         if has_new:
-            loop.gradients.proven = False
+            loop.gradients.is_proven = False
 
         def share() -> None:
             workers.gather(f"begins training loop {loop.index + 1}, with {num_kept} kept objects and data {data}", None)
@@ -56,7 +56,7 @@ class ReplicatedEngine(LoopEngine):
                     kept.load_extra_state(extra_state)
                     kept.load(new_states, loop.num_shared)
 
-        workers.together(share)
+        workers.run_together(share)
 
     # -- the state ---------------------------------------------------------------------------------------------
 
@@ -103,5 +103,5 @@ class ReplicatedEngine(LoopEngine):
     def after_evaluation(self) -> None:
         """Replace lost holders of optimizer state, as evaluations may take long, and may be many."""
         workers = self.loop.workers
-        if self._holders and (complete := workers.together(lambda: self.hand_over(workers.ids))) is not None:
+        if self._holders and (complete := workers.run_together(lambda: self.hand_over(workers.ids))) is not None:
             complete()

@@ -116,7 +116,7 @@ class Holders:
         """Hide the gradients of parameters that this worker doesn't hold, so that the optimizer skips them."""
         workers = self._workers
         if workers.has_state and None in self._holders_by_parameter():
-            self._table, self._table_workers = workers.together(self._extended_table)
+            self._table, self._table_workers = workers.run_together(self._extended_table)
             self._table_parameters = self._parameters
         self._hidden_gradients = []
         for parameter, holders in zip(self._table_parameters, self._table, strict=True):
@@ -139,7 +139,7 @@ class Holders:
             parameter.grad = gradient
         self._hidden_gradients = []
         if workers.has_state:
-            self._adopt_table(*workers.together(self._exchange_after_step))
+            self._adopt_table(*workers.run_together(self._exchange_after_step))
 
     def _exchange_after_step(self) -> tuple[Table, tuple[str, ...]]:
         """Distribute the new weights; returns the new assignment, and the members it is for."""

@@ -120,7 +120,7 @@ class ShardedEngine(LoopEngine):
         self.kept.add(thing)
 
     def gives_way(self) -> bool:
-        if self.kept.things:
+        if self.kept.objects:
             return False
         self._leave_torch()
         return True
@@ -146,17 +146,17 @@ class ShardedEngine(LoopEngine):
         workers = loop.workers
 
         def share() -> None:
-            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.things)} kept objects", None)
+            workers.gather(f"begins training loop {loop.index + 1}, with {len(kept.objects)} kept objects", None)
             unsharded, tensors, _ = split_state(kept.states(loop.num_shared), self.grid.partners)
             unsharded = states.broadcast(workers.group, unsharded if workers.is_first else None, 0)
             kept.load(states.replace_marks(unsharded, lambda number, _: tensors[number]), loop.num_shared)
 
-        if len(kept.things) > loop.num_shared:
-            workers.together(share)
+        if len(kept.objects) > loop.num_shared:
+            workers.run_together(share)
 
     @property
     def is_main(self) -> bool | None:
-        return self.loop.is_main if self.kept.things else None
+        return self.loop.is_main if self.kept.objects else None
 
     # -- the state ---------------------------------------------------------------------------------------------
 
@@ -173,7 +173,7 @@ class ShardedEngine(LoopEngine):
         loop.seed, loop.script_seed = sent["seed"]
         loop.batches.reseed(loop.data_seed)
         loop.main_id = sent["main"]
-        loop.num_shared = len(self.kept.things)
+        loop.num_shared = len(self.kept.objects)
 
     def load_checkpoint(self, stored: Mapping[str, Any]) -> None:
         self.rows.load_checkpoint(stored)
@@ -193,7 +193,7 @@ class ShardedEngine(LoopEngine):
         kept = self.kept
         known_units = {id(unit) for _, unit in kept.units}
         kept.units = torch_fsdp.units_of(kept.modules)
-        names = kept.names()
+        names = kept.names_by_id()
         for optimizer in kept.optimizers:
             if not any(id(parameter) in names for group in optimizer.param_groups for parameter in group["params"]):
                 why = "trains no parameter of a kept model: make it after the calls of fully_shard"
@@ -227,12 +227,12 @@ class ShardedEngine(LoopEngine):
         self.has_begun = True
         self._first_step = self.member.step + 1
         if is_first_step:
-            self.loop.workers.together(self.rows.hold)
+            self.loop.workers.run_together(self.rows.hold)
 
     def before_step(self, step: Step) -> None:
         self.has_begun = True  # also in a replay, where torch's process group answers alone
         if not self.loop.replay.is_on:
-            self.loop.script.note_step()
+            self.loop.script.snapshot_before_step()
 
     def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> None:
         if (sums := self.gradients.sharded_sums) is None:
@@ -293,10 +293,10 @@ class ShardedEngine(LoopEngine):
             if self.member.step != step.number:
                 if was_left:  # the script has left its loop, and won't take the step again
                     raise self.rows.save_stranded()
-                loop.script.end_step(again=True)
+                loop.script.end_step(is_offered_again=True)
                 return None
             loop.present_step = step  # other members had all copies, so it counts after all
-        loop.script.end_step(again=False)
+        loop.script.end_step(is_offered_again=False)
         return loop.close_step()
 
     def _copy_new_rows(self, step: Step) -> None:
@@ -340,7 +340,7 @@ class ShardedEngine(LoopEngine):
         In a loop over batches it is only queued in the present stream; the vote behind that loop tells if it worked.
         """
         carrier = self.member.carrier
-        transport = carrier.order if self.rounds.open else carrier.carry
+        transport = carrier.order if self.rounds.all_batches else carrier.carry
 
         def run() -> None:
             group = self.group_along(axes)
@@ -369,7 +369,7 @@ class ShardedEngine(LoopEngine):
 
     def meet(self, activity: str) -> None:
         """Outside of loops over batches, check that all workers have come to something that needs them all."""
-        if not self.rounds.open:
+        if not self.rounds.all_batches:
             self.exchange(lambda: self.loop.workers.gather(activity, None))
 
     def check_not_ended(self, what: str) -> None:
@@ -382,7 +382,7 @@ class ShardedEngine(LoopEngine):
     def note_loss(self) -> None:
         """A member was lost while the script computes; raises LaunchError if that can't be repeated."""
         self.is_lost = True
-        if not (self.abandon_step() or self.rounds.open or self.whole_tensors.repeats):
+        if not (self.abandon_step() or self.rounds.all_batches or self.whole_tensors.repeats):
             self.rows.is_stranded = True
             self.loop.workers.recover()
 

@@ -87,7 +87,7 @@ class UnkeptTensors:
     def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
-        inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.things])
+        inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.objects])
         known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_sharded(tensor)]
         memories = {*map(torch_fsdp.memory_of, known)}
         return [tensor for tensor in self._all() if torch_fsdp.memory_of(tensor) not in memories]

@@ -36,8 +36,8 @@ class RoundAssignment(BatchAssignment):
     partners = 1
 
     def own_batches(self) -> Iterator[bool]:
-        own_numbers = self.even_share(len(self.open))
-        rounds = -(-len(self.open) // (len(self._workers.ids) // self.partners))
+        own_numbers = self.even_share(len(self.all_batches))
+        rounds = -(-len(self.all_batches) // (len(self._workers.ids) // self.partners))
         for number in range(rounds):
             self.adds_gradients = number < len(own_numbers)
             self.counts = self.adds_gradients and self._number() % self.partners == 0
@@ -74,21 +74,21 @@ class ShardedKept(Kept):
         for module, _ in self.units:  # without gradients, FSDP2 leaves the last unit gathered
             module.reshard()
 
-    def _of_modules(self) -> dict[str, nn.Parameter]:
+    def _module_parameters(self) -> dict[str, nn.Parameter]:
         self.reshard()
-        return super()._of_modules()
+        return super()._module_parameters()
 
-    def _load_one(self, thing: Any, state: Any) -> None:
-        if not isinstance(thing, torch.optim.Optimizer):
-            return super()._load_one(thing, state)
-        with self.by_row.of(thing):
-            return super()._load_one(
-                thing, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
+    def _load_object(self, kept_object: Any, state: Any) -> None:
+        if not isinstance(kept_object, torch.optim.Optimizer):
+            return super()._load_object(kept_object, state)
+        with self.by_row.of(kept_object):
+            return super()._load_object(
+                kept_object, states.copy_state(state, lambda tensor: own_rows(tensor) if is_sharded(tensor) else tensor)
             )
 
-    def names(self) -> dict[int, str]:
+    def names_by_id(self) -> dict[int, str]:
         self.reshard()
-        return super().names()
+        return super().names_by_id()
 
     def parameters(self) -> list[nn.Parameter]:
         return sorted(super().parameters(), key=is_sharded)
@@ -117,7 +117,7 @@ class ShardedKept(Kept):
         """Its `total` is this worker's part of the digest of all weights."""
         digests = Digests(read)
         _, index, partner = self.grid.place(self.rank)
-        for name, parameter in self._of_modules().items():
+        for name, parameter in self._module_parameters().items():
             if not self.counts(parameter):
                 continue
             if not is_sharded(parameter):
@@ -141,7 +141,7 @@ class ShardedGradients(Gradients):
         self._compared = list[Digests]()  # of the sharded sums after each of two computations of a batch
         self.sharded_sums: ShardedSums | None = None
 
-    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+    def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         parts = {id(part.sharded_param): part for _, unit in self._units() for part in unit.fsdp_params}
         size = sum(not is_sharded(parameter) for parameter in parameters)
         if self.sharded_sums is not None:
@@ -151,20 +151,20 @@ class ShardedGradients(Gradients):
         self.sharded_sums = ShardedSums(
             self._numerics, sharded_parts, exponents[size:], engine.carry, engine.batch_weight
         )
-        return cast(Sums, BothSums(super()._make(parameters[:size], exponents[:size]), self.sharded_sums))
+        return cast(Sums, BothSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 
     def restart(self, *, proven: bool) -> None:
         """Forget an interrupted comparison; all workers must know alike whether there will be another."""
-        self.proven = proven
+        self.is_proven = proven
         self._compared = []
-        self._first = None
-        self._second = None
+        self._first_digests = None
+        self._second_digests = None
 
-    def remember(self) -> None:
-        super().remember()
+    def remember_first_computation(self) -> None:
+        super().remember_first_computation()
         assert self.sharded_sums is not None
         self._compared = [self.sharded_sums.start_digests(self._engine.member.mesh.read)]
-        self.sharded_sums.begin(len(self._engine.loop.assignment.open))
+        self.sharded_sums.begin(len(self._engine.loop.assignment.all_batches))
 
     def prove(self, *, defers: bool = False) -> None:
         assert self.sharded_sums is not None
@@ -175,8 +175,8 @@ class ShardedGradients(Gradients):
     def pending_reads(self) -> list[PendingRead]:
         return [*super().pending_reads(), *(read for digests in self._compared for read in digests.pending_reads())]
 
-    def check(self) -> None:
-        super().check()
+    def check_proof(self) -> None:
+        super().check_proof()
         if len(self._compared) < 2:
             return
         assert self.sharded_sums is not None

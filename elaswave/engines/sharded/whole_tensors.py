@@ -151,7 +151,11 @@ class WholeTensors:
     def _surviving(self, work: Callable[[], Result]) -> Result:
         """Do something together with the others; outside of steps again and again, until no member is lost in it."""
         engine = self._engine
-        if self.repeats or engine.loop.assignment.open or not (engine.is_live or engine.loop.replay.follows):
+        if (
+            self.repeats
+            or engine.loop.assignment.all_batches
+            or not (engine.is_live or engine.loop.replay.is_following)
+        ):
             return work()
         engine.loop.close_left_step()
         if engine.loop.is_in_step or not engine.is_live:
@@ -164,7 +168,7 @@ class WholeTensors:
 
         self.repeats = True
         try:
-            return engine.loop.workers.together(attempt)
+            return engine.loop.workers.run_together(attempt)
         finally:
             self.repeats = False
 

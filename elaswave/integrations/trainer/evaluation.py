@@ -22,7 +22,7 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
     `servers`: the pool that the trainer generates with, or None.
     """
     replay = loop_of(job).replay
-    if replay.follows:
+    if replay.is_following:
         recorded = replay.decode(replay.take(ReplayKind.EVALUATION))
         replay.resume()
         if recorded is None:
@@ -39,7 +39,7 @@ def evaluate(trainer: Any, job: Job, dataloader: Any, plain_loop: Callable[[], A
         if not is_stream:
             stack.enter_context(_shared_predictions(trainer, job, loader))
         output = plain_loop()
-    replay.tell(
+    replay.record(
         ReplayKind.EVALUATION, lambda: replay.encode([*output, dict(metric_lists(trainer, "eval"))], PREDICTIONS_MAX)
     )
     return output

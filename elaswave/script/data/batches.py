@@ -6,7 +6,7 @@ Every worker reads the whole sampler, which is cheap, but loads only the samples
 import hashlib
 import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -20,57 +20,59 @@ from elaswave.script.data.epochs import BatchPosition
 from elaswave.script.data.generators import OwnGenerators
 from elaswave.script.data.order import Order
 from elaswave.script.data.seeds import DATA, generators_of, seed_all
-from elaswave.script.data.streams import Ahead, Coming, Lanes, Whole, without_batches
+from elaswave.script.data.streams import Prefetcher, ShardedStream, Upcoming, WholeStream, no_batches_error
 from elaswave.script.variables.values import digest_of
-
-if TYPE_CHECKING:
-    pass
 
 PROBES = 4  # samples hashed into the identity of a data set, together with its length
 
 
-class Seeded:
-    """Loads a batch, with all generators seeded by its place; each process of a loader has its own copy."""
+class SeededBatches:
+    """Loads a batch, with all generators seeded by its position; each process of a loader has its own copy."""
 
     def __init__(self, loader: Any, seed: int) -> None:
         self._dataset = loader.dataset
         self._collate = loader.collate_fn
         self._seed = seed
-        self._attributes = list(generators_of([self._dataset]))
-        self._others: OwnGenerators | None = None
+        self._attribute_generators = list(generators_of([self._dataset]))
+        self._other_generators: OwnGenerators | None = None
 
-    def __getitems__(self, wanted: Sequence[Any]) -> Any:
-        """The batch of a place, which comes before its indices."""
-        place, *indices = wanted
-        return self._drawing(place, lambda: self._collate(self._samples(indices)))
+    def __getitems__(self, request: Sequence[Any]) -> Any:
+        """A request is the position of a batch, followed by the indices of its samples."""
+        position, *indices = request
+        return self._load_seeded(position, lambda: self._collate(self._samples(indices)))
 
     def probe(self, index: int) -> list[Any]:
-        return self._drawing((0, index), lambda: self._samples([index]))
+        return self._load_seeded((0, index), lambda: self._samples([index]))
 
     def _samples(self, indices: Sequence[Any]) -> list[Any]:
-        together = getattr(self._dataset, "__getitems__", None)
-        return together(indices) if together else [self._dataset[index] for index in indices]
+        get_many = getattr(self._dataset, "__getitems__", None)
+        return get_many(indices) if get_many else [self._dataset[index] for index in indices]
 
-    def _drawing(self, place: BatchPosition, load: Callable[[], Any]) -> Any:
-        if self._others is None:  # not before: `worker_init_fn` may make generators, and so may the first batch
-            others = self._others = OwnGenerators()
+    def _load_seeded(self, position: BatchPosition, load: Callable[[], Any]) -> Any:
+        if (
+            self._other_generators is None
+        ):  # not before: `worker_init_fn` may make generators, and so may the first batch
+            others = OwnGenerators()
+            self._other_generators = others
             roots = {"dataset": self._dataset, "collate_fn": self._collate}
-            others.find(roots, self._attributes)
-            batch = self._drawing(place, load)
-            if not others.find(roots, self._attributes):
+            others.find(roots, self._attribute_generators)
+            batch = self._load_seeded(position, load)
+            if not others.find(roots, self._attribute_generators):
                 return batch
-        seed_all(self._seed, DATA, *place, script_generators=self._attributes)
-        with self._others.seeded(self._seed, DATA, *place):
+        seed_all(self._seed, DATA, *position, script_generators=self._attribute_generators)
+        with self._other_generators.seeded(self._seed, DATA, *position):
             return load()
 
 
 class Batches:
     """The batches of a script's loader, in any order.
 
-    `by_end`: the loop ends with one pass over iterable data, so every worker must see where that ends.
+    `ends_with_data`: the loop ends with one pass over iterable data, so every worker must see where that ends.
     """
 
-    def __init__(self, loader: Any, seed: int, ahead: Coming, per_step: int = 1, *, by_end: bool = False) -> None:
+    def __init__(
+        self, loader: Any, seed: int, upcoming: Upcoming, per_step: int = 1, *, ends_with_data: bool = False
+    ) -> None:
         if not isinstance(loader, DataLoader):
             why = "give a torch.utils.data.DataLoader; for a data set: DataLoader(data, batch_size, shuffle=True)"
             raise ConfigError("loader", type(loader).__name__, why)
@@ -82,29 +84,35 @@ class Batches:
             raise ConfigError("loader", "batch_size=None", "a step is divided into batches; give batch_size")
         self._loader = loader
         self._seed = seed
-        self._ahead = ahead
+        self._upcoming = upcoming
         self._order: Order | None = None
-        self._loading: Ahead | None = None
-        self._loads = -1
-        self._copied = ""
+        self._prefetcher: Prefetcher | None = None
+        self._loaded_epoch = -1
+        self._digest_of_copies = ""
         self._per_step = per_step
-        self._by_end = by_end
+        self._ends_with_data = ends_with_data
         self.stream = self._open_stream() if is_stream else None
         if self.size(0) == 0:
-            raise without_batches(loader.dataset)
+            raise no_batches_error(loader.dataset)
 
-    def _open_stream(self) -> Lanes | Whole:
+    def _open_stream(self) -> ShardedStream | WholeStream:
         loader = self._loader
         per_step = self._per_step
-        num_lanes = 0 if self._by_end else streams.count(loader.dataset, per_step * max(1, loader.num_workers))
-        return Lanes(loader, self._seed, self._ahead, num_lanes) if num_lanes else Whole(loader, self._seed, per_step)
+        num_lanes = (
+            0 if self._ends_with_data else streams.count_lanes(loader.dataset, per_step * max(1, loader.num_workers))
+        )
+        return (
+            ShardedStream(loader, self._seed, self._upcoming, num_lanes)
+            if num_lanes
+            else WholeStream(loader, self._seed, per_step)
+        )
 
     def reseed(self, seed: int) -> None:
         if seed != self._seed:
             self.close()
             self._seed = seed
             self._order = None
-            self._loading = None
+            self._prefetcher = None
             self.stream = self.stream and self._open_stream()
 
     def size(self, epoch: int, needed: range = range(0)) -> int | None:
@@ -122,7 +130,7 @@ class Batches:
             return len(loader)
         return self._order_of(epoch).size(needed)
 
-    def whole_size(self) -> int | None:
+    def exact_size(self) -> int | None:
         """Batches of the first epoch, if their exact number is known."""
         size = self.size(0)
         return size if size is not None and size < ENDLESS else None
@@ -131,11 +139,11 @@ class Batches:
         """Digest by which workers notice different data; for iterable data only the name of its class."""
         if self.stream:
             return f"{type(self._loader.dataset).__name__} (iterable)"
-        data = Seeded(self._loader, self._seed)
+        data = SeededBatches(self._loader, self._seed)
         size = len(cast(Sized, self._loader.dataset))
         probes = sorted({number * (size - 1) // (PROBES - 1) for number in range(PROBES)})
         present = self._order
-        first, last = self._order_of(0).ends
+        first, last = self._order_of(0).first_and_last
         self._order = present or self._order
         digest = hashlib.sha256(f"{size} {first} {last}".encode())
         for number in probes:
@@ -143,36 +151,38 @@ class Batches:
                 digest.update(_bytes_of(leaf))
         return digest.hexdigest()[:16]
 
-    def get(self, place: BatchPosition) -> Any:
+    def get(self, position: BatchPosition) -> Any:
         if self.stream:
-            return self.stream.get(place)
-        if self._loading is None:
-            data = Seeded(self._loader, self._seed)
-            self._loading = Ahead(self._loader, data, self._coming, self._wanted, self._needs_new_processes)
-        return self._loading.get(place)
+            return self.stream.get(position)
+        if self._prefetcher is None:
+            data = SeededBatches(self._loader, self._seed)
+            self._prefetcher = Prefetcher(
+                self._loader, data, self._upcoming_in_order, self._request_for, self._needs_new_processes
+            )
+        return self._prefetcher.get(position)
 
-    def get_alone(self, place: BatchPosition) -> Any:
+    def get_without_processes(self, position: BatchPosition) -> Any:
         """One batch, without leaving processes of the loader behind."""
         if not self.stream:
-            return Seeded(self._loader, self._seed).__getitems__(self._wanted(place))
-        batch = self.stream.get(place)
+            return SeededBatches(self._loader, self._seed).__getitems__(self._request_for(position))
+        batch = self.stream.get(position)
         self.stream.close()
         return batch
 
     def close(self) -> None:
-        for source in (self._loading, self.stream):
+        for source in (self._prefetcher, self.stream):
             if source is not None:
                 source.close()
 
-    def left(self, place: BatchPosition, most: int) -> int:
-        """Number of batches from here to the end of a pass over iterable data, up to `most`."""
-        assert isinstance(self.stream, Whole)
-        num_left = self.stream.left(place, most)
-        if not num_left and not place[1]:
-            raise without_batches(self._loader.dataset)
+    def num_left(self, position: BatchPosition, limit: int) -> int:
+        """Number of batches from here to the end of a pass over iterable data, up to `limit`."""
+        assert isinstance(self.stream, WholeStream)
+        num_left = self.stream.num_left(position, limit)
+        if not num_left and not position[1]:
+            raise no_batches_error(self._loader.dataset)
         return num_left
 
-    def order(self) -> Any:
+    def stored_order(self) -> Any:
         """The order of the present epoch, if it can't be drawn again: the script may have changed its sampler since."""
         is_plain = type(self._loader.sampler) in (sampler.RandomSampler, sampler.SequentialSampler)
         if self.stream or (is_plain and type(self._loader.batch_sampler) is BatchSampler):
@@ -185,50 +195,50 @@ class Batches:
         are_numbers = set(map(type, indices)) <= {int}
         return [epoch, [*map(len, batches)], torch.tensor(indices).long() if are_numbers else indices]
 
-    def redraw(self) -> None:
+    def forget_order(self) -> None:
         """Forget the order of the present epoch, as the sampler or the data have changed."""
         self._order = None
 
     def resume(self, state: Mapping[str, Any]) -> None:
         """Resume from a saved state; states without `stream` are of iterable data that every worker read whole."""
-        self.redraw()
+        self.forget_order()
         if state.get("order"):
             epoch, sizes, indices = state["order"]
-            each = iter(indices.tolist() if isinstance(indices, torch.Tensor) else indices)
-            self._order = Order(epoch, [[*itertools.islice(each, size)] for size in sizes])
+            remaining = iter(indices.tolist() if isinstance(indices, torch.Tensor) else indices)
+            self._order = Order(epoch, [[*itertools.islice(remaining, size)] for size in sizes])
         if self.stream and "stream" in state:
             self.stream.resume(state["stream"])
         elif self.stream:
             self.stream.close()
-            self.stream = Whole(self._loader, self._seed, self._per_step)
+            self.stream = WholeStream(self._loader, self._seed, self._per_step)
 
     def _order_of(self, epoch: int) -> Order:
         if self._order is None or self._order.epoch != epoch:
             self._order = Order.drawn(self._loader, self._seed, epoch)
         return self._order
 
-    def _coming(self, place: BatchPosition) -> Iterator[BatchPosition]:
-        """What this worker will need after a place; a sampler without a length may end before."""
-        order = self._order_of(place[0])
-        return itertools.takewhile(lambda later: order.get(later[1]) is not None, self._ahead(place))
+    def _upcoming_in_order(self, position: BatchPosition) -> Iterator[BatchPosition]:
+        """What this worker will need after a position; a sampler without a length may end before."""
+        order = self._order_of(position[0])
+        return itertools.takewhile(lambda later: order.get(later[1]) is not None, self._upcoming(position))
 
-    def _wanted(self, place: BatchPosition) -> list[Any]:
-        epoch, number = place
+    def _request_for(self, position: BatchPosition) -> list[Any]:
+        epoch, number = position
         indices = self._order_of(epoch).get(number)
         if indices is None:
             raise ConfigError("loader.sampler", f"epoch {epoch}", f"has no batch {number}, though its length says so")
-        return [place, *indices]
+        return [position, *indices]
 
-    def _needs_new_processes(self, place: BatchPosition) -> bool:
+    def _needs_new_processes(self, position: BatchPosition) -> bool:
         """Whether the script has perhaps changed what the loader's processes have a copy of."""
         loader = self._loader
-        is_new = place[0] != self._loads
-        self._loads = place[0]
+        is_new = position[0] != self._loaded_epoch
+        self._loaded_epoch = position[0]
         if not loader.persistent_workers or not is_new:
             return not loader.persistent_workers
-        before = self._copied
-        self._copied = digest_of({"data": loader.dataset, "collate_fn": loader.collate_fn})
-        return self._copied != before
+        before = self._digest_of_copies
+        self._digest_of_copies = digest_of({"data": loader.dataset, "collate_fn": loader.collate_fn})
+        return self._digest_of_copies != before
 
 
 def _bytes_of(leaf: Any) -> bytes:
@@ -237,5 +247,5 @@ def _bytes_of(leaf: Any) -> bytes:
         return leaf.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().tobytes()
     if isinstance(leaf, np.ndarray):
         return np.ascontiguousarray(leaf).tobytes()
-    plain = leaf is None or isinstance(leaf, bool | int | float | str | bytes)
-    return (repr(leaf) if plain else type(leaf).__name__).encode()
+    is_plain = leaf is None or isinstance(leaf, bool | int | float | str | bytes)
+    return (repr(leaf) if is_plain else type(leaf).__name__).encode()

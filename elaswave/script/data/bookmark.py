@@ -1,13 +1,9 @@
 """The job's position in the data, as the state of a loader."""
 
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from elaswave.errors import ConfigError
-
-if TYPE_CHECKING:
-    pass
-
 
 KEY = "elaswave"
 """Key of the job's position in the state of a loader that has one, as torchdata's `StatefulDataLoader`.
@@ -16,9 +12,9 @@ It replaces the loader's own state, as no worker reads all batches.
 """
 
 
-def attach(loader: Any, tell: Callable[[], Mapping[str, Any]]) -> None:
+def attach(loader: Any, get_position: Callable[[], Mapping[str, Any]]) -> None:
     if hasattr(loader, "load_state_dict"):
-        loader.state_dict = lambda: {KEY: dict(tell())}
+        loader.state_dict = lambda: {KEY: dict(get_position())}
 
 
 def resume(loader: Any, position: Mapping[str, Any]) -> None:

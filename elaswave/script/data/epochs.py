@@ -6,13 +6,9 @@ Epochs may differ in length, so only the present one is known exactly.
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
-
-if TYPE_CHECKING:
-    pass
 
 BatchPosition = tuple[int, int]  # epoch, and number of the batch in it
 
@@ -21,58 +17,63 @@ BatchPosition = tuple[int, int]  # epoch, and number of the batch in it
 class Epochs:
     """The steps of one loop, from a known position on."""
 
-    before: int  # number of the last step before the loop; 0 when there was none
-    per_step: int
-    done: int  # number of the last step before `place`
-    place: BatchPosition  # of the next batch
-    size: int | None  # batches of this epoch, also assumed of later ones; None when the length of the data is unknown
-    until: int | None = None  # the loop ends before this epoch; None if it ends with step `final`
-    final: int | None = None
-    by_end: bool = False  # the loop is one pass over data of unknown length
+    steps_before: int  # number of the last step before the loop; 0 when there was none
+    batches_per_step: int
+    last_done_step: int  # number of the last step before `next_batch`
+    next_batch: BatchPosition
+    epoch_size: (
+        int | None
+    )  # batches of this epoch, also assumed of later ones; None when the length of the data is unknown
+    stop_epoch: int | None = None  # the loop ends before this epoch; None if it ends with step `final_step`
+    final_step: int | None = None
+    ends_with_data: bool = False  # the loop is one pass over data of unknown length
 
     @property
-    def last(self) -> int:
+    def last_step(self) -> int:
         """Number of the last step; an estimate while epochs that may differ in length are to come."""
-        if self.until is None:
-            return self.before + ENDLESS if self.final is None else self.final
-        epoch, number = self.place
-        if epoch >= self.until or self.size is None:
-            return self.done
-        here, later = (math.ceil(size / self.per_step) for size in (self.size - number, self.size))
-        return self.done + here + (self.until - epoch - 1) * later
+        if self.stop_epoch is None:
+            return self.steps_before + ENDLESS if self.final_step is None else self.final_step
+        epoch, number = self.next_batch
+        if epoch >= self.stop_epoch or self.epoch_size is None:
+            return self.last_done_step
+        steps_in_epoch = math.ceil((self.epoch_size - number) / self.batches_per_step)
+        steps_per_epoch = math.ceil(self.epoch_size / self.batches_per_step)
+        return self.last_done_step + steps_in_epoch + (self.stop_epoch - epoch - 1) * steps_per_epoch
 
     def batches_of(self, step: int) -> tuple[int, range]:
         """Epoch of a step of the present epoch, and the numbers of its batches there; the last step may have fewer."""
-        epoch, number = self.place
-        start = number + (step - self.done - 1) * self.per_step
-        stop = start + self.per_step
-        return epoch, range(start, stop if self.size is None else min(self.size, stop))
+        epoch, number = self.next_batch
+        start = number + (step - self.last_done_step - 1) * self.batches_per_step
+        stop = start + self.batches_per_step
+        return epoch, range(start, stop if self.epoch_size is None else min(self.epoch_size, stop))
 
-    def ahead(
+    def upcoming_batches(
         self,
         step: int,
-        place: BatchPosition,
+        position: BatchPosition,
         missing: Callable[[], Sequence[int]],
-        even: Callable[[int], Sequence[int]],
+        even_share: Callable[[int], Sequence[int]],
         rechecked: Callable[[int, int], Sequence[int]] = lambda step, batches: (),
     ) -> Iterator[BatchPosition]:
-        """Places of the batches needed after `place`, up to the epoch's end: there the script may change the data.
+        """The batches needed after `position`, up to the epoch's end: there the script may change the data.
 
         Args:
             missing: returns the numbers of its remaining batches in this step.
-            even: number of batches -> the worker's share of them, for later steps.
+            even_share: number of batches -> the worker's share of them, for later steps.
             rechecked: a step and its number of batches -> those of others that the worker computes before its own.
         """
         epoch, numbers = self.batches_of(step)
-        is_of_other = place[1] - numbers.start in {*rechecked(step, len(numbers))} - {*missing()}
-        yield from ((epoch, numbers[index]) for index in missing() if is_of_other or numbers[index] > place[1])
-        while step < self.last and numbers.stop != self.size:
+        _, number = position
+        is_of_other = number - numbers.start in {*rechecked(step, len(numbers))} - {*missing()}
+        yield from ((epoch, numbers[index]) for index in missing() if is_of_other or numbers[index] > number)
+        while step < self.last_step and numbers.stop != self.epoch_size:
             step += 1
             epoch, numbers = self.batches_of(step)
-            yield from ((epoch, numbers[index]) for index in (*rechecked(step, len(numbers)), *even(len(numbers))))
+            indices = (*rechecked(step, len(numbers)), *even_share(len(numbers)))
+            yield from ((epoch, numbers[index]) for index in indices)
 
-    def ends(self, step: int) -> bool:
-        return step == self.last if self.size is None else self.batches_of(step)[1].stop == self.size
+    def ends_epoch(self, step: int) -> bool:
+        return step == self.last_step if self.epoch_size is None else self.batches_of(step)[1].stop == self.epoch_size
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,8 +94,8 @@ class LoopRequest:
     def limited(self, size: int | None) -> int | None:
         return size if size is None or self.limit is None else min(size, self.limit)
 
-    def epochs_after(self, before: int, size: int | None) -> Epochs:
-        """The steps of the loop if it begins after step `before`; by default one epoch."""
+    def epochs_after(self, steps_before: int, size: int | None) -> Epochs:
+        """The steps of the loop if it begins after step `steps_before`; by default one epoch."""
         epochs = self.epochs
         steps = self.steps
         size = self.limited(size)
@@ -105,24 +106,27 @@ class LoopRequest:
         if steps is None and size is None and epochs not in (None, 1):
             why = "iterable data does not tell its length; give steps=, or write a loop of one epoch for each"
             raise ConfigError("job.steps", f"epochs={epochs}", why)
+        stop_epoch = None
+        if steps is None and size is not None:
+            stop_epoch = self.first_epoch + (1 if epochs is None else epochs)
         return Epochs(
-            before=before,
-            per_step=self.batches_per_step,
-            done=before,
-            place=(self.first_epoch, 0),
-            size=size,
-            until=None if steps is not None or size is None else self.first_epoch + (1 if epochs is None else epochs),
-            final=None if steps is None else before + steps,
-            by_end=steps is None and size is None,
+            steps_before=steps_before,
+            batches_per_step=self.batches_per_step,
+            last_done_step=steps_before,
+            next_batch=(self.first_epoch, 0),
+            epoch_size=size,
+            stop_epoch=stop_epoch,
+            final_step=None if steps is None else steps_before + steps,
+            ends_with_data=steps is None and size is None,
         )
 
     def batch_after(self, steps: int, per_step: int, size_of: Callable[[int, range], int | None]) -> BatchPosition:
-        """Place of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
+        """Position of the batch after the first `steps` steps of the loop, of `per_step` batches each."""
         epoch = self.first_epoch
         while True:
             number = steps * per_step
             size = self.limited(size_of(epoch, range(number, number + per_step)))
             if not size or steps < math.ceil(size / per_step):
                 return epoch, number
-            epoch = epoch + 1
-            steps = steps - math.ceil(size / per_step)
+            epoch += 1
+            steps -= math.ceil(size / per_step)

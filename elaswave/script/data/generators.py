@@ -1,8 +1,8 @@
 """The script's own random generators: found wherever they are kept, and seeded for each batch.
 
 A generator that goes on from batch to batch would give a batch other numbers on each worker, and every worker the same
-ones. So within a batch it is seeded by the batch's place and by the path that leads to it. Afterwards it gets its state
-back: what the script draws between the steps doesn't depend on the batches that a worker has had.
+ones. So within a batch it is seeded by the batch's position and by the path that leads to it. Afterwards it gets its
+state back: what the script draws between the steps doesn't depend on the batches that a worker has had.
 """
 
 import gc
@@ -42,25 +42,27 @@ class OwnGenerators:
     def find(self, roots: Mapping[str, Any], seeded_otherwise: Iterable[Any] = ()) -> bool:
         """Take the generators that can be reached from these objects; returns whether any is new."""
         left_out = {*GLOBAL_GENERATORS, *seeded_otherwise}
-        known = self.keys
+        known_keys = self.keys
         self.keys = {}
         # Those with the same state get the same key: a script may seed two alike, for an image and its mask.
         key_by_state = dict[str, int]()
         for path, generator in reachable(roots):
             if generator not in left_out:
-                key = known.get(generator) or int.from_bytes(hashlib.blake2b(path.encode(), digest_size=8).digest())
+                key = known_keys.get(generator) or int.from_bytes(
+                    hashlib.blake2b(path.encode(), digest_size=8).digest()
+                )
                 self.keys[generator] = key_by_state.setdefault(state_text(generator), key)
-        return bool(self.keys.keys() - known.keys())
+        return bool(self.keys.keys() - known_keys.keys())
 
-    def seed(self, *place: int) -> None:
+    def seed(self, *position: int) -> None:
         for generator, key in self.keys.items():
-            rng.seed(generator, key_of(*place, key))
+            rng.seed(generator, key_of(*position, key))
 
     @contextmanager
-    def seeded(self, *place: int) -> Iterator[None]:
-        """Within this context, what the generators draw depends only on the place."""
+    def seeded(self, *position: int) -> Iterator[None]:
+        """Within this context, what the generators draw depends only on the position."""
         with restoring(self.keys):
-            self.seed(*place)
+            self.seed(*position)
             yield
 
 
@@ -87,10 +89,10 @@ def script_variables() -> dict[str, Any]:
     for frame, _ in reversed([*walk_stack(sys._getframe())]):
         code = frame.f_code
         if not _is_installed(code.co_filename) and not is_of_product(frame.f_globals.get("__name__")):
-            held = dict(_named_by(code, frame.f_globals))
+            frame_variables = dict(_named_by(code, frame.f_globals))
             if code.co_flags & CO_OPTIMIZED:
-                held |= attributes_of(frame)
-            variables |= {f"{code.co_qualname}:{name}": value for name, value in held.items()}
+                frame_variables |= attributes_of(frame)
+            variables |= {f"{code.co_qualname}:{name}": value for name, value in frame_variables.items()}
     return variables
 
 
@@ -118,15 +120,15 @@ def reachable(roots: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
                 waiting.extend(HeldObject(part, name, holder) for name, part in _entries(holder.thing, OBJECTS_MAX))
 
 
-def _entries(thing: Any, most: int) -> list[tuple[str | int, Any]]:
+def _entries(thing: Any, limit: int) -> list[tuple[str | int, Any]]:
     """The first entries of a container, without running code of its class."""
     kind = type(thing)
     if issubclass(kind, dict):
-        items = [*islice(dict.items(thing), most)]
+        items = [*islice(dict.items(thing), limit)]
         return [(key if type(key) is str else number, value) for number, (key, value) in enumerate(items)]
     for base in (list, tuple, deque, set, frozenset):
         if issubclass(kind, base):
-            return [*enumerate(islice(base.__iter__(thing), most))]
+            return [*enumerate(islice(base.__iter__(thing), limit))]
     return []
 
 

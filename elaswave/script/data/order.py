@@ -14,8 +14,8 @@ from elaswave.script.data.seeds import DATA, generators_of, seed_all
 from elaswave.state.rng import GLOBAL_GENERATORS, restoring, set_state, state_of
 
 LISTED_MAX = 1 << 24  # indices; a sampler that tells of more, and of more than its data set has, is read in pieces
-UNTOLD_MAX = 1 << 19  # indices; so is a sampler without a length that has more
-PIECE = 1 << 14  # indices that are read at a time
+UNSIZED_MAX = 1 << 19  # indices; so is a sampler without a length that has more
+PIECE_INDICES = 1 << 14  # indices that are read at a time
 
 
 class Order:
@@ -23,7 +23,7 @@ class Order:
 
     Attributes:
         batches: the indices of each.
-        ends: two batches that tell this order from others.
+        first_and_last: two batches that tell this order from others.
     """
 
     is_listed = True
@@ -31,14 +31,14 @@ class Order:
     def __init__(self, epoch: int, batches: list[Any]) -> None:
         self.epoch = epoch
         self.batches = batches
-        self.ends = batches[:1] + batches[-1:]
+        self.first_and_last = batches[:1] + batches[-1:]
 
     @classmethod
     def drawn(cls, loader: Any, seed: int, epoch: int) -> "Self | LongOrder":
         reader = SamplerReader(loader, seed, epoch)
         if reader.is_long:
-            return LongOrder(reader, reader.read(PIECE))
-        batches = reader.read(UNTOLD_MAX if reader.length is None else None)
+            return LongOrder(reader, reader.read(PIECE_INDICES))
+        batches = reader.read(UNSIZED_MAX if reader.length is None else None)
         return cls(epoch, batches) if reader.has_ended else LongOrder(reader, batches)
 
     def size(self, needed: range) -> int:
@@ -57,7 +57,7 @@ class LongOrder(Order):
 
     def __init__(self, reader: "SamplerReader", first_batches: list[Any]) -> None:
         super().__init__(reader.epoch, [])
-        self.ends = first_batches[:1] + first_batches[-1:]
+        self.first_and_last = first_batches[:1] + first_batches[-1:]
         self._reader = reader
         self._window = deque(first_batches)
         self._start = 0  # number of the window's first batch
@@ -70,7 +70,7 @@ class LongOrder(Order):
 
     def get(self, number: int) -> Any | None:
         if number < self._start:  # the script has gone back to an earlier step
-            self._reader = self._reader.anew()
+            self._reader = self._reader.restarted()
             self._window = deque()
             self._start = 0
         self._read_up_to(number)
@@ -83,7 +83,7 @@ class LongOrder(Order):
                 self._start += 1
             if self._reader.has_ended or number < self._start + len(self._window):
                 return
-            self._window.extend(self._reader.read(PIECE))
+            self._window.extend(self._reader.read(PIECE_INDICES))
 
 
 class SamplerReader:
@@ -121,7 +121,7 @@ class SamplerReader:
         indices = (self.length or 0) * (batch_size if isinstance(batch_size, int) else 1)
         return indices > max(LISTED_MAX, 2 * (_length_of(self._loader.dataset) or 0))
 
-    def anew(self) -> "SamplerReader":
+    def restarted(self) -> "SamplerReader":
         return SamplerReader(self._loader, self._seed, self.epoch)
 
     def read(self, indices: int | None) -> list[Any]:

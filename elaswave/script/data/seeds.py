@@ -13,16 +13,18 @@ from elaswave.state.rng import key_of
 
 AFTER_BATCHES = -1  # in place of a batch's number: the code after the loop over a step's batches
 BEFORE_BATCHES = -4  # in place of a pass: the code before that loop
-SEEDS = 1 << 32  # scripts set smaller seeds, as numpy takes no others; by itself, torch draws one of 64 bits
+SCRIPT_SEED_LIMIT = (
+    1 << 32
+)  # scripts set smaller seeds, as numpy takes no others; by itself, torch draws one of 64 bits
 DATA = -2  # in place of a step: the loading of data
 EVALUATION = -3  # in place of a pass
 
 Generator = torch.Generator | random.Random | np.random.Generator
 
 
-def seed_all(seed: int, *place: int, script_generators: Iterable[Generator] = ()) -> None:
-    """Seed the generators of torch, `random` and numpy, and some of the script's own, by the place of the draws."""
-    key = key_of(seed, *place)
+def seed_all(seed: int, *position: int, script_generators: Iterable[Generator] = ()) -> None:
+    """Seed the generators of torch, `random` and numpy, and some of the script's own, by the position of the draws."""
+    key = key_of(seed, *position)
     rng.seed_global(key)
     device.seed(key)
     for number, generator in enumerate(script_generators):
@@ -36,14 +38,14 @@ def keep_initial_seed(seed: int) -> None:
     torch.default_generator.set_state(state)
 
 
-def generators_of(things: Iterable[Any]) -> Iterator[Generator]:
+def generators_of(holders: Iterable[Any]) -> Iterator[Generator]:
     """Generators among the attributes of modules, data sets and similar objects, each once.
 
     These are seeded together with the global ones, also between the batches; for all others see `generators`.
     """
     seen = set()
-    for thing in things:
-        for part in thing.modules() if isinstance(thing, torch.nn.Module) else (thing,):
+    for holder in holders:
+        for part in holder.modules() if isinstance(holder, torch.nn.Module) else (holder,):
             for value in getattr(part, "__dict__", {}).values():
                 if isinstance(value, Generator) and id(value) not in seen:
                     seen.add(id(value))

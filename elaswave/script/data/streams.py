@@ -22,65 +22,64 @@ from elaswave.state.rng import GLOBAL_GENERATORS, restoring, state_text
 
 REPORT_EVERY = 8  # batches of a lane, or steps, after which workers report the position of a stream
 STATE_BYTES_MAX = 64 << 10  # data with larger states is read from its start instead of resumed
-SHARDED = {
+SHARDABLE_PARTS = {
     *("ExamplesIterable", "ArrowExamplesIterable", "RebatchedArrowExamplesIterable", "SelectColumnsIterable"),
     *("MappedExamplesIterable", "FilteredExamplesIterable", "FormattedExamplesIterable"),
 }
 """Parts of a `datasets` stream that can be sharded, and resumed exactly from a state."""
-BUFFERS = {"BufferShuffledExamplesIterable"}  # their buffered samples are missing from their state
-START: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samples": None}
+BUFFERING_PARTS = {"BufferShuffledExamplesIterable"}  # their buffered samples are missing from their state
+UNREAD_STATE: dict[str, Any] = {"number": 0, "ended": False, "data": None, "samples": None}
 """State of data that has not been read yet."""
-NONE: Any = object()  # stands for a missing batch
-Coming = Callable[
-    [BatchPosition], Iterator[BatchPosition]
-]  # place -> places that this worker will need after it, as far as known now
+NO_BATCH: Any = object()  # stands for a missing batch
+Upcoming = Callable[[BatchPosition], Iterator[BatchPosition]]
+"""Gives the batches that this worker will need after one, as far as that is known now."""
 
 
-def without_batches(data: Any) -> ConfigError:
+def no_batches_error(data: Any) -> ConfigError:
     return ConfigError("loader", type(data).__name__, "has no batches; check that the data is there")
 
 
-class Tied:
+class LoaderProcessInit:
     """Initialises a loader process, and ties it to its worker: it has inherited sockets, so it must not outlive it."""
 
-    def __init__(self, begin: Callable[[int], None] | None) -> None:
-        self._begin = begin
-        self._parent = os.getpid()
-        self._flushes = are_flushed()
-        self._worker = child_signals.worker_signal_log()
+    def __init__(self, script_init: Callable[[int], None] | None) -> None:
+        self._script_init = script_init
+        self._worker_pid = os.getpid()
+        self._flushes_denormals = are_flushed()
+        self._signal_log = child_signals.worker_signal_log()
 
     def __call__(self, number: int) -> None:
-        die_with_parent(self._parent)
-        child_signals.ignore_signals_shared_with(self._worker)  # torch has replaced the handler of SIGTERM
-        if self._flushes:  # a process that is no fork has not inherited it
+        die_with_parent(self._worker_pid)
+        child_signals.ignore_signals_shared_with(self._signal_log)  # torch has replaced the handler of SIGTERM
+        if self._flushes_denormals:  # a process that is no fork has not inherited it
             flush(True)
-        if self._begin is not None:
-            self._begin(number)
+        if self._script_init is not None:
+            self._script_init(number)
 
 
-class Ahead:
+class Prefetcher:
     """Loads what a worker needs next, in advance.
 
     Args:
-        data: its `__getitems__` makes a batch of what `wanted` returns for a place.
-        renews: place -> whether to start the loader's processes anew there.
+        data: its `__getitems__` makes a batch of what `request_for` returns for a position.
+        needs_new_processes: position -> whether to start the loader's processes anew there.
     """
 
     def __init__(
         self,
         loader: Any,
         data: Any,
-        ahead: Coming,
-        wanted: Callable[[BatchPosition], list[Any]] = lambda place: [place],
-        renews: Callable[[BatchPosition], bool] = lambda place: True,
+        upcoming: Upcoming,
+        request_for: Callable[[BatchPosition], list[Any]] = lambda position: [position],
+        needs_new_processes: Callable[[BatchPosition], bool] = lambda position: True,
     ) -> None:
-        self._script = loader
+        self._script_loader = loader
         self._data = data
-        self._ahead = ahead
-        self._wanted = wanted
-        self._renews = renews
-        self._places: Iterator[BatchPosition] = iter(())
-        self._coming: deque[BatchPosition] = deque()
+        self._upcoming = upcoming
+        self._request_for = request_for
+        self._needs_new_processes = needs_new_processes
+        self._positions: Iterator[BatchPosition] = iter(())
+        self._requested: deque[BatchPosition] = deque()
         self.close()
 
     def close(self) -> None:
@@ -89,57 +88,61 @@ class Ahead:
         Left to the garbage collector, they would be waited for 5 s each, in the middle of a later step: by then, torch
         can't tell them to end.
         """
-        self._coming.clear()
+        self._requested.clear()
         self._loaded: Iterator[Any] = iter(())
         self._loader: DataLoader[Any] | None = None  # one with persistent_workers keeps them, too
 
-    def get(self, place: BatchPosition) -> Any:
-        if not self._coming or self._coming[0] != place:  # a new epoch, or members have changed
-            if self._renews(place):
+    def get(self, position: BatchPosition) -> Any:
+        if not self._requested or self._requested[0] != position:  # a new epoch, or members have changed
+            if self._needs_new_processes(position):
                 self.close()  # otherwise new processes would inherit the old loader
             if self._loader is None:  # its truth would be its length
-                self._loader = self._make()
-            self._coming.clear()
-            self._places = chain([place], self._ahead(place))
+                self._loader = self._make_loader()
+            self._requested.clear()
+            self._positions = chain([position], self._upcoming(position))
             self._loaded = iter(self._loader)
         loaded = next(self._loaded)
-        self._coming.popleft()
+        self._requested.popleft()
         return loaded
 
     def __iter__(self) -> Iterator[list[Any]]:
         """For the loader, which takes this for a batch sampler."""
-        for position in self._places:
-            self._coming.append(position)
-            yield self._wanted(position)
+        for position in self._positions:
+            self._requested.append(position)
+            yield self._request_for(position)
 
-    def _make(self) -> DataLoader[Any]:
-        old = self._script
+    def _make_loader(self) -> DataLoader[Any]:
+        script_loader = self._script_loader
         names = ("num_workers", "pin_memory", "timeout")
-        if old.num_workers:
+        if script_loader.num_workers:
             names = *names, "prefetch_factor", "multiprocessing_context", "persistent_workers"
-        more: Any = {name: getattr(old, name) for name in names}
-        more["worker_init_fn"] = Tied(old.worker_init_fn) if old.num_workers else None
-        return DataLoader(self._data, batch_sampler=self, collate_fn=_as_it_is, **more)
+        options: Any = {name: getattr(script_loader, name) for name in names}
+        options["worker_init_fn"] = (
+            LoaderProcessInit(script_loader.worker_init_fn) if script_loader.num_workers else None
+        )
+        return DataLoader(self._data, batch_sampler=self, collate_fn=_as_it_is, **options)
 
 
 class Stream:
     """Batches of iterable data by number.
 
     Workers `report` states from which others can resume reading near here, as JSON, and `learn` the reports of all,
-    which are `known` to new workers and checkpoints.
+    which new workers and checkpoints get as `bookmarks`.
     """
 
-    known: Any
+    bookmarks: Any
 
     def __init__(self) -> None:
-        self._kept: dict[BatchPosition, Any] = {}
+        self._batches: dict[BatchPosition, Any] = {}
 
-    def forget_before(self, place: BatchPosition) -> None:
-        self._kept = {known: batch for known, batch in self._kept.items() if known >= place}
+    def forget_before(self, position: BatchPosition) -> None:
+        self._batches = {
+            kept_position: batch for kept_position, batch in self._batches.items() if kept_position >= position
+        }
 
-    def resume(self, known: Any) -> None:
-        """Continue from `known` of another worker or a checkpoint, as far as possible."""
-        self.known = known
+    def resume(self, bookmarks: Any) -> None:
+        """Continue from `bookmarks` of another worker or a checkpoint, as far as possible."""
+        self.bookmarks = bookmarks
 
 
 def _parts(data: Any) -> list[Any]:
@@ -156,24 +159,24 @@ def _parts(data: Any) -> list[Any]:
 def is_resumable(data: Any) -> bool:
     """Whether iterable data resumes exactly from its state; assumed of data that is not from `datasets`."""
     parts = _parts(data)
-    buffers = any(type(part).__name__ in BUFFERS and part.buffer_size > 1 for part in parts)
+    buffers = any(type(part).__name__ in BUFFERING_PARTS and part.buffer_size > 1 for part in parts)
     tables = getattr(getattr(data, "_formatting", None), "is_table", False)
     return not buffers and not (tables and any(getattr(part, "batched", False) for part in parts))
 
 
-def count(data: Any, per_round: int) -> int:
+def count_lanes(data: Any, per_round: int) -> int:
     """Number of lanes of a stream, used anew after `per_round` batches if possible; 0 if every worker must read all."""
     split = getattr(data, "_distributed", None)
     if split is not None and split.world_size > 1:
         why = "gives each rank other samples; leave split_dataset_by_node out: elaswave shares the stream out"
         raise ConfigError("loader.dataset", f"split for {split.world_size} nodes", why)
     parts = _parts(data)
-    if not parts or not {type(part).__name__ for part in parts} <= SHARDED or not is_resumable(data):
+    if not parts or not {type(part).__name__ for part in parts} <= SHARDABLE_PARTS or not is_resumable(data):
         return 0
     return max(lanes for lanes in range(1, data.num_shards + 1) if per_round % lanes == 0)
 
 
-class Lanes(Stream):
+class ShardedStream(Stream):
     """A stream of which every worker reads only the shards that its batches come from.
 
     The shards are assigned to lanes. Batch `n` comes from lane `n % lanes`, so a worker with the same share of every
@@ -184,82 +187,88 @@ class Lanes(Stream):
     there. This must be exact, so data of unknown kinds, or with a shuffle buffer, is read whole by every worker.
     """
 
-    def __init__(self, loader: Any, seed: int, ahead: Coming, lanes: int) -> None:
+    def __init__(self, loader: Any, seed: int, upcoming: Upcoming, lanes: int) -> None:
         super().__init__()
-        self._reader = Reader(loader, seed, lanes)
-        self._lanes = lanes
-        self._new = dict[str, Any]()
-        self._loading = Ahead(loader, self._reader, ahead)
+        self._reader = LaneReader(loader, seed, lanes)
+        self._num_lanes = lanes
+        self._new_bookmarks = dict[str, Any]()
+        self._prefetcher = Prefetcher(loader, self._reader, upcoming)
         self.resume({})
 
-    def get(self, place: BatchPosition) -> Any:
-        if place not in self._kept:
-            self._kept[place], state = self._loading.get(place)
+    def get(self, position: BatchPosition) -> Any:
+        if position not in self._batches:
+            self._batches[position], state = self._prefetcher.get(position)
             if state:
-                self._new[str(place[1] % self._lanes)] = [place[0], *state]
-        return self._kept[place]
+                self._new_bookmarks[str(position[1] % self._num_lanes)] = [position[0], *state]
+        return self._batches[position]
 
     def close(self) -> None:
-        self._loading.close()
+        self._prefetcher.close()
 
-    def report(self, *, first: bool = True) -> Any:
-        return self._new or None
+    def report(self, *, is_first: bool = True) -> Any:
+        return self._new_bookmarks or None
 
     def learn(self, reports: Sequence[Any]) -> None:
         for lane, state in (pair for report in reports if report for pair in report.items()):
             # a lost worker's batches may start before the last state
-            self.known[lane] = [*self.known.get(lane, []), state][-2:]
-        self._new = {}
+            self.bookmarks[lane] = [*self.bookmarks.get(lane, []), state][-2:]
+        self._new_bookmarks = {}
 
-    def resume(self, known: Any) -> None:
-        self.known = self._reader.known = known
+    def resume(self, bookmarks: Any) -> None:
+        self.bookmarks = self._reader.bookmarks = bookmarks
 
 
 def _as_it_is(batch: Any) -> Any:
     return batch
 
 
-class Reader:
-    """Gives a loader whole batches of lanes, by their place; each loader process has its own copy.
+class LaneReader:
+    """Gives a loader whole batches of lanes, by their position; each loader process has its own copy.
 
-    `known` has states from which a lane can be resumed; see `Lane`.
+    `bookmarks` has states from which a lane can be resumed; see `Lane`.
     """
 
-    known: dict[str, list[Any]]
+    bookmarks: dict[str, list[Any]]
 
     def __init__(self, loader: Any, seed: int, lanes: int) -> None:
         self._data = loader.dataset
         self._seed = seed
-        self._lanes = lanes
-        self._size = loader.batch_size
-        self._drops = loader.drop_last
+        self._num_lanes = lanes
+        self._batch_size = loader.batch_size
+        self._drop_last = loader.drop_last
         self._collate = loader.collate_fn
-        self._open: dict[int, Lane] = {}
+        self._open_lanes: dict[int, Lane] = {}
         self._generators: OwnGenerators | None = None
 
-    def __getitems__(self, wanted: Sequence[BatchPosition]) -> tuple[Any, Any]:
+    def __getitems__(self, request: Sequence[BatchPosition]) -> tuple[Any, Any]:
         """A batch, and the state after it if that is to be reported."""
-        ((epoch, number),) = wanted
-        depth, index = divmod(number, self._lanes)
+        ((epoch, number),) = request
+        batches_before, index = divmod(number, self._num_lanes)
         generators = self._own_generators()
-        lane = self._open.get(index)
-        if lane is None or lane.epoch != epoch or lane.depth > depth:
-            at = [
-                bookmark for bookmark in self.known.get(str(index), []) if bookmark[0] == epoch and bookmark[1] <= depth
-            ]
-            lane = self._open[index] = Lane(self._data, index, self._lanes, epoch, at[-1][1:] if at else None)
+        lane = self._open_lanes.get(index)
+        if lane is None or lane.epoch != epoch or lane.batches_read > batches_before:
+            lane = self._open_lane(index, epoch, batches_before)
         with restoring(generators.keys):
             while True:
-                key = DATA, epoch, index, lane.depth
+                key = DATA, epoch, index, lane.batches_read
                 seed_all(self._seed, *key)
                 generators.seed(self._seed, *key)
-                samples = lane.read(self._size or 1, generators.keys, drops=self._drops)
-                if lane.depth > depth:
+                samples = lane.read(self._batch_size or 1, generators.keys, drop_last=self._drop_last)
+                if lane.batches_read > batches_before:
                     break
-            state = lane.state() if lane.depth % REPORT_EVERY == 0 else None
+            state = lane.state() if lane.batches_read % REPORT_EVERY == 0 else None
             seed_all(self._seed, *key, 1)  # draws for the batch must not depend on what was read ahead
             generators.seed(self._seed, *key, 1)
-            return self._collate(samples if self._size else samples[0]), state
+            return self._collate(samples if self._batch_size else samples[0]), state
+
+    def _open_lane(self, index: int, epoch: int, batches_before: int) -> "Lane":
+        """From the last bookmark that isn't behind the wanted batch."""
+        state = None
+        for its_epoch, batches_read, *rest in self.bookmarks.get(str(index), []):
+            if its_epoch == epoch and batches_read <= batches_before:
+                state = [batches_read, *rest]
+        self._open_lanes[index] = Lane(self._data, index, self._num_lanes, epoch, state)
+        return self._open_lanes[index]
 
     def _own_generators(self) -> OwnGenerators:
         """Those of the script's functions; the stream's own generators belong to its state."""
@@ -273,7 +282,7 @@ class Reader:
 
 
 class Lane:
-    """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass, `depth`: batches read."""
+    """Every n-th shard of a stream, repeated without end; `epoch`: of the first pass."""
 
     def __init__(self, data: Any, index: int, lanes: int, epoch: int, state: Sequence[Any] | None) -> None:
         torch.utils.data._utils.worker._worker_info = None  # otherwise `datasets` would split the shards again
@@ -282,46 +291,48 @@ class Lane:
             raise ConfigError("loader", type(data).__name__, why)
         self._data = data
         self._index = index
-        self._lanes = lanes
+        self._num_lanes = lanes
         self.epoch = epoch
-        self.depth, self._passes, self._whole, text = state or (0, epoch, lanes == 1, None)
-        self._batched = any(getattr(part, "batched", False) for part in _parts(data))
-        self._found = text is not None
-        self._exact = True
-        self._begin(states.from_text(text) if text else None)
+        self.batches_read, self._passes, self._reads_all_shards, text = state or (0, epoch, lanes == 1, None)
+        self._maps_batches = any(getattr(part, "batched", False) for part in _parts(data))
+        self._has_samples = text is not None
+        self._resumes_exactly = True
+        self._begin_pass(states.from_text(text) if text else None)
 
-    def _begin(self, state: Any = None) -> None:
-        self._part = self._data.shard(1 if self._whole else self._lanes, 0 if self._whole else self._index, False)
-        self._part.set_epoch(self._passes)
+    def _begin_pass(self, state: Any = None) -> None:
+        self._shards = self._data.shard(
+            1 if self._reads_all_shards else self._num_lanes, 0 if self._reads_all_shards else self._index, False
+        )
+        self._shards.set_epoch(self._passes)
         if state is not None:
-            self._part.load_state_dict(state)
-        self._samples = iter(self._part)
+            self._shards.load_state_dict(state)
+        self._samples = iter(self._shards)
 
-    def read(self, size: int, script_generators: Iterable[Any], *, drops: bool) -> list[Any]:
-        """The samples of the next batch; `own`: the script's generators."""
-        watched = [*GLOBAL_GENERATORS, *script_generators] if self._batched and self._exact else []
+    def read(self, size: int, script_generators: Iterable[Any], *, drop_last: bool) -> list[Any]:
+        """The samples of the next batch."""
+        watched = [*GLOBAL_GENERATORS, *script_generators] if self._maps_batches and self._resumes_exactly else []
         before = [*map(state_text, watched)]
-        while not (samples := list(islice(self._samples, size))) or (drops and len(samples) < size):
-            if not self._found:  # all shards of this lane are empty: read all shards instead
-                if self._whole:
-                    raise without_batches(self._data)
-                self._whole = True
-            self._passes = self._passes + 1
-            self._found = False
-            self._begin()
+        while not (samples := list(islice(self._samples, size))) or (drop_last and len(samples) < size):
+            if not self._has_samples:  # all shards of this lane are empty: read all shards instead
+                if self._reads_all_shards:
+                    raise no_batches_error(self._data)
+                self._reads_all_shards = True
+            self._passes += 1
+            self._has_samples = False
+            self._begin_pass()
         # a batched map function would draw other random numbers after a resume
-        self._exact &= before == [*map(state_text, watched)]
-        self._found = True
-        self.depth = self.depth + 1
+        self._resumes_exactly &= before == [*map(state_text, watched)]
+        self._has_samples = True
+        self.batches_read += 1
         return samples
 
     def state(self) -> list[Any] | None:
         """State from which another worker can resume this lane; None if that would not be exact."""
-        text = states.as_text(self._part.state_dict(), STATE_BYTES_MAX) if self._exact else None
-        return [self.depth, self._passes, self._whole, text] if text else None
+        text = states.as_text(self._shards.state_dict(), STATE_BYTES_MAX) if self._resumes_exactly else None
+        return [self.batches_read, self._passes, self._reads_all_shards, text] if text else None
 
 
-class Whole(Stream):
+class WholeStream(Stream):
     """A stream that every worker reads whole: batches of others are kept as long as they may be needed.
 
     A worker that joins later, or resumes from a checkpoint, reads the data from its start; or from a state that a
@@ -332,102 +343,106 @@ class Whole(Stream):
         super().__init__()
         self._data = loader.dataset
         self._seed = seed
-        self._every = REPORT_EVERY * per_step
-        self._counted = Counted(self._data, seed) if _has_state(loader) and is_resumable(self._data) else None
+        self._report_every = REPORT_EVERY * per_step
+        self._seeded_data = SeededSamples(self._data, seed) if _has_state(loader) and is_resumable(self._data) else None
         self._loader = copy.copy(loader)  # which refuses to have its data changed, except like this
-        vars(self._loader).update(dataset=self._counted or self._data, _iterator=None, next_iter_state=None)
-        vars(self._loader).pop("state_dict", None)  # see `epochs.place`
+        vars(self._loader).update(dataset=self._seeded_data or self._data, _iterator=None, next_iter_state=None)
+        vars(self._loader).pop("state_dict", None)  # see `bookmark`
         if loader.num_workers:
-            self._loader.worker_init_fn = Tied(loader.worker_init_fn)
+            self._loader.worker_init_fn = LoaderProcessInit(loader.worker_init_fn)
         self._epoch = -1
-        self._read = 0
+        self._batches_read = 0
         self._passes = 0
-        self._ended = False
+        self._has_ended = False
         self._loaded: Iterator[Any] = iter(())
-        self.known = []
+        self.bookmarks = []
 
-    def get(self, place: BatchPosition) -> Any:
-        epoch, number = place
-        if self._epoch != epoch or (place not in self._kept and number < self._read):
+    def get(self, position: BatchPosition) -> Any:
+        epoch, number = position
+        if self._epoch != epoch or (position not in self._batches and number < self._batches_read):
             self._open(epoch, number)
-        while self._read <= number:
-            self._read_on(repeats=True)
-        return self._kept[place]
+        while self._batches_read <= number:
+            self._read_next(repeats=True)
+        return self._batches[position]
 
     def close(self) -> None:
         self._epoch = -1
         self._loaded = iter(())
         vars(self._loader).update(_iterator=None)  # a loader with persistent_workers keeps them there
 
-    def left(self, place: BatchPosition, most: int) -> int:
-        """Number of batches to the end of this pass, up to `most`; no other pass follows."""
-        epoch, number = place
+    def num_left(self, position: BatchPosition, limit: int) -> int:
+        """Number of batches to the end of this pass, up to `limit`; no other pass follows."""
+        epoch, number = position
         if self._epoch != epoch:
             self._open(epoch, number)
-        while self._read < number + most and not self._ended:
-            self._read_on(repeats=False)
-        return min(most, self._read - number)
+        while self._batches_read < number + limit and not self._has_ended:
+            self._read_next(repeats=False)
+        return min(limit, self._batches_read - number)
 
-    def report(self, *, first: bool = True) -> Any:
-        """Only the `first` worker reports, as all know the same."""
-        last = self.known[-1] if self.known else [self._epoch, 0]
-        if not first or self._counted is None or (last[0] == self._epoch and self._read - last[1] < self._every):
+    def report(self, *, is_first: bool = True) -> Any:
+        """Only the first worker reports, as all know the same."""
+        last = self.bookmarks[-1] if self.bookmarks else [self._epoch, 0]
+        if (
+            not is_first
+            or self._seeded_data is None
+            or (last[0] == self._epoch and self._batches_read - last[1] < self._report_every)
+        ):
             return None
         state = states.as_text(self._loader.state_dict(), STATE_BYTES_MAX)
-        return state and [self._epoch, self._read, self._passes, state]
+        return state and [self._epoch, self._batches_read, self._passes, state]
 
     def learn(self, reports: Sequence[Any]) -> None:
-        first = next(filter(None, reports), None)
-        if first:
-            self.known = [*self.known, first][-2:]  # a lost worker's batches may start before the last state
+        bookmark = next(filter(None, reports), None)
+        if bookmark:
+            self.bookmarks = [*self.bookmarks, bookmark][-2:]  # a lost worker's batches may start before the last state
 
     def _open(self, epoch: int, number: int) -> None:
         """Start reading at a batch, or not far before it."""
         seed_all(self._seed, DATA, epoch)
         self._epoch = epoch
-        self._read = 0
+        self._batches_read = 0
         self._passes = epoch
-        self._kept = {}
-        self._ended = False
+        self._batches = {}
+        self._has_ended = False
         self._loaded = iter(())
-        for at, read, passes, state in reversed(self.known):
-            if self._counted is not None and at == epoch and read <= number:
+        for its_epoch, batches_read, passes, state in reversed(self.bookmarks):
+            if self._seeded_data is not None and its_epoch == epoch and batches_read <= number:
                 self._loader.load_state_dict(states.from_text(state))
-                self._read = read
+                self._batches_read = batches_read
                 self._passes = passes - 1
                 break
-        self._loaded = self._begin()
+        self._loaded = self._begin_pass()
 
-    def _begin(self) -> Iterator[Any]:
+    def _begin_pass(self) -> Iterator[Any]:
         """Read the data from its start; `set_epoch` gives shuffled data another order in each pass."""
         if hasattr(self._data, "set_epoch"):
             self._data.set_epoch(self._passes)
-        if self._counted is not None:
-            self._counted.passes = self._passes
+        if self._seeded_data is not None:
+            self._seeded_data.passes = self._passes
         self._passes += 1
         return iter(self._loader)
 
-    def _read_on(self, *, repeats: bool) -> None:
+    def _read_next(self, *, repeats: bool) -> None:
         """Read the next batch; the end of the data is only an end if it isn't repeated."""
-        seed_all(self._seed, DATA, self._epoch, self._read)
-        batch = next(self._loaded, NONE)
-        if batch is NONE and repeats:
-            self._loaded = self._begin()
-            batch = next(self._loaded, NONE)
-            if batch is NONE:
-                raise without_batches(self._data)
-        if batch is NONE:
-            self._ended = True
+        seed_all(self._seed, DATA, self._epoch, self._batches_read)
+        batch = next(self._loaded, NO_BATCH)
+        if batch is NO_BATCH and repeats:
+            self._loaded = self._begin_pass()
+            batch = next(self._loaded, NO_BATCH)
+            if batch is NO_BATCH:
+                raise no_batches_error(self._data)
+        if batch is NO_BATCH:
+            self._has_ended = True
         else:
-            self._kept[self._epoch, self._read] = batch
-            self._read += 1
+            self._batches[self._epoch, self._batches_read] = batch
+            self._batches_read += 1
 
 
 def _has_state(thing: Any) -> bool:
     return hasattr(thing, "state_dict") and hasattr(thing, "load_state_dict")
 
 
-class Counted(IterableDataset):
+class SeededSamples(IterableDataset):
     """Iterable data whose generators are seeded for every sample, so that random draws are the same after a resume.
 
     Data without a state of its own is read again up to the sample.
@@ -437,17 +452,17 @@ class Counted(IterableDataset):
         self._data = data
         self._seed = seed
         self.passes = 0
-        self._start = dict(START)
-        self._number = 0
-        self._ended = False
+        self._start_state = dict(UNREAD_STATE)
+        self._samples_read = 0
+        self._has_ended = False
         self._samples: Any = None
 
     def __iter__(self) -> Iterator[Any]:
-        start = self._start
-        self._start = dict(START)
+        start = self._start_state
+        self._start_state = dict(UNREAD_STATE)
         self._samples = None
-        self._number = start["number"]
-        self._ended = start["ended"]
+        self._samples_read = start["number"]
+        self._has_ended = start["ended"]
         self.passes += 1  # loader processes keep their copies of this object
         return self._read(start, self.passes - 1)
 
@@ -466,11 +481,11 @@ class Counted(IterableDataset):
             try:
                 sample = next(samples)
             except StopIteration:
-                self._ended = True
+                self._has_ended = True
                 return
             number += 1
             if number > start["number"]:
-                self._number = number
+                self._samples_read = number
                 self._samples = samples
                 yield sample
 
@@ -478,11 +493,11 @@ class Counted(IterableDataset):
         samples = self._samples
         data = self._data
         return {
-            "number": self._number,
-            "ended": self._ended,
+            "number": self._samples_read,
+            "ended": self._has_ended,
             "data": data.state_dict() if samples is not None and samples is not data and _has_state(data) else None,
             "samples": samples.state_dict() if _has_state(samples) else None,
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._start = dict(state)
+        self._start_state = dict(state)

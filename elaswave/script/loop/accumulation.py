@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
 
-EARLY = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
+EARLY_STEPS = 2  # `if i % 4 == 0: optimizer.step()` leaves out the first or the second step
 
 
 class UnusedGradients:
@@ -27,7 +27,7 @@ class UnusedGradients:
         self.begin_loop()
 
     def begin_loop(self) -> None:
-        self._earlier = self._smallest_gradient()
+        self._gradient_before_loop = self._smallest_gradient()
         self._is_updated = False  # an optimizer has stepped since the last commit
         self._committed: tuple[Step, bool] | None = None  # the last step, and whether an optimizer has stepped in it
         self._first_unused = 0  # of the steps since the last update; 0: none
@@ -43,10 +43,10 @@ class UnusedGradients:
     def note_update(self) -> None:
         """An optimizer is about to step; raises ConfigError if gradients went to tensors of before the loop."""
         self._is_updated = True
-        if self._earlier is None or self._loop.is_computing:
+        if self._gradient_before_loop is None or self._loop.is_computing:
             return
-        gradient, copy = self._earlier
-        self._earlier = None
+        gradient, copy = self._gradient_before_loop
+        self._gradient_before_loop = None
         is_written = not torch.allclose(gradient, copy, 0.0, 0.0, equal_nan=True)
         if is_written and all(parameter.grad is None for parameter in self._loop.kept.parameters()):
             why = (
@@ -76,13 +76,13 @@ class UnusedGradients:
         if not first:
             return
         loop = self._loop
-        batches = (step.number - first + 1) * loop.epochs.per_step
+        batches = (step.number - first + 1) * loop.epochs.batches_per_step
         why = (
             f"the gradients of step {first} were never used: each step begins without gradients, so they don't add up "
             f"over steps. To accumulate, give job.steps batches_per_step={batches}, and call optimizer.step() in every "
             "step; to leave a step out, call zero_grad() in it"
         )
-        if (was_suspect or first - loop.steps_before <= EARLY) and not self._has_gradients():
+        if (was_suspect or first - loop.steps_before <= EARLY_STEPS) and not self._has_gradients():
             raise ConfigError("optimizer.step()", f"step {step.number}", why)
         loop.hints.tell("unused", why)
 

@@ -155,7 +155,10 @@ class Admission:
         replay = self._loop.replay
         world = self._member.world()
         own_progress = MemberProgress(
-            replay.journal.count, can_join, replay.has_run or replay.was_resumed, self._member.has_committed_step
+            replay.journal.num_lines,
+            can_join,
+            replay.has_replayed or replay.was_resumed,
+            self._member.has_committed_step,
         )
         progress = [MemberProgress(*row) for row in gather_json(world, own_progress)]
         of_source = progress[self._source()]
@@ -166,7 +169,7 @@ class Admission:
             self._pass_lines(fewest_lines)
         up_to_date = [peer for peer in self._new_members() if progress[peer].journal_lines == of_source.journal_lines]
         joining = [peer for peer in up_to_date if progress[peer].can_join]
-        has_all_lines = replay.journal.count >= of_source.journal_lines
+        has_all_lines = replay.journal.num_lines >= of_source.journal_lines
         if not self._workers.has_state and has_all_lines and world.rank not in joining:
             raise Differs(f"is not between two steps of a training loop, where the others are. {DIFFERS}")
         if joining:
@@ -184,8 +187,8 @@ class Admission:
         data = states.broadcast(world, data, self._source())
         if workers.has_state:
             return
-        lines = journal.in_order(journal.decoded(data.numpy().tobytes()), own_journal.count)
-        if not lines and own_journal.count == first_line:
+        lines = journal.in_order(journal.decoded(data.numpy().tobytes()), own_journal.num_lines)
+        if not lines and own_journal.num_lines == first_line:
             raise Differs(
                 "can't live through the steps, as the journal lacks some; was the disk for temporary files full?"
             )
@@ -246,7 +249,7 @@ class Admission:
         state = states.broadcast(self._member.world(), own_state, self._source())
         if joins:
             referee.join(state, is_late=is_late)
-            loop.gradients.proven |= is_late and loop.engine.computes_alone and referee.share > 0
+            loop.gradients.is_proven |= is_late and loop.engine.computes_alone and referee.share > 0
 
 
 def _signal() -> torch.Tensor:

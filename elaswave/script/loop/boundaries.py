@@ -25,12 +25,12 @@ NAMED_MAX = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Lasting:
+class BetweenTrainings:
     """What outlasts the trainings of a script."""
 
     replay: Replay
     changes: Changes
-    standing: KnownWorkers
+    known_workers: KnownWorkers
     ready_signals: dict[str, PendingMessage]
 
 
@@ -56,7 +56,7 @@ class Boundaries:
         elif workers.has_state:
             self._loop.set_members(dict.fromkeys(workers.ids))
             try:
-                workers.loop_index = workers.together(self._meet_for_training)
+                workers.loop_index = workers.run_together(self._meet_for_training)
             except Dismissed:
                 raise LaunchError(
                     f"other workers have ended their scripts, and that of rank {member.rank} begins training "
@@ -70,14 +70,16 @@ class Boundaries:
         workers = self._workers
         training = f"training {self._member.training_index + 1}"
         self._start_on_first_worker()
-        rows = workers.gather(f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited)])
+        rows = workers.gather(
+            f"begins {training}", [workers.loop_index, self._member.identity, bool(loop.inherited_script_state)]
+        )
         loop_index, first_identity, is_resumed = rows[0]
         for _, identity, _ in rows:
             if names := [name for name, value in first_identity.items() if identity.get(name) != value]:
                 why = "workers begin it with different values; start every worker with the same"
                 raise WorkersDiffer(", ".join(names[:NAMED_MAX]), training, why)
         if is_resumed:
-            inherited = states.broadcast(workers.group, loop.inherited if workers.is_first else None, 0)
+            inherited = states.broadcast(workers.group, loop.inherited_script_state if workers.is_first else None, 0)
             state.inherit_script_state(loop, inherited)
         return loop_index
 
@@ -108,7 +110,7 @@ class Boundaries:
                 engine.adopt_state(sent)
                 referee.join(checks, is_late=False)
 
-        workers.together(begin_and_send)
+        workers.run_together(begin_and_send)
         self._begins_later_training = False
 
     # -- between two steps -------------------------------------------------------------------------------------
@@ -134,11 +136,11 @@ class Boundaries:
         activity += f" after step {self._member.step}"
         if workers.loop_index:
             activity += f" in training loop {workers.loop_index + 1}"
-        changed_values = loop.script.of_main.report()
+        changed_values = loop.script.main_values.report()
         own_report = [loop.admission.are_all_ready(), loop.main_id == workers.own_id and changed_values]
         reports = exchange_reports(self._member, workers.group, own_report, partial(workers.gather, activity))
         _, values_of_main = reports[workers.ids.index(loop.main_id)]
-        loop.script.of_main.learn(values_of_main)
+        loop.script.main_values.learn(values_of_main)
         return all(are_ready for are_ready, _ in reports)
 
     def _change_members(self, are_new_members_ready: bool) -> bool:
@@ -192,10 +194,10 @@ class Boundaries:
         loop = self._loop
         workers = self._workers
         assert isinstance(member.client, NodeClient)
-        lasting = Lasting(
+        between_trainings = BetweenTrainings(
             replay=loop.replay,
             changes=loop.script.changes,
-            standing=workers.standing(),
+            known_workers=workers.as_known_workers(),
             ready_signals=loop.admission.ready_signals,
         )
         stay = Stay(
@@ -205,10 +207,11 @@ class Boundaries:
             views=member.views,
             offer=member.prepare_offer(),
             last_recovery=member.last_recovery,
-            engine_state=lasting,
+            engine_state=between_trainings,
             has_state=workers.has_state,
             is_main=workers.is_first,
             successors=(loop.main_id, *workers.ids),
         )
         begin_stay(stay)
-        member.stays_in_job = member.has_finished = True
+        member.stays_in_job = True
+        member.has_finished = True

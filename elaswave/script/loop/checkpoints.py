@@ -14,7 +14,7 @@ from elaswave.base.device import CPU, never_used_memory, record_event
 from elaswave.core.carrier import gather_rows
 from elaswave.core.checkpoints import Content, changed_settings, optimizer_settings, print_origin, why_other_training
 from elaswave.links.group import Group
-from elaswave.script.data.seeds import SEEDS
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
@@ -148,7 +148,9 @@ class StateSaver:
         return replace(manifest, made=self._settings(state["seed"][1]))
 
     def _settings(self, script_seed: int) -> dict[str, str]:
-        return optimizer_settings(self._member) | ({SEED_SETTING: str(script_seed)} if script_seed < SEEDS else {})
+        return optimizer_settings(self._member) | (
+            {SEED_SETTING: str(script_seed)} if script_seed < SCRIPT_SEED_LIMIT else {}
+        )
 
     def resume(self, script_seed: int, going_back_to: str = "") -> Mapping[str, Any] | None:
         """The state to go back to, or that the config tells the run to resume from; `script_seed`: of torch."""

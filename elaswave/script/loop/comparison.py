@@ -56,49 +56,49 @@ class StateComparison:
             "since": loop.workers.agreements_at_joining,
         }
 
-    def check(self, rows: Sequence[dict[str, Any]]) -> bool:
+    def check(self, reports: Sequence[dict[str, Any]]) -> bool:
         """Check that all workers have the same weights; false if their buffers differ, see `equalize_buffers`."""
-        self._is_watched = any(row["watched"] for row in rows)
-        weights = {row["weights"] for row in rows} - {""}
-        others = {str(row["others"]) for row in rows}
+        self._is_watched = any(report["watched"] for report in reports)
+        weights = {report["weights"] for report in reports} - {""}
+        others = {str(report["others"]) for report in reports}
         if len(weights) > 1 or len(others) > 1:
             step = self._loop.member.step
-            self._leave_out_new_members(rows)
+            self._leave_out_new_members(reports)
             why = (
                 f"differs between the workers after step {step}. Something that the scripts decide by differs between "
                 "workers: keep it, as in job.keep(model, optimizer, scheduler, values) with a dict of your own values, "
                 "or decide by a value that is the same on every worker, such as step['loss']"
             )
             raise WorkersDiffer("job.keep", self._first_difference(), why)
-        return len({row["buffers"] for row in rows}) == 1
+        return len({report["buffers"] for report in reports}) == 1
 
-    def _leave_out_new_members(self, rows: Sequence[dict[str, Any]]) -> None:
+    def _leave_out_new_members(self, reports: Sequence[dict[str, Any]]) -> None:
         """If the oldest members agree, those that differ from them raise Differs, and the others PeerLost."""
         workers = self._loop.workers
-        oldest = min(row["since"] for row in rows)
-        states_of_oldest = [(row["weights"], row["others"]) for row in rows if row["since"] == oldest]
+        oldest = min(report["since"] for report in reports)
+        states_of_oldest = [(report["weights"], report["others"]) for report in reports if report["since"] == oldest]
         weights, others = states_of_oldest[0]
         if any(state != (weights, others) for state in states_of_oldest):
             return
         name = self._first_difference()
-        own_row = rows[workers.group.rank]
-        if own_row["others"] != others or own_row["weights"] not in ("", weights):
+        own_report = reports[workers.group.rank]
+        if own_report["others"] != others or own_report["weights"] not in ("", weights):
             raise Differs(f"has another {name} than the others after step {self._loop.member.step}. {DIFFERS}")
         workers.group.barrier()  # until those that differ are gone
 
-    def find_wrong_update(self, rows: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
+    def find_wrong_update(self, reports: Sequence[Mapping[str, Any]]) -> tuple[str, str] | None:
         """The id of the one worker whose optimizer has computed other weights, and the first such parameter.
 
         None if it may be the script's doing: that changes many elements, or writes to a parameter once more.
         """
         workers = self._loop.workers
-        digests = [row["weights"] for row in rows]
+        digests = [report["weights"] for report in reports]
         suspect = outvoted(digests)
-        if suspect is None or len({str(row["others"]) for row in rows}) > 1:
+        if suspect is None or len({str(report["others"]) for report in reports}) > 1:
             return None
         witness = next(worker for worker, digest in enumerate(digests) if digest not in ("", digests[suspect]))
         key = self._first_different_key()
-        parameter = self._loop.kept.named().get(key)
+        parameter = self._loop.kept.named_parameters().get(key)
         if parameter is None:
             return None
         own_values = flat(parameter)
@@ -133,8 +133,8 @@ class StateComparison:
         if self._is_watched:
             self.equalize_buffers()
 
-    def equalize_buffers(self, place: str = "compares its buffers") -> None:
-        """Give all workers the buffers of the main one, if some differ; every worker calls this at the same `place`."""
+    def equalize_buffers(self, activity: str = "compares its buffers") -> None:
+        """Give all workers the buffers of the main one, if some differ; all call this with the same `activity`."""
         loop = self._loop
         workers = self._loop.workers
         if len(workers.ids) == 1:
@@ -143,15 +143,17 @@ class StateComparison:
         def attempt() -> tuple[list[torch.Tensor | None], str] | None:
             loop.buffers.begin()
             self.begin()
-            if len(set(workers.gather(place, loop.buffers.digest(self._digests.results())))) == 1:
+            if len(set(workers.gather(activity, loop.buffers.digest(self._digests.results())))) == 1:
                 return None
             own_values = loop.buffers.values()
             source = workers.ids.index(loop.main_id)
             values = states.broadcast(workers.group, own_values if loop.is_main else None, source, loop.member.device)
-            names = workers.gather("looks for a difference", loop.kept.name_of_buffer(loop.buffers.differing(values)))
+            names = workers.gather(
+                "looks for a difference", loop.kept.name_of_buffer(loop.buffers.first_differing(values))
+            )
             return values, next(filter(None, names), "")
 
-        difference = workers.together(attempt)
+        difference = workers.run_together(attempt)
         if difference is None:
             return
         values, name = difference

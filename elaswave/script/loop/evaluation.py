@@ -25,25 +25,25 @@ class Evaluation(SharedBatches):
     `evaluation[name]` and `evaluation.total(name)` are the same on every worker.
 
     Args:
-        get: returns a batch by its number.
-        first: returns the first batch, for a process that gets no others.
-        end: called after the loop.
+        get_batch: returns a batch by its number.
+        first_batch: returns the first batch, for a process that gets no others.
+        on_end: called after the loop.
     """
 
     def __init__(
         self,
         loop: "Loop",
         size: int,
-        get: Callable[[int], Any],
-        first: Callable[[], Any],
-        end: Callable[[], None] = lambda: None,
+        get_batch: Callable[[int], Any],
+        first_batch: Callable[[], Any],
+        on_end: Callable[[], None] = lambda: None,
     ) -> None:
         super().__init__(loop)
         self._size = size
-        self._get = get
-        self._first = first
-        self._end = end
-        self._number = loop.evaluations
+        self._get_batch = get_batch
+        self._first_batch = first_batch
+        self._on_end = on_end
+        self._number = loop.num_evaluations
 
     def __len__(self) -> int:
         return self._size
@@ -55,12 +55,12 @@ class Evaluation(SharedBatches):
 
     def __iter__(self) -> Iterator[Any]:
         loop = self._loop
-        if loop.replay.follows:
+        if loop.replay.is_following:
             yield from self._replayed()
         elif not loop.is_catching_up:
             loop.replay.pause()
             yield from self._shared_out()
-            loop.replay.tell(ReplayKind.EVALUATION, self._results)
+            loop.replay.record(ReplayKind.EVALUATION, self._journal_results)
             loop.replay.resume()
 
     def _replayed(self) -> Iterator[Any]:
@@ -68,11 +68,11 @@ class Evaluation(SharedBatches):
         loop = self._loop
         replay = self._loop.replay
         if replay.expect(ReplayKind.EVALUATION):
-            batch = self._first()
+            batch = self._first_batch()
             replay.shortcuts.begin()
             with restoring(loop.generators.keys):
                 yield batch
-            self._learn(replay.take(ReplayKind.EVALUATION))
+            self._take_journal_results(replay.take(ReplayKind.EVALUATION))
         loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
         replay.resume()
 
@@ -82,7 +82,7 @@ class Evaluation(SharedBatches):
         if loop.is_computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
             raise ConfigError("job.share", f"step {loop.member.step + 1}", why)
-        place = f"shares out {self._size} batches of an evaluation"
+        activity = f"shares out {self._size} batches of an evaluation"
         try:
             with suppress(PeerLost):  # then the step is given up
                 loop.comparison.equalize_buffers("calls job.share")
@@ -95,8 +95,8 @@ class Evaluation(SharedBatches):
                     finish_reads(pending_logs(loop.assignment.done), loop.member.mesh.read)
                     loop.engine.confirm_results()
                     done = {str(number): result for number, result in loop.assignment.done.items()}
-                    rows = workers.gather(place, {"done": done, "collects": bool(self._own_collected)})
-                    collected = self._exchange_collected() if any(row["collects"] for row in rows) else []
+                    reports = workers.gather(activity, {"done": done, "collects": bool(self._own_collected)})
+                    collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
                     if workers.agree():
                         break
                 except PeerLost:
@@ -104,10 +104,10 @@ class Evaluation(SharedBatches):
                         workers.recover()
             else:
                 return
-            self._average(merge_results(rows))
+            self._average(merge_results(reports))
             self.collected = collected
         finally:
-            self._end()
+            self._on_end()
             loop.assignment.end()
             loop.seed_generators(loop.member.step, EVALUATION, self._number, AFTER_BATCHES)
         loop.engine.after_evaluation()
@@ -118,11 +118,11 @@ class Evaluation(SharedBatches):
             number = loop.assignment.current
             loop.member.mesh.poll()
             loop.member.keep_pace()
-            batch = self._get(number)
+            batch = self._get_batch(number)
             self._begin_batch()
-            place = loop.member.step, EVALUATION, self._number, number
-            loop.seed_generators(*place)
-            with loop.generators.seeded(loop.seed, *place):
+            position = loop.member.step, EVALUATION, self._number, number
+            loop.seed_generators(*position)
+            with loop.generators.seeded(loop.seed, *position):
                 yield batch
             loop.engine.after_batch()
             loop.buffers.end_batch(None)  # undoes changes to the statistics of a model that is in train() mode
@@ -135,17 +135,21 @@ def share(loop: "Loop", loader: Any) -> Evaluation:
         why = "use it between two steps, or after the loop but within `with ew.join() as job:`"
         raise ConfigError("job.share", "no other workers here", why)
     loop.close_left_step()
-    loop.evaluations += 1
+    loop.num_evaluations += 1
 
-    def ahead(place: BatchPosition) -> Iterator[BatchPosition]:
-        return ((0, number) for number in loop.assignment.missing() if number > place[1])
+    def upcoming(position: BatchPosition) -> Iterator[BatchPosition]:
+        return ((0, number) for number in loop.assignment.missing() if number > position[1])
 
-    batches = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.evaluations), ahead)
-    if (size := batches.whole_size()) is None:
+    batches = Batches(loader, key_of(loop.seed, loop.member.step, EVALUATION, loop.num_evaluations), upcoming)
+    if (size := batches.exact_size()) is None:
         why = "is iterable or endless, and has no known length, so it can't be shared out; loop over it on every worker"
         raise ConfigError("job.share", type(batches).__name__, why)
     return Evaluation(
-        loop, size, lambda number: batches.get((0, number)), lambda: batches.get_alone((0, 0)), batches.close
+        loop,
+        size,
+        lambda number: batches.get((0, number)),
+        lambda: batches.get_without_processes((0, 0)),
+        batches.close,
     )
 
 

@@ -26,38 +26,38 @@ class Files:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._written: list[str] = []  # where the last values of `save` lie, the newest last
-        self._saves = 0  # values that the job has saved
-        self._run = ""  # folder of the run that has saved the last one
+        self._saved_paths: list[str] = []  # where the last values of `save` lie, the newest last
+        self._num_saves = 0  # values that the job has saved
+        self._saving_run = ""  # folder of the run that has saved the last one
         self._links: dict[Path, Path] = {}  # files in this worker's own folder, and those that they stand for
-        self._missed: Path | None = None  # own path of the last value that was saved before this worker took part
+        self._missed_path: Path | None = None  # own path of the last value that was saved before this worker took part
         self._missed_saves = 0
-        self._due: list[Path] = []
-        self._folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
-        self._results: dict[str, Any] = {}  # of `on_main`, by name of the function
-        self._knows = False  # this worker has taken part when a file was written
+        self._due_checkpoints: list[Path] = []
+        self._substitute_folders: dict[Path, Path] = {}  # of this worker, and those that are used in their place
+        self._results_of_main: dict[str, Any] = {}  # of `on_main`, by name of the function
+        self._knows_folders = False  # this worker has taken part when a file was written
 
-    def _check_place(self, call: str, what: str) -> None:
+    def _check_between_batches(self, call: str, argument: str) -> None:
         if self._loop.is_computing:
             why = "must come after the loop over the step's batches, where all workers have the same weights"
-            raise ConfigError(call, what, why)
+            raise ConfigError(call, argument, why)
         self._loop.close_left_step()
 
     def on_main(self, work: Callable[[], Any]) -> Any:
         name = getattr(work, "__qualname__", type(work).__name__)
-        self._check_place("job.on_main", name)
+        self._check_between_batches("job.on_main", name)
         loop = self._loop
         workers = self._loop.workers
         if loop.member.has_finished:
             return work() if loop.is_main else None
-        if loop.replay.follows:
+        if loop.replay.is_following:
             value, why = loop.replay.take(ReplayKind.RESULT) or (None, "")
             loop.replay.resume()
             if why:
                 raise RuntimeError(f"another worker has failed in job.on_main: {why}")
             return value
         if loop.is_catching_up:
-            return self._results.get(name)
+            return self._results_of_main.get(name)
         raised = list[Exception]()
 
         def attempt() -> tuple[Any, str]:
@@ -76,28 +76,30 @@ class Files:
 
         try:
             with loop.replay.unrecorded():
-                value, why = workers.together(attempt)
+                value, why = workers.run_together(attempt)
         except PeerLost:  # the step will be offered again, and what it gets until then doesn't count
-            return self._results.get(name)
-        loop.replay.tell(ReplayKind.RESULT, lambda: [value, why])
+            return self._results_of_main.get(name)
+        loop.replay.record(ReplayKind.RESULT, lambda: [value, why])
         if why:
             raise raised[0] if raised else RuntimeError(f"another worker has failed in job.on_main: {why}")
-        self._results[name] = value
+        self._results_of_main[name] = value
         return value
 
     def save(self, path: Path, value: Any) -> None:
-        self._check_place("job.save", str(path))
+        self._check_between_batches("job.save", str(path))
         if value is None:
             if not self._loop.is_catching_up:
-                self._due.append(path)  # the state includes what the script still does in this step
+                self._due_checkpoints.append(path)  # the state includes what the script still does in this step
         elif self._loop.is_catching_up and not self._loop.member.has_finished:
             if not self._loop.step_is_abandoned:
-                self._missed = path
+                self._missed_path = path
                 self._missed_saves += 1
-        elif used := self._write(path, lambda at: self._save_value(at, value)):
-            self._written = [*(other for other in self._written if other != str(used)), str(used)][-WRITTEN_MAX:]
-            self._saves += 1
-            self._run = str(self._loop.member.run_folder)
+        elif used := self._write(path, lambda target: self._save_value(target, value)):
+            self._saved_paths = [*(other for other in self._saved_paths if other != str(used)), str(used)][
+                -WRITTEN_MAX:
+            ]
+            self._num_saves += 1
+            self._saving_run = str(self._loop.member.run_folder)
             self._unlink_deleted()
             if used != path and not self._link(used, path):
                 self._save_value(path, value)
@@ -109,22 +111,22 @@ class Files:
         kept_file.save(path, value)
 
     def state(self) -> dict[str, Any]:
-        return {"written": self._written, "saves": self._saves, "run": self._run}
+        return {"written": self._saved_paths, "saves": self._num_saves, "run": self._saving_run}
 
     def load(self, state: Mapping[str, Any] | None) -> None:
         """Older checkpoints have no such state."""
         if state is not None:
-            self._written = [*state["written"]]
-            self._saves = state["saves"]
-            self._run = state["run"]
+            self._saved_paths = [*state["written"]]
+            self._num_saves = state["saves"]
+            self._saving_run = state["run"]
 
     def catch_up(self) -> None:
         """A worker that was behind has the state now: give it the files of the others, if its folder is its own."""
-        missed = self._missed
-        self._missed = None
-        if missed is None or self._missed_saves != self._saves:
+        missed = self._missed_path
+        self._missed_path = None
+        if missed is None or self._missed_saves != self._num_saves:
             return  # its last call isn't the job's last one, so their paths may differ for other reasons
-        last = Path(self._written[-1])
+        last = Path(self._saved_paths[-1])
         if folders.is_remote(missed) or missed == last or missed.name != last.name:
             return
         if not last.is_file():
@@ -137,12 +139,14 @@ class Files:
             )
             return
         own_folder, other = _differing_folders(missed, last)
-        for used in map(Path, self._written):
+        for used in map(Path, self._saved_paths):
             if other in used.parents:
                 self._link(used, own_folder / used.relative_to(other))
-        if self._run == str(self._loop.member.run_folder):  # a resumed run writes nothing to the earlier one's folder
-            self._folders[own_folder] = other
-            self._knows = True
+        if self._saving_run == str(
+            self._loop.member.run_folder
+        ):  # a resumed run writes nothing to the earlier one's folder
+            self._substitute_folders[own_folder] = other
+            self._knows_folders = True
 
     def _link(self, used: Path, own_path: Path) -> bool:
         """Put a file into this worker's own folder, too, if the script has made that; false if it can't be read here.
@@ -174,12 +178,12 @@ class Files:
 
     def write_due(self) -> None:
         """Write the states that the script has asked for, once the step's code has ended; raises as `_write` does."""
-        due = self._due
-        self._due = []
+        due = self._due_checkpoints
+        self._due_checkpoints = []
         for path in due:
-            self._write(path, self._loop.saver.write, state=True)
+            self._write(path, self._loop.saver.write, is_checkpoint=True)
 
-    def _write(self, path: Path, write: Callable[[Path], None], *, state: bool = False) -> Path | None:
+    def _write(self, path: Path, write: Callable[[Path], None], *, is_checkpoint: bool = False) -> Path | None:
         """Let the first worker write a file, or the next one if that is lost; returns where it is, once it exists.
 
         Some scripts have a folder for each process, named after its start. All files go to that of the first main
@@ -187,14 +191,7 @@ class Files:
         """
         loop = self._loop
         workers = self._loop.workers
-        path = next(
-            (
-                to / path.relative_to(own_folder)
-                for own_folder, to in self._folders.items()
-                if own_folder in path.parents
-            ),
-            path,
-        )
+        path = self._in_substitute_folder(path)
         if loop.member.has_finished:
             if workers.is_first:
                 write(path)
@@ -204,30 +201,37 @@ class Files:
 
         def attempt() -> tuple[Path, list[str | None]]:
             error = None
-            rows = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows])
-            main = rows[workers.ids.index(loop.main_id)]
-            used = next((row for row in (main, *rows) if row[1]), main)[0]
-            self._knows = True
-            at = path if used == str(path) else self._note(path, Path(used))
-            with loop.engine.whole_state() if state else nullcontext():
-                if workers.is_first or (state and not loop.engine.computes_alone):
+            offers = workers.gather(f"calls job.save for {path.name}", [str(path), self._knows_folders])
+            of_main = offers[workers.ids.index(loop.main_id)]
+            known_paths = (offered for offered, knows_folders in (of_main, *offers) if knows_folders)
+            used = next(known_paths, of_main[0])
+            self._knows_folders = True
+            target = path if used == str(path) else self._note_substitute_folder(path, Path(used))
+            with loop.engine.whole_state() if is_checkpoint else nullcontext():
+                if workers.is_first or (is_checkpoint and not loop.engine.computes_alone):
                     try:
-                        write(at)
+                        write(target)
                     except (OSError, RuntimeError) as raised:  # torch raises the latter when a disk is full
-                        error = f"{at} was not written: {raised}"
-            return at, workers.gather(f"calls job.save for {path.name}", error)
+                        error = f"{target} was not written: {raised}"
+            return target, workers.gather(f"calls job.save for {path.name}", error)
 
         with suppress(PeerLost):  # the step will be offered again
-            used, errors = workers.together(attempt)
+            used, errors = workers.run_together(attempt)
             if problem := next(filter(None, errors), None):
                 raise OSError(problem)
             return used
         return None
 
-    def _note(self, path: Path, used: Path) -> Path:
+    def _in_substitute_folder(self, path: Path) -> Path:
+        for own_folder, substitute in self._substitute_folders.items():
+            if own_folder in path.parents:
+                return substitute / path.relative_to(own_folder)
+        return path
+
+    def _note_substitute_folder(self, path: Path, used: Path) -> Path:
         """Remember which folder is used in place of this worker's own; returns `used`."""
         own_folder, other = _differing_folders(path, used)
-        self._folders[own_folder] = other
+        self._substitute_folders[own_folder] = other
         return used
 
 

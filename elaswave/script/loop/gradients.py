@@ -9,7 +9,7 @@ from elaswave.base.device import PendingRead
 from elaswave.config import Numerics
 from elaswave.errors import ConfigError
 from elaswave.script.kept import Kept, is_sharded
-from elaswave.script.variables.changes import listed
+from elaswave.script.variables.changes import format_paths
 from elaswave.state.numerics.digests import Digests, flat
 from elaswave.state.numerics.sums import Sums, make_sums
 
@@ -18,33 +18,33 @@ class Gradients:
     """Gradient sums over the steps of a job, for the parameters of kept objects.
 
     Attributes:
-        proven: a batch that was computed twice has given the same gradients.
-        carried: paths of the script's values that this batch has changed again the second time.
+        is_proven: a batch that was computed twice has given the same gradients.
+        carried_values: paths of the script's values that this batch has changed again the second time.
     """
 
     def __init__(self, kept: Kept, numerics: Numerics) -> None:
         self._kept = kept
         self._numerics = numerics
-        self.proven = False
-        self.carried: Sequence[str] = ()
+        self.is_proven = False
+        self.carried_values: Sequence[str] = ()
         self._sums: Sums | None = None
         self._scales: dict[int, int] = {}
-        self._first: Digests | None = None
-        self._second: Digests | None = None
+        self._first_digests: Digests | None = None
+        self._second_digests: Digests | None = None
         self._batch_digests: Digests | None = None
         self._num_parts = 0
 
     @property
     def exponents(self) -> list[int]:
         """Exponents of the scales for the next step; of all parameters, as frozen ones may be unfrozen."""
-        self._note()
+        self._remember_scales()
         return [self._scales.get(id(parameter), 0) for parameter in self._kept.parameters()]
 
     def resume(self, exponents: Sequence[int]) -> None:
         self._sums = None
         self._scales = dict(zip(map(id, self._kept.parameters()), exponents, strict=True))
 
-    def _note(self) -> None:
+    def _remember_scales(self) -> None:
         if self._sums is not None:
             self._scales |= zip(map(id, self._sums.parameters), self._sums.exponents, strict=True)
 
@@ -52,12 +52,12 @@ class Gradients:
         """Sums for the parameters that are trained now, with their known scales."""
         wanted = [parameter for parameter in self._kept.parameters() if parameter.requires_grad]
         if self._sums is None or list(map(id, self._sums.parameters)) != list(map(id, wanted)):
-            self._note()
+            self._remember_scales()
             exponents = [self._scales.get(id(parameter), 0) for parameter in wanted]
-            self._sums = self._make(wanted, exponents)
+            self._sums = self._make_sums(wanted, exponents)
         return self._sums
 
-    def _make(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
+    def _make_sums(self, parameters: Sequence[nn.Parameter], exponents: Sequence[int]) -> Sums:
         return make_sums(self._numerics, parameters, exponents)
 
     # -- digests of a batch, to compare with those of another worker ---------------------------------------------
@@ -90,47 +90,61 @@ class Gradients:
 
     # -- the proof that a batch repeats its bits -------------------------------------------------------------------
 
-    def remember(self) -> None:
+    def remember_first_computation(self) -> None:
         """Store digests of the gradients after the first computation of a batch, and remove the gradients."""
         assert self._sums is not None
-        self._first = _digests(self._sums.parameters)
-        self._second = None
+        self._first_digests = _digests(self._sums.parameters)
+        self._second_digests = None
         self.discard()
 
     def prove(self, *, defers: bool = False) -> None:
-        """Compare with the gradients of the first computation, if any; in `check` if it `defers`, or on a device."""
-        if self._first is None or self._second is not None:
+        """Compare with the first computation, if any; only in `check_proof` if it `defers`, or on a device."""
+        if self._first_digests is None or self._second_digests is not None:
             return
         assert self._sums is not None
-        self._second = _digests(self._sums.parameters)
-        self.proven = True
+        self._second_digests = _digests(self._sums.parameters)
+        self.is_proven = True
         if not (defers or self.pending_reads()):
-            self.check()
+            self.check_proof()
 
     @property
     def has_failed_proof(self) -> bool:
-        return self._first is not None and self._second is not None and self._first.results() != self._second.results()
+        return (
+            self._first_digests is not None
+            and self._second_digests is not None
+            and self._first_digests.results() != self._second_digests.results()
+        )
 
     def forget_proof(self) -> None:
-        self._first = self._second = None
+        self._first_digests = None
+        self._second_digests = None
 
     def pending_reads(self) -> list[PendingRead]:
-        return [*self._first.pending_reads(), *self._second.pending_reads()] if self._first and self._second else []
+        return (
+            [*self._first_digests.pending_reads(), *self._second_digests.pending_reads()]
+            if self._first_digests and self._second_digests
+            else []
+        )
 
-    def check(self) -> None:
+    def check_proof(self) -> None:
         """Raise ConfigError if both computations have given different gradients; it names the parameter."""
-        if self._first is None or self._second is None:
+        if self._first_digests is None or self._second_digests is None:
             return
         assert self._sums is not None
-        first = self._first.results()
-        second = self._second.results()
-        self._first = self._second = None
+        first = self._first_digests.results()
+        second = self._second_digests.results()
+        self._first_digests = None
+        self._second_digests = None
         for index, parameter in enumerate(self._sums.parameters):
             if first.get(index) != second.get(index):
                 raise self._refuse(parameter)
 
     def _refuse(self, parameter: nn.Parameter) -> ConfigError:
-        changes = f"The batch changes {listed(self.carried)}, which the next one may read. " if self.carried else ""
+        changes = (
+            f"The batch changes {format_paths(self.carried_values)}, which the next one may read. "
+            if self.carried_values
+            else ""
+        )
         text = (
             "has different gradients when the same batch is computed twice, so results would depend on which worker "
             f"computes what. {changes}Carry nothing from one batch to the next: make a counter a buffer, fill a pool "
@@ -138,7 +152,7 @@ class Gradients:
             "loaders in one data set. Or a kernel is not deterministic, such as flash-attn without "
             "FLASH_ATTENTION_DETERMINISTIC=1; or this processor is faulty, which elaswave doctor --burn-in 600 tests"
         )
-        return ConfigError("model", self._kept.names().get(id(parameter), str(tuple(parameter.shape))), text)
+        return ConfigError("model", self._kept.names_by_id().get(id(parameter), str(tuple(parameter.shape))), text)
 
 
 def _digests(parameters: Sequence[nn.Parameter]) -> Digests:

@@ -8,21 +8,21 @@ from typing import TYPE_CHECKING
 
 from elaswave.launch import seal
 from elaswave.script.kept import is_sharded
-from elaswave.script.variables.changes import listed
+from elaswave.script.variables.changes import format_paths
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
 
-CALLS = "calls "  # begins the place of a worker that is in a call of the script, such as job.save
+CALLS = "calls "  # begins the activity of a worker that is in a call of the script, such as job.save
 LOOP_PACKAGES = ("elaswave.engines.loop.", "elaswave.script.")  # their frames lie between a script's and a step's
 
 
-def remedy_for(places: Iterable[str]) -> str:
-    """What to do where workers are at different places of their script, as `ActiveWorkers.gather` names them."""
-    for place in places:
-        if place.startswith(CALLS):
-            call = place.split()[1]
+def remedy_for(activities: Iterable[str]) -> str:
+    """What to do where workers do different things in their script, as `ActiveWorkers.gather` names them."""
+    for activity in activities:
+        if activity.startswith(CALLS):
+            call = activity.split()[1]
             return f"call {call} on all of them, not under `if job.is_main:` or a condition that differs between them"
     return (
         'decide by a value that is the same on all, such as step["loss"]. For a clock, or a file that may appear, let '
@@ -35,7 +35,7 @@ class Hints:
 
     def __init__(self, loop: "Loop") -> None:
         self._loop = loop
-        self._told: set[str] = set()
+        self._told_topics: set[str] = set()
         self._is_for_script = True
 
     def begin_loop(self) -> None:
@@ -44,33 +44,33 @@ class Hints:
         self._is_for_script = not caller.startswith("elaswave.")
 
     def is_due(self, topic: str) -> bool:
-        return self._is_for_script and topic not in self._told and bool(self._loop.is_main)
+        return self._is_for_script and topic not in self._told_topics and bool(self._loop.is_main)
 
     def tell(self, topic: str, text: str) -> None:
         if self.is_due(topic):
-            self._told.add(topic)
+            self._told_topics.add(topic)
             seal.print_line(text)
 
-    def counted_in_batches(self, paths: Sequence[str]) -> None:
+    def tell_of_counters(self, paths: Sequence[str]) -> None:
         """These values of the script change with every batch that it computes, as a sum of losses does."""
         if paths:
             text = (
-                f"the loop over a step's batches changes {listed(paths)}, and each worker sees only its own batches "
-                "there. For sums and means over all, use step.log(name=value) in that loop, and step.total(name) or "
-                "step[name] after it"
+                f"the loop over a step's batches changes {format_paths(paths)}, and each worker sees only its own "
+                "batches there. For sums and means over all, use step.log(name=value) in that loop, and "
+                "step.total(name) or step[name] after it"
             )
             self.tell("counted", text)
 
-    def after(self, step: "Step") -> None:
+    def look_at_step(self, step: "Step") -> None:
         """Look at a step that is being committed."""
-        self._idle_workers()
-        self._buffers_of_first_batch(step)
-        self._weights_not_finite(step)
+        self._tell_of_idle_workers()
+        self._tell_of_changing_buffers(step)
+        self._tell_of_nonfinite_weights(step)
 
-    def _idle_workers(self) -> None:
+    def _tell_of_idle_workers(self) -> None:
         loop = self._loop
         workers = len(loop.workers.ids)
-        batches = loop.epochs.per_step
+        batches = loop.epochs.batches_per_step
         if batches < workers and loop.engine.computes_alone:
             text = (
                 f"{workers - batches} of {workers} workers have nothing to compute, as a step has {batches} of the "
@@ -78,22 +78,22 @@ class Hints:
             )
             self.tell("idle", text)
 
-    def _buffers_of_first_batch(self, step: "Step") -> None:
-        places = self._loop.buffers.moving
-        if places and len(step.batches) > 1 and self.is_due("buffers"):
-            names = [self._loop.kept.name_of_buffer(place) for place in places]
+    def _tell_of_changing_buffers(self, step: "Step") -> None:
+        refs = self._loop.buffers.changing_without_rule
+        if refs and len(step.batches) > 1 and self.is_due("buffers"):
+            names = [self._loop.kept.name_of_buffer(ref) for ref in refs]
             text = (
-                f"forward() changes the buffers {listed(names)} in every batch, and a step keeps only what the first "
-                f"of its {len(step.batches)} batches has left there. Say how to combine the batches: "
+                f"forward() changes the buffers {format_paths(names)} in every batch, and a step keeps only what the "
+                f"first of its {len(step.batches)} batches has left there. Say how to combine the batches: "
                 f'job.keep(model, buffers={{"{names[0]}": "mean"}}), or "sum" for a count, or "first"'
             )
             self.tell("buffers", text)
 
-    def _weights_not_finite(self, step: "Step") -> None:
+    def _tell_of_nonfinite_weights(self, step: "Step") -> None:
         """A GradScaler or the script may have left the step out, so only the weights tell."""
         if (step.has_finite_gradients and math.isfinite(step.means.get("loss", 0.0))) or not self.is_due("nan"):
             return
-        for name, parameter in self._loop.kept.named().items():
+        for name, parameter in self._loop.kept.named_parameters().items():
             if not is_sharded(parameter) and not parameter.isfinite().all():
                 text = (
                     f"{name.partition('.')[2]} is nan or infinite after step {step.number}, whose loss or gradients "

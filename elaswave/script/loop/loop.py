@@ -27,13 +27,20 @@ from elaswave.script.data import bookmark
 from elaswave.script.data.batches import Batches
 from elaswave.script.data.epochs import BatchPosition, Epochs, LoopRequest
 from elaswave.script.data.generators import OwnGenerators, script_variables
-from elaswave.script.data.seeds import BEFORE_BATCHES, SEEDS, Generator, generators_of, keep_initial_seed, seed_all
+from elaswave.script.data.seeds import (
+    BEFORE_BATCHES,
+    SCRIPT_SEED_LIMIT,
+    Generator,
+    generators_of,
+    keep_initial_seed,
+    seed_all,
+)
 from elaswave.script.kept import Kept
 from elaswave.script.loop import state
 from elaswave.script.loop.accumulation import UnusedGradients
 from elaswave.script.loop.admission import Admission
 from elaswave.script.loop.assignment import BatchAssignment
-from elaswave.script.loop.boundaries import Boundaries, Lasting
+from elaswave.script.loop.boundaries import BetweenTrainings, Boundaries
 from elaswave.script.loop.buffers import Buffers
 from elaswave.script.loop.checkpoints import StateSaver
 from elaswave.script.loop.comparison import StateComparison
@@ -80,7 +87,7 @@ class Loop:
         main_id: of the worker that prints for all; it keeps this role until it is lost.
         is_founder: no worker had a state when this one began, and its loop has not begun yet.
         checkpoint_state: of the checkpoint that it has read then, until the loop has begun that it belongs to.
-        inherited: what that checkpoint has of the script's own values, for as long.
+        inherited_script_state: what that checkpoint has of the script's own values, for as long.
         weight_digests: has the digest of all weights after the last step, if they were compared.
         present_step: the one that the script has got, until it is committed.
         is_left: the script has left its loop within that step.
@@ -88,7 +95,7 @@ class Loop:
         step_is_abandoned: a member was lost in this step, which will be offered again; nothing counts until then.
         is_computing: the script is in the loop over a step's batches.
         has_stepped: an optimizer has done a step; who wants to know resets it.
-        by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
+        steps_by_closure: optimizers call closures for the gradients, so they may start before the batches are computed.
     """
 
     # from the engine
@@ -107,16 +114,18 @@ class Loop:
         script_state = member.config.elasticity.script_state
         if member.stay is None:
             replay = Replay(script_state)
-            lasting = Lasting(replay=replay, changes=Changes(script_state), standing=KnownWorkers(), ready_signals={})
+            between_trainings = BetweenTrainings(
+                replay=replay, changes=Changes(script_state), known_workers=KnownWorkers(), ready_signals={}
+            )
         else:
-            lasting = member.stay.engine_state
+            between_trainings = member.stay.engine_state
         self.member = member
         self.engine = engine
         self.kept = kept
-        self.replay: Replay = lasting.replay
-        self.script = Script(script_state, lasting.changes, kept)
-        self.workers = ActiveWorkers(member, self, lasting.standing)
-        self.admission = Admission(self, lasting.ready_signals)
+        self.replay: Replay = between_trainings.replay
+        self.script = Script(script_state, between_trainings.changes, kept)
+        self.workers = ActiveWorkers(member, self, between_trainings.known_workers)
+        self.admission = Admission(self, between_trainings.ready_signals)
         self.boundaries = Boundaries(self)
         self.comparison = StateComparison(self)
         self.rechecks = Rechecks(self)
@@ -135,30 +144,32 @@ class Loop:
         self.older_batches_per_step = 0
         self.num_shared = 0
         self.seed = member.config.training.seed
-        self.script_seed = SEEDS
+        self.script_seed = SCRIPT_SEED_LIMIT
         self.main_id = ""
         self.is_founder = False
         self.checkpoint_state: Mapping[str, Any] | None = None
-        self.inherited: Mapping[str, Any] = {}
+        self.inherited_script_state: Mapping[str, Any] = {}
         self.weight_digests = Digests()
         self.on_stop: Callable[[], str] | None = None
         self.stop_advice = ""
 
         self.present_step: Step | None = None
-        self.evaluations = 0  # since the present step began
+        self.num_evaluations = 0  # since the present step began
         self.is_left = False
         self.is_ending = False
         self.step_is_abandoned = False
         self.is_computing = False
         self.has_stepped = False
-        self.by_closure = False
+        self.steps_by_closure = False
         self._first_index = 0  # of a script that has loaded a checkpoint of its own
         self._step_began_s = 0.0
         self._closed_step: Step | None = None
         self._is_last_by_break = False
         self._attribute_generators: list[Generator] = []
         self._optimizer_hooks: list[RemovableHandle] = []
-        self._was_listening: list[bool] = []  # whether numbers were noted when the optimizers began that are stepping
+        self._was_noting_numbers: list[
+            bool
+        ] = []  # whether numbers were noted when the optimizers began that are stepping
 
     # -- the steps of a loop -----------------------------------------------------------------------------------
 
@@ -194,55 +205,55 @@ class Loop:
             epoch, numbers = self._next_batches()
             if not numbers:
                 break  # iterable data: the previous step was the last one after all
-            step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends(self.member.step + 1))
+            step = self.open_step(epoch, numbers, ends_epoch=self.epochs.ends_epoch(self.member.step + 1))
             if self.batches.stream:
                 self.batches.stream.forget_before((epoch, numbers[0]))
-            self.replay.tell(ReplayKind.STEP, step._journal_entry)
+            self.replay.record(ReplayKind.STEP, step._journal_entry)
             self.seed_generators(step.number, BEFORE_BATCHES)
             self.member.reach(StepPart.SNAPSHOT)  # from here on the script's code runs, which may take long
             yield from self.offer(step)
             self.commit()
         self.unused_gradients.check()
         self.comparison.equalize_buffers()
-        self.replay.tell(ReplayKind.END)
+        self.replay.record(ReplayKind.END)
 
     def _has_next_step(self) -> bool:
         """Find the epoch of the next step, whose length may differ from earlier ones; false if the loop is over."""
         request = self.request
-        last_step_before = self.epochs.last
+        last_step_before = self.epochs.last_step
         assert self.next_batch is not None
         epoch, number = self.next_batch
-        while epoch != self.epochs.until:
+        while epoch != self.epochs.stop_epoch:
             size = request.limited(self.batches.size(epoch, range(number, number + request.batches_per_step)))
             if size is None or number < size:
                 break
-            if not size and self.epochs.until is None:
+            if not size and self.epochs.stop_epoch is None:
                 raise ConfigError("loader", f"epoch {epoch}", "has no batches; check its sampler")
             epoch += 1
             number = 0
         else:
-            size = self.epochs.size
+            size = self.epochs.epoch_size
         self.next_batch = epoch, number
-        self.epochs = replace(self.epochs, done=self.member.step, place=self.next_batch, size=size)
-        if self.epochs.last != last_step_before:
-            self.reports.describe(self.index, self.epochs)
-        return self.member.step < self.epochs.last
+        self.epochs = replace(self.epochs, last_done_step=self.member.step, next_batch=self.next_batch, epoch_size=size)
+        if self.epochs.last_step != last_step_before:
+            self.reports.update_config(self.index, self.epochs)
+        return self.member.step < self.epochs.last_step
 
     def _next_batches(self) -> tuple[int, range]:
         """Epoch and batches of the next step: fewer, or none, where iterable data ends and the loop with it."""
         epoch, numbers = self.epochs.batches_of(self.member.step + 1)
-        if not self.epochs.by_end:
+        if not self.epochs.ends_with_data:
             return epoch, numbers
-        num_left = self.batches.left((epoch, numbers[0]), len(numbers) + 1)
-        if num_left <= self.epochs.per_step:
-            self.epochs = replace(self.epochs, final=self.member.step + (num_left > 0))
-            self.reports.describe(self.index, self.epochs)
+        num_left = self.batches.num_left((epoch, numbers[0]), len(numbers) + 1)
+        if num_left <= self.epochs.batches_per_step:
+            self.epochs = replace(self.epochs, final_step=self.member.step + (num_left > 0))
+            self.reports.update_config(self.index, self.epochs)
         return epoch, numbers[:num_left]
 
     def open_step(self, epoch: int, batches: range, *, ends_epoch: bool) -> Step:
         self.present_step = Step(self, self.member.step + 1, epoch, batches, ends_epoch=ends_epoch)
         self._step_began_s = self.member.recorder.clock.monotonic()
-        self.evaluations = 0
+        self.num_evaluations = 0
         return self.present_step
 
     def offer(self, step: Step) -> Iterator[Step]:
@@ -275,7 +286,8 @@ class Loop:
 
     def close_step(self) -> StepResult:
         """All workers have the same gradients, so no further agreement is needed; raises ConfigError for misuse."""
-        step = self._closed_step = self._take_step()
+        step = self._take_step()
+        self._closed_step = step
         if not step.whole:
             why = "was left before all its batches were computed; run `for batch in step` to its end"
             raise ConfigError("job.steps", f"step {step.number}", why)
@@ -284,9 +296,9 @@ class Loop:
         self.comparison.count_writes()
         self.weight_digests = self.engine.digest_weights() if self.compares_weights(step.number) else Digests()
         self.weight_digests.begin()
-        self.kept.check()
+        self.kept.check_storable()
         self.unused_gradients.note_commit(step)
-        self.hints.after(step)
+        self.hints.look_at_step(step)
         self.next_batch = step.epoch, step.batches.stop
         seconds = self.member.recorder.clock.monotonic() - self._step_began_s
         return StepResult(number=step.number, loss=step.means.get("loss", math.nan), seconds=seconds)
@@ -297,9 +309,9 @@ class Loop:
         self._closed_step = None
         self.member.reach(StepPart.COMMIT)
         retain_freed_memory()
-        self.reports.commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
+        self.reports.record_commit(step, self.weight_digests, result.seconds, self.rechecks.num_compared)
         self.rechecks.referee.going_back.note_commit()
-        self.replay.tell(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
+        self.replay.record(ReplayKind.COMMIT, is_stored=not self._is_last_by_break)  # a resumed run would break again
 
     def compares_weights(self, step: int) -> bool:
         """Whether workers compare their weights after a step."""
@@ -326,12 +338,14 @@ class Loop:
             raise ConfigError("job.steps", "this job", why)
         self._loaded_scales = take_scales(self.kept.optimizers, request.after)
         self.script.begin(loader)
-        by_end = request.steps is None
-        self.batches = Batches(loader, self.data_seed, self._coming_batches, request.batches_per_step, by_end=by_end)
+        ends_with_data = request.steps is None
+        self.batches = Batches(
+            loader, self.data_seed, self._coming_batches, request.batches_per_step, ends_with_data=ends_with_data
+        )
         bookmark.attach(loader, partial(position_for_script, self))
         self.buffers = Buffers(self.kept.modules, self.kept.parameters(), self.kept.buffer_rules)
         self.unused_gradients.begin_loop()
-        self.kept.begin()
+        self.kept.begin_loop()
         self._attribute_generators = list(generators_of([*self.kept.modules, loader.dataset]))
         self.generators.find({"modules": self.kept.modules, **script_variables()}, self._attribute_generators)
         self._first_epoch_size = self.batches.size(request.first_epoch)
@@ -349,8 +363,8 @@ class Loop:
             register_optimizer_step_post_hook(self._after_optimizer),
         ]
         member.data_identity = self.batches.identity()
-        num_steps = self.epochs.last - self.epochs.before  # differs if workers have loaded different states
-        self.reports.describe(self.index, self.epochs, num_steps)
+        num_steps = self.epochs.last_step - self.epochs.steps_before  # differs if workers have loaded different states
+        self.reports.update_config(self.index, self.epochs, num_steps)
         member.prepare_offer()
         self.replay.begin_training(self.workers, Newcomer(self), is_later=member.stay is not None)
         if member.view is not None:
@@ -360,19 +374,19 @@ class Loop:
         """Live through the steps that the journal has of this loop; false if the others have finished it."""
         after = self.request.after
         last_done = position["step"] + after if position else -after or None
-        if not (yield from self.replayed.of_loop(last_done)):
+        if not (yield from self.replayed.offer_steps(last_done)):
             return False
         if self.workers.loop_index > self.index:  # the checkpoint of a later loop, without a journal
             self.replay.repeat_code()
             return False
-        if self.replay.was_resumed and self.replay.has_run and self.workers.loop_index < self.index:
+        if self.replay.was_resumed and self.replay.has_replayed and self.workers.loop_index < self.index:
             self.replayed.check_reached()
         return True
 
     def _join_loop(self, position: Position | None) -> None:
         """Start a loop with the others, or go on in theirs."""
         request = self.request
-        older_values = self.inherited.get("changes")
+        older_values = self.inherited_script_state.get("changes")
         self.replay.end()
         self.member.check_placement(self.kept.parameters())
         self.boundaries.begin_loop(lambda: self._begin_with_state(position))
@@ -382,14 +396,14 @@ class Loop:
         self.checkpoint_state = None
         self.is_founder = False
         self.has_stepped = False
-        self.num_shared = len(self.kept.things)
+        self.num_shared = len(self.kept.objects)
         if not self.replayed.has_entered:
-            self.replay.tell(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
+            self.replay.record(ReplayKind.LOOP, lambda: self._journal_entry(older_values), is_stored=True)
         self.epochs = request.epochs_after(self.steps_before, self._first_epoch_size)
         if self.next_batch is None:
             per_step = self.older_batches_per_step or request.batches_per_step
             self.next_batch = request.batch_after(self.member.step - self.steps_before, per_step, self.batches.size)
-        self.reports.describe(self.index, self.epochs)
+        self.reports.update_config(self.index, self.epochs)
 
     def _journal_entry(self, older_values: Any) -> dict[str, Any]:
         return {
@@ -442,7 +456,7 @@ class Loop:
         if self.present_step.passes or self.replay.is_on:
             self.commit()
         else:
-            self.replay.tell(ReplayKind.COMMIT)
+            self.replay.record(ReplayKind.COMMIT)
         self.present_step = None
         self.is_left = False
         if resumes_script:
@@ -456,15 +470,15 @@ class Loop:
             return
         self.is_left = True
         self.replay.pause()
-        self.replay.hold_back()
+        self.replay.hold_back_events()
         self.close_left_step(resumes_script=False)
         if not self.workers.has_state:
             self.replay.expect(ReplayKind.TRAINING)
             self.boundaries.stay_for_next_training()
         else:
-            if self.replay.has_run:
+            if self.replay.has_replayed:
                 self.replayed.check_reached()
-            self.boundaries.end_training(is_early=is_early or member.step < self.epochs.last)
+            self.boundaries.end_training(is_early=is_early or member.step < self.epochs.last_step)
         self.replay.resume()
 
     def close(self) -> None:
@@ -495,12 +509,12 @@ class Loop:
     @property
     def is_between_batches(self) -> bool:
         """Whether this worker is in its training, but outside the loop over a step's batches, as all soon are."""
-        is_along = self.replay.follows or not self.is_catching_up
+        is_along = self.replay.is_following or not self.is_catching_up
         return self.index >= 0 and is_along and not (self.member.has_finished or self.is_computing)
 
     @property
     def is_main(self) -> bool:
-        if self.replay.has_run or self.step_is_abandoned:
+        if self.replay.has_replayed or self.step_is_abandoned:
             return False
         if not self.main_id:  # the training has not begun
             return self.member.starts_as_main
@@ -509,7 +523,7 @@ class Loop:
     def note_answer(self, is_main: bool) -> bool:
         """See `Engine.note_answer`."""
         is_training = self.main_id and not (self.is_catching_up or self.member.has_finished)
-        return self.script.answered(is_main) if is_training else is_main
+        return self.script.note_answer(is_main) if is_training else is_main
 
     def set_members(self, batches_done: Mapping[str, Any]) -> None:
         """Continue with these members: by worker id, the batches of the pass that each has; None counts as none."""
@@ -538,11 +552,11 @@ class Loop:
     def must_prove(self) -> bool:
         """Whether to compute the next batch twice, to compare the gradients; fast kernels of a device may differ."""
         repeats = self.member.is_exact or self.member.device == CPU
-        return repeats and not self.gradients.proven and len(self.workers.ids) > 1
+        return repeats and not self.gradients.is_proven and len(self.workers.ids) > 1
 
-    def seed_generators(self, *place: int) -> None:
-        seed_all(self.seed, *place, script_generators=self._attribute_generators)
-        if place[-1] < 0:  # between batches, where scripts save the state of generators
+    def seed_generators(self, *position: int) -> None:
+        seed_all(self.seed, *position, script_generators=self._attribute_generators)
+        if position[-1] < 0:  # between batches, where scripts save the state of generators
             keep_initial_seed(self.script_seed)
 
     def _coming_batches(self, position: BatchPosition) -> Iterator[BatchPosition]:
@@ -551,17 +565,19 @@ class Loop:
             return iter(())
         assignment = self.assignment
         step = self.member.step + 1
-        return self.epochs.ahead(step, position, assignment.missing, assignment.even_share, self.rechecks.batches_in)
+        return self.epochs.upcoming_batches(
+            step, position, assignment.missing, assignment.even_share, self.rechecks.batches_in
+        )
 
     def _before_optimizer(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         """Check that an optimizer is kept, and used at the right place."""
         self.kept.check_optimizer(optimizer)
         self.has_stepped = True
-        if self.is_computing and not self.by_closure:
+        if self.is_computing and not self.steps_by_closure:
             why = "must come after the loop over the step's batches: within it, a worker has only its own gradients"
             raise ConfigError("optimizer.step()", f"step {self.member.step + 1}", why)
-        self._was_listening.append(self.replay.numbers.listens)
-        self.replay.numbers.listens = False  # optimizers ask for the step count of each parameter
+        self._was_noting_numbers.append(self.replay.numbers.is_active)
+        self.replay.numbers.is_active = False  # optimizers ask for the step count of each parameter
         if not self.replay.is_on:
             self.unused_gradients.note_update()
         elif any(optimizer is kept for kept in self.kept.optimizers):
@@ -569,8 +585,8 @@ class Loop:
         self.engine.before_optimizer(optimizer)
 
     def _after_optimizer(self, *_: object) -> None:
-        if self._was_listening and self._was_listening.pop():
-            self.replay.numbers.listens = True
+        if self._was_noting_numbers and self._was_noting_numbers.pop():
+            self.replay.numbers.is_active = True
         self.replayed.after_optimizer()
 
 

@@ -17,14 +17,14 @@ from typing import TYPE_CHECKING, Any
 from elaswave.errors import ConfigError
 from elaswave.run.events import StepPart
 from elaswave.script.once_store import OnceStore, Span
-from elaswave.script.replay.numbers import place_of
+from elaswave.script.replay.numbers import call_site_of
 from elaswave.script.replay.replay import ReplayKind
 from elaswave.state import states
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-SEEDS = -5  # in place of a step: the random numbers that follow a kept result
+ONCE_SEEDS = -5  # in place of a step: the random numbers that follow a kept result
 BATCH = "batch"  # in place of a line: the result is the batch itself, which the loader has asked for
 SAMPLES_MAX = 4  # of one line; a replay gets the last one for further calls
 SAMPLE_BYTES_MAX = 1 << 20  # of a larger result, a replay gets zeros of the same shapes
@@ -33,9 +33,9 @@ Samples = dict[str, list[Any]]  # encoded for the journal, by loop and line
 
 @dataclass(slots=True)
 class Computation:
-    """Of a batch; `place`: step, pass, and the batch's number in the step."""
+    """Of a batch; `position`: step, pass, and the batch's number in the step."""
 
-    place: tuple[int, int, int]
+    position: tuple[int, int, int]
     batch: Any
     calls: int = 0
     is_in_work: bool = False
@@ -45,7 +45,7 @@ class Computation:
 def _line_of(caller: FrameType) -> str:
     """By the text of the line, and by those of its callers."""
     text = linecache.getline(caller.f_code.co_filename, caller.f_lineno).strip()
-    return f"{zlib.crc32(text.encode(errors='replace')):x} {place_of(caller)}"
+    return f"{zlib.crc32(text.encode(errors='replace')):x} {call_site_of(caller)}"
 
 
 class Once:
@@ -61,7 +61,8 @@ class Once:
     @contextmanager
     def computing(self, step: int, pass_number: int, number: int, batch: Any) -> Iterator[None]:
         """The script computes a batch in this context."""
-        computation = self._computation = Computation((step, pass_number, number), batch)
+        computation = Computation((step, pass_number, number), batch)
+        self._computation = computation
         try:
             yield
         finally:
@@ -82,9 +83,9 @@ class Once:
         computation = self._computation
         assert computation is not None
         computation.calls += 1
-        step, pass_number, number = computation.place
+        step, pass_number, number = computation.position
         result = self.get_shared(f"{pass_number}-{number}-{computation.calls}", Span(step, step), work)
-        self.reseed(*computation.place, computation.calls)
+        self.reseed(*computation.position, computation.calls)
         return result
 
     def get_shared(self, name: str, span: Span, work: Callable[[], Any], saved: Path | None = None) -> Any:
@@ -94,14 +95,14 @@ class Once:
         self.is_used = True
         computation.is_in_work = True
         try:
-            return self.store.get(name, span, computation.place[0], work, self._loop.member.device, saved)
+            return self.store.get(name, span, computation.position[0], work, self._loop.member.device, saved)
         finally:
             computation.is_in_work = False
 
-    def reseed(self, *place: int) -> None:
+    def reseed(self, *position: int) -> None:
         """What follows a result must draw the same numbers, whether the work for it has run here or not."""
-        self._loop.seed_generators(SEEDS, *place)
-        self._loop.generators.seed(self._loop.seed, SEEDS, *place)
+        self._loop.seed_generators(ONCE_SEEDS, *position)
+        self._loop.generators.seed(self._loop.seed, ONCE_SEEDS, *position)
 
     def for_script(self, work: Callable[[], Any], caller: FrameType) -> Any:
         """See `Step.once`."""
@@ -149,7 +150,7 @@ class Once:
         """All workers have agreed on a pass, and the journal has its event."""
         if samples:
             self._new_samples = {key: new for key, new in self._new_samples.items() if key not in samples}
-            self._loop.replay.tell(ReplayKind.ONCE, lambda: samples)
+            self._loop.replay.record(ReplayKind.ONCE, lambda: samples)
 
     def stand_in(self, load: Callable[[], Any]) -> Any:
         """The batch of a replay; it isn't loaded if the script keeps its batches, as their loader asks a server."""
@@ -161,15 +162,15 @@ class Once:
 
     def _outside_of_batches(self, line: str, work: Callable[[], Any]) -> Any:
         loop = self._loop
-        known = loop.replay.once_samples
-        if loop.step_is_abandoned and not known.get(line):
+        known_samples = loop.replay.once_samples
+        if loop.step_is_abandoned and not known_samples.get(line):
             return work()  # nothing of this step counts
         if not (loop.replay.is_on or loop.step_is_abandoned):
             why = "belongs in the loop over the step's batches; elsewhere job.on_main(work) gets something for all"
             raise ConfigError("step.once", f"step {loop.member.step + 1}", why)
-        if line not in known:
+        if line not in known_samples:
             line = self._likely_line(line)
-        if not (samples := known.get(line)):
+        if not (samples := known_samples.get(line)):
             why = (
                 "has no result for a replay, which asks nobody: the others have not called it, or its result has "
                 "megabytes that are no tensors. --elasticity.script_state=off leaves out the replay"
@@ -180,8 +181,8 @@ class Once:
 
     def _likely_line(self, line: str) -> str:
         """The script was edited before it resumed: the same line with other callers, or else the lines in order."""
-        known = [key for key in self._loop.replay.once_samples if key != self._key(BATCH)]
+        known_lines = [key for key in self._loop.replay.once_samples if key != self._key(BATCH)]
         for prefix in (line.rpartition(" ")[0], self._key("")):
-            if lines := [key for key in known if key.startswith(prefix)]:
+            if lines := [key for key in known_lines if key.startswith(prefix)]:
                 return next((key for key in lines if key not in self._replayed_calls), lines[-1])
         return line

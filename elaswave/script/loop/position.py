@@ -46,5 +46,5 @@ def _position(loop: "Loop") -> dict[str, Any]:
         "step": step.number if step and is_computed else loop.member.step,
         "place": (step.epoch, step.batches.stop) if step and is_computed else loop.next_batch,
         "seed": loop.seed,
-        "stream": loop.batches.stream and loop.batches.stream.known,
+        "stream": loop.batches.stream and loop.batches.stream.bookmarks,
     }

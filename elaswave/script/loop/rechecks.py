@@ -17,7 +17,7 @@ from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.referee import Evidence, Referee, Ruling
 from elaswave.core.recheck.schedule import NO_CHECKS, Checks, chance_of_check
 from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disputed_batch, judge_unproved, wrong_shares
-from elaswave.script.data.streams import Lanes
+from elaswave.script.data.streams import ShardedStream
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
 from elaswave.state.numerics.digests import Digests
@@ -59,7 +59,7 @@ class Rechecks:
         """A worker has only its own lanes of a stream, and only its part of a tensor-parallel model."""
         loop = self._loop
         has_partners = loop.assignment.even_share(0).step < len(loop.workers.ids)
-        return not has_partners and not isinstance(loop.batches.stream, Lanes)
+        return not has_partners and not isinstance(loop.batches.stream, ShardedStream)
 
     @property
     def reviews_proofs(self) -> bool:
@@ -191,7 +191,7 @@ class Rechecks:
 
     def _rule_on(self, finding: Finding) -> Ruling:
         loop = self._loop
-        num_batches = len(loop.assignment.open)
+        num_batches = len(loop.assignment.all_batches)
         share = self.referee.share
         chance = (
             share if finding.subject is Subject.SUMS else chance_of_check(share, num_batches, len(loop.workers.ids))

@@ -66,14 +66,16 @@ class SharedBatches:
             return values[name]
         if self._loop.is_catching_up:
             return math.nan
-        known = ", ".join(values) or "nothing"
-        raise KeyError(f"{name!r}: known is {known}; log it in the loop over the batches, and read it after that loop")
+        logged_names = ", ".join(values) or "nothing"
+        raise KeyError(
+            f"{name!r}: known is {logged_names}; log it in the loop over the batches, and read it after that loop"
+        )
 
-    def _results(self) -> list[Any]:
-        """For the journal; see `_learn`."""
+    def _journal_results(self) -> list[Any]:
+        """For the journal; see `_take_journal_results`."""
         return [dict(self.means), dict(self.totals), self._loop.replay.encode(self.collected)]
 
-    def _learn(self, results: Sequence[Any] | None) -> None:
+    def _take_journal_results(self, results: Sequence[Any] | None) -> None:
         """In a replay: take what the batches of the others have led to."""
         if results is not None:
             self.means, self.totals, collected = results[:3]
@@ -90,35 +92,35 @@ class SharedBatches:
     def _exchange_collected(self) -> list[Any]:
         """The collected values of all workers, in order of batch."""
         loop = self._loop
-        every = dict[int, Any]()
+        values = dict[int, Any]()
         group = loop.workers.group
         own_values = {
             number: self._own_collected[number] for number in loop.assignment.done if number in self._own_collected
         }
         for member in range(group.size):
-            every |= states.broadcast(group, own_values if member == group.rank else None, member, loop.member.device)
-        return [every[number] for number in sorted(every)]
+            values |= states.broadcast(group, own_values if member == group.rank else None, member, loop.member.device)
+        return [values[number] for number in sorted(values)]
 
     def _average(self, done: Mapping[int, dict[str, Any]]) -> None:
         """Compute means and sums of logged numbers, over the batches that have them, in order of batch."""
         for name in sorted({name for batch in done.values() for name in batch["logged"]}):
             results = [result for result in done.values() if name in result["logged"]]
             weight = sum(result["weight"] for result in results)
-            added = sum(result["weight"] * result["logged"][name] for result in results if result["weight"])
-            self.means[name] = added / weight if weight else math.nan
+            weighted_sum = sum(result["weight"] * result["logged"][name] for result in results if result["weight"])
+            self.means[name] = weighted_sum / weight if weight else math.nan
             self.totals[name] = sum(result["logged"][name] for result in results)
 
 
 def pending_logs(done: Mapping[int, dict[str, Any]]) -> list[PendingRead]:
     """Logged numbers that are still on a device."""
-    places = [(result["logged"], name) for result in done.values() for name in result["logged"]]
-    open_ones = [(logged, name) for logged, name in places if isinstance(logged[name], torch.Tensor)]
+    entries = [(result["logged"], name) for result in done.values() for name in result["logged"]]
+    on_device = [(logged, name) for logged, name in entries if isinstance(logged[name], torch.Tensor)]
 
     def take(values: torch.Tensor) -> None:
-        for (logged, name), value in zip(open_ones, values.tolist(), strict=True):
+        for (logged, name), value in zip(on_device, values.tolist(), strict=True):
             logged[name] = value
 
-    return [(torch.stack([logged[name].reshape(()).double() for logged, name in open_ones]), take)] if open_ones else []
+    return [(torch.stack([logged[name].reshape(()).double() for logged, name in on_device]), take)] if on_device else []
 
 
 def merge_results(rows: list[dict[str, Any]]) -> dict[int, dict[str, Any]]:

@@ -29,4 +29,4 @@ class Steps(Iterator[Step]):
         is_stream = isinstance(self._loader.dataset, IterableDataset)
         if is_stream and self.request.steps is None:
             raise TypeError("iterable data does not tell its length; give job.steps(..., steps=)")
-        return self.request.epochs_after(0, None if is_stream else len(self._loader)).last
+        return self.request.epochs_after(0, None if is_stream else len(self._loader)).last_step

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Any
 
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.script.data.seeds import SEEDS
+from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.rng import key_of
 
@@ -26,9 +26,9 @@ def state_of(loop: "Loop") -> dict[str, Any]:
         "exponents": loop.gradients.exponents,
         "denormals": loop.member.config.training.denormals.value,
         "saved": loop.member.checkpoints.saved_step,
-        "stream": loop.batches.stream and loop.batches.stream.known,
-        "order": loop.batches.order(),
-        "trackers": loop.trackers.known,
+        "stream": loop.batches.stream and loop.batches.stream.bookmarks,
+        "order": loop.batches.stored_order(),
+        "trackers": loop.trackers.run_ids,
         "beside": loop.kept.extra_state(),
         "kept": loop.kept.states(),
         "files": loop.files.state(),
@@ -52,7 +52,7 @@ def load_state(loop: "Loop", state: Mapping[str, Any]) -> None:
     loop.weight_digests = Digests()
     member.step = state["step"]
     loop.steps_before = state["before"]
-    loop.num_shared = len(loop.kept.things)
+    loop.num_shared = len(loop.kept.objects)
 
 
 # -- the script's own values -----------------------------------------------------------------------------------
@@ -65,14 +65,14 @@ def script_state_of(loop: "Loop") -> dict[str, Any]:
 
 def inherit_script_state(loop: "Loop", checkpoint: Mapping[str, Any]) -> None:
     """The training goes on from a checkpoint, of which this has at least what it says of the script."""
-    loop.inherited = {name: checkpoint.get(name) for name in ("journal", "values", "changes")}
-    loop.replay.inherit(loop.inherited["journal"])
+    loop.inherited_script_state = {name: checkpoint.get(name) for name in ("journal", "values", "changes")}
+    loop.replay.inherit(loop.inherited_script_state["journal"])
 
 
 def restore_script_state(loop: "Loop") -> None:
     """The script of a resumed run has come to the place of its checkpoint."""
-    inherited = loop.inherited
-    loop.inherited = {}
+    inherited = loop.inherited_script_state
+    loop.inherited_script_state = {}
     loop.script.restore(inherited.get("values"), tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
 
@@ -90,7 +90,7 @@ def start_training(loop: "Loop") -> int:
     request = loop.rechecks.referee.going_back.request
     loop.checkpoint_state = loop.saver.resume(loop.script_seed, request.checkpoint if request else "")
     loop.is_founder = True
-    if "seed" not in training.model_fields_set and loop.script_seed < SEEDS:
+    if "seed" not in training.model_fields_set and loop.script_seed < SCRIPT_SEED_LIMIT:
         loop.seed = key_of(training.seed, loop.script_seed)
         loop.batches.reseed(loop.data_seed)
     if loop.checkpoint_state is None:
@@ -103,9 +103,9 @@ def save_if_due(loop: "Loop") -> None:
     if not loop.member.checkpoints.is_due(loop.member.step):
         return
     if loop.saver.in_background:
-        loop.workers.together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
+        loop.workers.run_together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
     else:
-        loop.workers.together(lambda: _save(loop, loop.saver.save))
+        loop.workers.run_together(lambda: _save(loop, loop.saver.save))
         loop.member.checkpoints.saved_step = loop.member.step
 
 

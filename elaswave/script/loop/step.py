@@ -119,7 +119,7 @@ class Step(SharedBatches):
             return
         loop.assignment.end()
         self.whole = True
-        loop.replay.tell(ReplayKind.PASS, lambda: [*self._results(), forms_in(caller) != forms_before])
+        loop.replay.record(ReplayKind.PASS, lambda: [*self._journal_results(), forms_in(caller) != forms_before])
         loop.once.learn(self._once_samples)
         loop.seed_generators(self.number, self.passes, AFTER_BATCHES)
         loop.engine.after_batches()
@@ -136,7 +136,7 @@ class Step(SharedBatches):
             loop.unused_gradients.check()
             loop.kept.discard_gradients()
         if self.number.bit_count() == 1:  # what is carried from batch to batch may show only later, or in a later pass
-            loop.gradients.proven = False
+            loop.gradients.is_proven = False
         sums = loop.gradients.open()
         self.passes += 1
         self.whole = False
@@ -166,7 +166,7 @@ class Step(SharedBatches):
     def _begin_anew(self, sums: Sums) -> None:
         """Forget all batches that were computed."""
         sums.begin(len(self.batches))
-        self._loop.buffers.forget()
+        self._loop.buffers.discard_batches()
         self._loop.assignment.done = {}
         self._loop.script.repeat_pass()
         self._loop.rechecks.begin_anew(self.number, len(self.batches))
@@ -184,7 +184,7 @@ class Step(SharedBatches):
             if is_proof:
                 yield from self._compute_for_proof(number, copy.deepcopy(batch))
             if is_proof or is_hidden:
-                loop.script.note()
+                loop.script.snapshot_before_batch()
             self._begin_batch()
             if is_last and loop.engine.computes_alone:
                 sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
@@ -192,10 +192,10 @@ class Step(SharedBatches):
             yield from self._compute(number, batch, is_compared=is_compared)
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_proof:
-                loop.gradients.carried = loop.script.carried()
+                loop.gradients.carried_values = loop.script.carried_values()
                 loop.gradients.prove(defers=loop.rechecks.reviews_proofs)
                 self._proved_batch = number
-                loop.hints.counted_in_batches(loop.gradients.carried)
+                loop.hints.tell_of_counters(loop.gradients.carried_values)
             loop.script.put_back()
             if loop.assignment.counts:
                 sums.accumulate(self._weight, is_last=is_last)
@@ -211,7 +211,7 @@ class Step(SharedBatches):
             batch = self._load(number)
             watcher = log.recording() if log else self._guard_of_first_batch()
             loop.assignment.repeat(number)
-            loop.script.note(is_first_batch=not self._has_handed_out)
+            loop.script.snapshot_before_batch(is_first_batch=not self._has_handed_out)
             self._begin_batch()
             try:
                 yield from self._compute(number, batch, is_compared=True, watcher=watcher)
@@ -247,7 +247,7 @@ class Step(SharedBatches):
         """The first of two computations of a batch; only the digests of its gradients stay."""
         loop = self._loop
         yield from self._hand_out(number, batch, self._guard_of_first_batch())
-        loop.gradients.remember()
+        loop.gradients.remember_first_computation()
         loop.buffers.end_batch(None)
 
     def _guard_of_first_batch(self) -> Watcher:
@@ -294,7 +294,7 @@ class Step(SharedBatches):
         statistics, of_first_batch = self._reduce_buffers(reports)
         collected = self._exchange_collected() if any(report["collects"] for report in reports) else []
         self._once_samples = loop.once.exchange([report["once"] for report in reports])
-        loop.reports.ballot(self, sorted(loop.assignment.done))
+        loop.reports.record_ballot(self, sorted(loop.assignment.done))
         if not loop.engine.agree():  # a worker was lost meanwhile: its batches come to the others
             return False
 
@@ -331,8 +331,8 @@ class Step(SharedBatches):
             "overlapped_divisor": STALE if overlaps and sums.has_stale_overlap else overlapped_divisor,
             "touched": [int(is_touched) for is_touched in sums.touched],
             "sparse": self._sparse.report(),
-            "statistics_moved": loop.buffers.moved,
-            "of_first_batch": sorted(loop.buffers.first),
+            "statistics_moved": loop.buffers.has_moved,
+            "of_first_batch": sorted(loop.buffers.of_first_batch),
             "state": loop.comparison.report(),
             "failed_proof": self._proved_batch if loop.gradients.has_failed_proof else None,
             "rechecks": loop.rechecks.report(),
@@ -344,7 +344,7 @@ class Step(SharedBatches):
         activity = f"has computed its batches of step {self.number} (pass {self.passes})"
         reports = loop.workers.gather(activity, own_report)
         if not loop.rechecks.doubts_processor([report["failed_proof"] for report in reports]):
-            loop.gradients.check()  # only now, as an exchange that has failed leaves worthless gradients
+            loop.gradients.check_proof()  # only now, as an exchange that has failed leaves worthless gradients
         for index, side_report in enumerate(side_reports):
             side_report.learn([report["side"][index] for report in reports])
         return reports
@@ -401,10 +401,12 @@ class Step(SharedBatches):
         group = self._loop.workers.group
         statistics = None
         if any(report["statistics_moved"] for report in reports):
-            statistics = buffers.part()
+            statistics = buffers.own_sums()
             group.all_reduce(statistics)
         source = next((member for member, report in enumerate(reports) if report["of_first_batch"]), None)
-        return statistics, buffers.first if source is None else states.broadcast(group, buffers.first, source)
+        return statistics, buffers.of_first_batch if source is None else states.broadcast(
+            group, buffers.of_first_batch, source
+        )
 
 
 def _side_reports(loop: "Loop") -> list[SideReport]:
@@ -416,5 +418,5 @@ def _side_reports(loop: "Loop") -> list[SideReport]:
         SideReport(loop.saver.poll, learn_newest_checkpoint),
     ]
     if stream := loop.batches.stream:
-        side_reports.append(SideReport(lambda: stream.report(first=loop.workers.is_first), stream.learn))
+        side_reports.append(SideReport(lambda: stream.report(is_first=loop.workers.is_first), stream.learn))
     return side_reports

@@ -4,20 +4,15 @@ import os
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from elaswave.run import run_folder
-
-if TYPE_CHECKING:
-    pass
-
 
 MLFLOW = "mlflow"
 WANDB = "wandb"
 VARIABLES = {MLFLOW: "MLFLOW_RUN_ID", WANDB: "WANDB_RUN_ID"}  # from which they take the id of a run
 
 
-def active() -> dict[str, str]:
+def open_run_ids() -> dict[str, str]:
     """Ids of this process's open runs, by tracker; imports no tracker."""
     mlflow = getattr(sys.modules.get(MLFLOW), "active_run", lambda: None)()
     wandb = getattr(sys.modules.get(WANDB), "run", None)
@@ -32,27 +27,27 @@ class Trackers:
     """
 
     def __init__(self) -> None:
-        self.find: Callable[[], Mapping[str, str]] = active
-        self.known: dict[str, str] = {}
+        self.find_run_ids: Callable[[], Mapping[str, str]] = open_run_ids
+        self.run_ids: dict[str, str] = {}
 
     def report(self) -> dict[str, str] | None:
         """Ids that the other workers don't know yet."""
-        return {name: run for name, run in self.find().items() if self.known.get(name) != run} or None
+        return {name: run for name, run in self.find_run_ids().items() if self.run_ids.get(name) != run} or None
 
     def learn(self, reports: Sequence[Mapping[str, str] | None]) -> None:
         for run_ids in filter(None, reports):
-            self.known |= run_ids
+            self.run_ids |= run_ids
 
-    def resume(self, known: Mapping[str, str], *, logs: bool) -> None:
+    def resume(self, run_ids: Mapping[str, str], *, logs: bool) -> None:
         """Continue with the runs of a state; `logs`: on this worker."""
-        self.known = dict(known)
+        self.run_ids = dict(run_ids)
         if logs:
             self.take_over()
 
     def take_over(self) -> None:
         """This worker logs from now on: let its trackers continue the known runs."""
         by_launcher = Path(os.environ.get(run_folder.VARIABLE, "")).name  # set for W&B by `session`
-        for name in self.known.keys() - self.find().keys():
+        for name in self.run_ids.keys() - self.find_run_ids().keys():
             if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:
-                os.environ[VARIABLES[name]] = self.known[name]
+                os.environ[VARIABLES[name]] = self.run_ids[name]
                 os.environ.setdefault("WANDB_RESUME", "allow")

@@ -55,17 +55,17 @@ class ActiveWorkers:
         all_begin: no member had a state that outlives a loss, so that new workers begin together with the others.
     """
 
-    def __init__(self, member: Member, loop: "Loop", standing: KnownWorkers) -> None:
+    def __init__(self, member: Member, loop: "Loop", known: KnownWorkers) -> None:
         self._member = member
         self._loop = loop
-        self.ids = standing.ids
-        self.has_state = self.own_id in standing.ids
-        self.agreements = standing.agreements
-        self.agreements_at_joining = standing.agreements_at_joining
+        self.ids = known.ids
+        self.has_state = self.own_id in known.ids
+        self.agreements = known.agreements
+        self.agreements_at_joining = known.agreements_at_joining
         self.all_begin = False
-        self._training_and_loop = standing.training_and_loop  # that they are in; both from 0
+        self._training_and_loop = known.training_and_loop  # that they are in; both from 0
 
-    def standing(self) -> KnownWorkers:
+    def as_known_workers(self) -> KnownWorkers:
         return KnownWorkers(
             ids=self.ids,
             agreements=self.agreements,
@@ -115,7 +115,7 @@ class ActiveWorkers:
         return [worker_id for worker_id in worker_ids if worker_id in neighbours]
 
     @property
-    def turn(self) -> int:
+    def turn_after_main(self) -> int:
         """This member's place in the order of all: the main one is first, so it prints losses of the same batches."""
         return (self.ids.index(self.own_id) - self.ids.index(self._loop.main_id)) % len(self.ids)
 
@@ -137,7 +137,7 @@ class ActiveWorkers:
             self.recover()
         return self.agreements > agreements_before
 
-    def together(self, work: Callable[[], Result]) -> Result:
+    def run_together(self, work: Callable[[], Result]) -> Result:
         """Run `work` on all of them, and repeat it until no member was lost before all have finished."""
         while True:
             try:

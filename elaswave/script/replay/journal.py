@@ -49,14 +49,14 @@ class Journal:
     """One process's access to the journal of its machine; without an agent that has one, to a file of its own.
 
     Attributes:
-        count: lines that this process has written or lived through, or has begun to.
+        num_lines: lines that this process has written or lived through, or has begun to.
     """
 
     def __init__(self) -> None:
-        self.count = 0
+        self.num_lines = 0
         self._descriptor = -1
         self._recent: deque[Line] = deque(maxlen=RECENT)
-        self._written = 0  # all lines below this number were appended by this process, or by another before it
+        self._num_written = 0  # all lines below this number were appended by this process, or by another before it
         self._unread: deque[Line] = deque()
         self._position = 0  # in the file, of the first byte that was not read
 
@@ -87,13 +87,13 @@ class Journal:
     # -- writing -------------------------------------------------------------------------------------------------
 
     def add(self, events: list[Any]) -> None:
-        self._recent.append((self.count, json.dumps(events, separators=(",", ":")).encode()))
-        self.count += 1
+        self._recent.append((self.num_lines, json.dumps(events, separators=(",", ":")).encode()))
+        self.num_lines += 1
 
     def write(self) -> None:
         """Append the recent lines that this process hasn't, as the worker that did so before may be lost."""
-        self.append([line for line in self._recent if line[0] >= self._written])
-        self._written = self.count
+        self.append([line for line in self._recent if line[0] >= self._num_written])
+        self._num_written = self.num_lines
 
     def append(self, lines: list[Line]) -> None:
         if lines:
@@ -108,7 +108,7 @@ class Journal:
 
     def accept(self, lines: Iterable[Line]) -> None:
         """Take those of some lines that are the next to live through."""
-        self._unread.extend(in_order(lines, self.count + len(self._unread)))
+        self._unread.extend(in_order(lines, self.num_lines + len(self._unread)))
 
     def read(self, size: int) -> bool:
         """Accept the next lines of the file, as far as it had this size; returns whether there are unread ones."""
@@ -125,7 +125,7 @@ class Journal:
 
     def next_line(self) -> list[Any]:
         self._recent.append(self._unread.popleft())
-        self.count += 1
+        self.num_lines += 1
         return json.loads(self._recent[-1][1])
 
     def lines_from(self, first: int, bytes_max: int | None = None) -> list[Line]:
@@ -137,10 +137,13 @@ class Journal:
             data = os.pread(self._file(), size - start if bytes_max is None else length, start)
             is_to_end = start + len(data) >= size
             lines = in_order([*decoded(data), *(self._recent if is_to_end else ())], first)
-            if first + len(lines) >= self.count or (lines and not is_to_end) or (is_to_end and start == 0):
-                return lines[: self.count - first]
+            if first + len(lines) >= self.num_lines or (lines and not is_to_end) or (is_to_end and start == 0):
+                return lines[: self.num_lines - first]
             # Repeated lines have misled the search, or one line is longer than what was read.
-            start, length = (0, length) if is_to_end else (start, 2 * length)
+            if is_to_end:
+                start = 0
+            else:
+                length *= 2
 
     def _position_before(self, number: int, size: int) -> int:
         """A place in the file, found by bisection, where lines have lower numbers than this."""
@@ -149,5 +152,8 @@ class Journal:
         while high - low > BLOCK_BYTES // 16:
             middle = (low + high) // 2
             line = next(decoded(os.pread(self._file(), BLOCK_BYTES // 16, middle)), None)
-            low, high = (middle, high) if line is not None and line[0] < number else (low, middle)
+            if line is not None and line[0] < number:
+                low = middle
+            else:
+                high = middle
         return low

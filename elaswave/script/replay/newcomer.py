@@ -18,7 +18,7 @@ from elaswave.state.numerics import threads
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
 
-LOOK_S = 0.05  # how often a spare looks for new lines
+POLL_S = 0.05  # how often a spare looks for new lines
 
 
 class Newcomer:
@@ -28,7 +28,7 @@ class Newcomer:
         self._workers = loop.workers
         self._journal = loop.replay.journal
         # A process that has a rank reads only what is there by then: it might never reach the end of a growing file.
-        self._size: int | None = None
+        self._readable_bytes: int | None = None
 
     @property
     def steps(self) -> int:
@@ -47,17 +47,17 @@ class Newcomer:
         """Do the next thing that brings lines, or the state; `can_join`: the script is between two steps."""
         if self._is_waiting_spare:
             if not self._journal.read(self._journal.size):
-                self._hear_node(LOOK_S)
+                self._hear_node(POLL_S)
             return
-        if self._size is None:
-            self._size = self._journal.size if self._journal.is_shared else 0
-        if self._journal.read(self._size):
+        if self._readable_bytes is None:
+            self._readable_bytes = self._journal.size if self._journal.is_shared else 0
+        if self._journal.read(self._readable_bytes):
             return
         if self._member.view is None and arrival.is_spare() and self._becomes_copy():
             return
         with self._at_step_zero():
             if self._member.view is None:
-                self._size = None  # the first worker of a resumed run has filled the file meanwhile
+                self._readable_bytes = None  # the first worker of a resumed run has filled the file meanwhile
                 self._loop.boundaries.begin_training()
             else:
                 self._loop.admission.ask_to_join(can_join=can_join)
@@ -101,7 +101,7 @@ class Newcomer:
         member.mesh.open(client.worker_id)
         member.mesh.attach(client.fileno(), client.on_readable)
         member.recorder.identity.update(worker_id=client.worker_id, pid=os.getpid())
-        self._size = None
+        self._readable_bytes = None
         return True
 
     @contextmanager

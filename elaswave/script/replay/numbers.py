@@ -1,7 +1,7 @@
 """The numbers that tensors give the script between two events, by `item()`, `if tensor:` and the like.
 
-Workers note them by the place in the code. A process that lives through the steps has untrained weights, so it gets the
-noted numbers at the same places, and decides as the others did.
+Workers note them by call site. A process that lives through the steps has untrained weights, so it gets the
+noted numbers at the same call sites, and decides as the others did.
 """
 
 import base64
@@ -20,48 +20,48 @@ import numpy as np
 import torch
 
 METHODS = ("item", "tolist", "numpy", "__float__", "__int__", "__bool__", "__index__")
-DEPTH = 6  # callers that make up a place: a library asks for all its numbers in one line
+DEPTH = 6  # callers that make up a call site: a library asks for all its numbers in one line
 ELEMENTS_MAX = 1 << 18  # that are noted between two events; a new worker computes further ones itself
-Noted = Mapping[str, list[Any]]  # values by place, in the order in which they were given
+Noted = Mapping[str, list[Any]]  # values by call site, in the order in which they were given
 
 
 class Numbers:
     """Attributes:
-    listens: the script's code runs, outside of the loop over batches, where each worker has other numbers.
+    is_active: the script's code runs, outside of the loop over batches, where each worker has other numbers.
     """
 
     def __init__(self) -> None:
-        self.listens = False
+        self.is_active = False
         self._noted: dict[str, list[Any]] = {}
-        self._room = ELEMENTS_MAX
+        self._elements_left = ELEMENTS_MAX
         self._given: dict[str, deque[Any]] | None = None
         self._thread = threading.main_thread().ident
 
     def take_noted(self) -> Noted:
         noted = self._noted
         self._noted = {}
-        self._room = ELEMENTS_MAX
+        self._elements_left = ELEMENTS_MAX
         return noted
 
     def give(self, noted: Noted | None) -> None:
         """Let tensors give these numbers from now on; None: their own, which are noted."""
-        self._given = None if noted is None else {place: deque(values) for place, values in noted.items()}
+        self._given = None if noted is None else {call_site: deque(values) for call_site, values in noted.items()}
 
     def ask(self, tensor: torch.Tensor, caller: FrameType, compute: Callable[[], Any]) -> Any:
         if threading.get_ident() != self._thread:
             return compute()
-        self.listens = False  # a subclass or mode of torch calls the method again
+        self.is_active = False  # a subclass or mode of torch calls the method again
         try:
             if self._given is not None:
-                waiting = self._given.get(place_of(caller))
+                waiting = self._given.get(call_site_of(caller))
                 return _decoded(waiting.popleft(), compute) if waiting else compute()
             value = compute()
-            if type(value) is not complex and tensor.numel() <= self._room:
-                self._room -= max(1, tensor.numel())
-                self._noted.setdefault(place_of(caller), []).append(_encoded(value))
+            if type(value) is not complex and tensor.numel() <= self._elements_left:
+                self._elements_left -= max(1, tensor.numel())
+                self._noted.setdefault(call_site_of(caller), []).append(_encoded(value))
             return value
         finally:
-            self.listens = True
+            self.is_active = True
 
 
 def _encoded(value: Any) -> Any:
@@ -74,8 +74,8 @@ def _encoded(value: Any) -> Any:
 def _decoded(noted: Any, compute: Callable[[], Any]) -> Any:
     if not isinstance(noted, list):
         return json.loads(noted) if isinstance(noted, str) else noted
-    kind, shape, data = noted
-    array = np.frombuffer(base64.b64decode(data), kind).reshape(shape)
+    dtype, shape, data = noted
+    array = np.frombuffer(base64.b64decode(data), dtype).reshape(shape)
     present = compute()  # which shares the memory of its tensor
     return present if present.shape == array.shape and present.tobytes() == array.tobytes() else array.copy()
 
@@ -83,23 +83,21 @@ def _decoded(noted: Any, compute: Callable[[], Any]) -> Any:
 _lines: dict[tuple[int, int], tuple[CodeType, int]] = {}  # the code keeps its id from being used again
 
 
-def place_of(frame: FrameType | None) -> str:
+def call_site_of(frame: FrameType | None) -> str:
     """By the text of the lines, not by their numbers: a script may be edited before its run is resumed."""
-    place = 0
+    call_site = 0
     for _ in range(DEPTH):
         if frame is None:
             break
         code = frame.f_code
-        known = _lines.get((id(code), frame.f_lasti))
-        if known is None:
+        instruction = id(code), frame.f_lasti
+        if instruction not in _lines:
             line = linecache.getline(code.co_filename, frame.f_lineno or 0).strip()
-            known = _lines[id(code), frame.f_lasti] = (
-                code,
-                zlib.crc32(f"{code.co_name} {line}".encode(errors="replace")),
-            )
-        place = (31 * place + known[1]) & 0xFFFFFFFF
+            _lines[instruction] = code, zlib.crc32(f"{code.co_name} {line}".encode(errors="replace"))
+        _, line_digest = _lines[instruction]
+        call_site = (31 * call_site + line_digest) & 0xFFFFFFFF
         frame = None if code.co_name == "<module>" else frame.f_back
-    return f"{place:x}"
+    return f"{call_site:x}"
 
 
 _active: Numbers | None = None
@@ -113,10 +111,10 @@ def activate(numbers: Numbers | None) -> None:
     if numbers is not None and not _is_installed:
         _is_installed = True
         for name in METHODS:
-            setattr(torch.Tensor, name, _asking(getattr(torch.Tensor, name)))
+            setattr(torch.Tensor, name, _intercepted(getattr(torch.Tensor, name)))
 
 
-def _asking(method: Callable[..., Any]) -> Callable[..., Any]:
+def _intercepted(method: Callable[..., Any]) -> Callable[..., Any]:
     warns_of_gradients = method.__name__ in ("__float__", "__int__")
 
     @wraps(method)
@@ -124,7 +122,7 @@ def _asking(method: Callable[..., Any]) -> Callable[..., Any]:
         if warns_of_gradients and tensor.requires_grad:
             tensor = tensor.detach()  # torch's warning would name this line, and not the script's
         numbers = _active
-        if numbers is None or not numbers.listens or torch.compiler.is_compiling():
+        if numbers is None or not numbers.is_active or torch.compiler.is_compiling():
             return method(tensor, **options)
         return numbers.ask(tensor, sys._getframe(1), lambda: method(tensor, **options))
 

@@ -1,4 +1,4 @@
-"""The events of a job: workers tell them to the journal, and a process that was not there takes them from it."""
+"""The events of a job: workers record them in the journal, and a process that was not there takes them from it."""
 
 import gzip
 from collections import deque
@@ -43,7 +43,7 @@ class ReplayKind(StrEnum):
     ONCE = "once"  # samples of what `step.once` has returned in the pass before
 
 
-DOING = {
+ACTIVITIES = {
     ReplayKind.TRAINING: "ends the training",
     ReplayKind.LOOP: "begins a training loop",
     ReplayKind.STEP: "goes on to the next step",
@@ -68,7 +68,7 @@ class Replay:
 
     Attributes:
         is_skipping: the journal has nothing of the script's present loop, as a run was resumed behind it without one.
-        has_run: this process has run code of the script without the state.
+        has_replayed: this process has run code of the script without the state.
         was_resumed: this training goes on from a checkpoint.
         once_samples: those of all lines that were written or read, also of lines that were passed over.
     """
@@ -76,32 +76,42 @@ class Replay:
     _workers: "ActiveWorkers | None" = None
     _newcomer: Newcomer
 
-    def __init__(self, wanted: ScriptState) -> None:
+    def __init__(self, setting: ScriptState) -> None:
         self.journal = Journal()
         self.numbers = Numbers()
         self.shortcuts = Shortcuts()
         self.once_samples = dict[str, list[Any]]()
-        self._is_off = wanted is ScriptState.OFF
-        self.is_skipping = self.has_run = self.was_resumed = False
-        self._told: list[ReplayEvent] = []  # of the line that is being made
+        self._is_off = setting is ScriptState.OFF
+        self.is_skipping = False
+        self.has_replayed = False
+        self.was_resumed = False
+        self._new_events: list[ReplayEvent] = []  # of the line that is being made
         self._events: deque[ReplayEvent] = deque()  # of the line that is being lived through
-        self._inherited: list[Line] = []  # from a checkpoint, and not yet in the file
-        self._is_in_step = self._is_ending = self._is_unrecorded = False
+        self._inherited_lines: list[Line] = []  # from a checkpoint, and not yet in the file
+        self._is_in_step = False
+        self._is_ending = False
+        self._is_unrecorded = False
         self._lenient_until = 0  # lines up to this one were made by a script that may have been another
-        self._first_line = self._stored_until = self._packed_until = 0
+        self._first_line = 0
+        self._stored_until = 0
+        self._packed_until = 0
         self._packed: bytearray | None = bytearray()
 
     def begin_training(self, workers: "ActiveWorkers", newcomer: Newcomer, *, is_later: bool) -> None:
         self._workers = workers
         self._newcomer = newcomer
-        self._is_ending = self.is_skipping = self.was_resumed = False
+        self._is_ending = False
+        self.is_skipping = False
+        self.was_resumed = False
         numbers.activate(None if self._is_off else self.numbers)
         if is_later and workers.has_state:
             self._end_line()
-            self.tell(ReplayKind.TRAINING)
+            self.record(ReplayKind.TRAINING)
         elif is_later:
             self.take(ReplayKind.TRAINING)
-        self._first_line = self._stored_until = self._packed_until = self.journal.count
+        self._first_line = self.journal.num_lines
+        self._stored_until = self.journal.num_lines
+        self._packed_until = self.journal.num_lines
         self._packed = bytearray()
 
     def end_training(self, *, is_last: bool) -> None:
@@ -121,7 +131,7 @@ class Replay:
         return not self._workers.has_state or bool(self._events) or self.journal.has_unread
 
     @property
-    def follows(self) -> bool:
+    def is_following(self) -> bool:
         """Whether `take` has what the others were told here."""
         return self.is_on and not self.is_skipping and not self._is_off
 
@@ -129,7 +139,7 @@ class Replay:
 
     def pause(self) -> None:
         """Code of the job follows, or the loop over batches."""
-        self.numbers.listens = False
+        self.numbers.is_active = False
         self.shortcuts.end()
 
     def resume(self) -> None:
@@ -139,56 +149,58 @@ class Replay:
         if event is not None:
             self.repeat_code()
             self.shortcuts.begin()
-        self.numbers.listens = not self._is_unrecorded
+        self.numbers.is_active = not self._is_unrecorded
 
     def repeat_code(self) -> None:
         """The script runs code whose effects it has had elsewhere, or in an earlier run."""
         assert self._workers is not None
-        self.has_run = True
+        self.has_replayed = True
         this_worker.is_replaying = not self._workers.has_state
         seal.tighten(arrival.job_paths())
 
     def end(self) -> None:
         """This process has the state, and is where the others are."""
-        self.is_skipping = self.has_run = this_worker.is_replaying = False
+        self.is_skipping = False
+        self.has_replayed = False
+        this_worker.is_replaying = False
         self.numbers.give(None)
         seal.end()
 
     @contextmanager
     def unrecorded(self) -> Iterator[None]:
         """For work of the members that a new worker doesn't repeat, or does in another way."""
-        before = self._is_unrecorded, self.numbers.listens
+        before = self._is_unrecorded, self.numbers.is_active
         self._is_unrecorded = True
-        self.numbers.listens = False
+        self.numbers.is_active = False
         try:
             yield
         finally:
-            self._is_unrecorded, self.numbers.listens = before
+            self._is_unrecorded, self.numbers.is_active = before
 
-    # -- telling -------------------------------------------------------------------------------------------------
+    # -- recording -----------------------------------------------------------------------------------------------
 
-    def tell(self, kind: ReplayKind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
+    def record(self, kind: ReplayKind, values: Callable[[], Any] = lambda: None, *, is_stored: bool = False) -> None:
         """Note an event; all members do, once they agree on it. `is_stored`: a resumed run can go on behind it."""
         if self._is_unrecorded or (self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP)):
             return
         if kind is ReplayKind.STEP:
-            self._told = []  # of a step that was given up
-        self._told.append(ReplayEvent(kind, self.numbers.take_noted(), values()))
+            self._new_events = []  # of a step that was given up
+        self._new_events.append(ReplayEvent(kind, self.numbers.take_noted(), values()))
         self._is_in_step = kind is ReplayKind.STEP or (self._is_in_step and kind is not ReplayKind.COMMIT)
         if not self._is_in_step and not self._is_ending:
             self._end_line()
         if is_stored:
-            self._stored_until = self.journal.count
+            self._stored_until = self.journal.num_lines
 
-    def hold_back(self) -> None:
+    def hold_back_events(self) -> None:
         """The training ends. No other process is to run the rest of the script, unless a further training follows."""
         self._is_ending = True
 
     def _end_line(self) -> None:
-        if self._told:
-            self.journal.add(self._told)
-            self._note_samples(self._told)
-            self._told = []
+        if self._new_events:
+            self.journal.add(self._new_events)
+            self._note_samples(self._new_events)
+            self._new_events = []
             self.write()
 
     def write(self) -> None:
@@ -201,8 +213,8 @@ class Replay:
 
     def _write_inherited(self) -> None:
         """Only once all have begun: until then, a new worker must offer its model as the script has made it."""
-        lines = self._inherited
-        self._inherited = []
+        lines = self._inherited_lines
+        self._inherited_lines = []
         if lines and self._is_writer:
             self.journal.append(lines)
 
@@ -226,7 +238,7 @@ class Replay:
         assert workers is not None
         while True:
             if self._events and self._events[0].kind == ReplayKind.RESUMED:
-                self._lenient_until = max(self._lenient_until, self.journal.count + self._events.popleft().values)
+                self._lenient_until = max(self._lenient_until, self.journal.num_lines + self._events.popleft().values)
             elif self._events:
                 return self._events[0]
             elif self.journal.has_unread:
@@ -257,10 +269,9 @@ class Replay:
         if self._is_off and kind not in (ReplayKind.TRAINING, ReplayKind.LOOP):
             return False
         while (event := self.peek()) is not None and event.kind != kind:
-            if self.journal.count > self._lenient_until:
-                raise Differs(
-                    f"{self._doing(kind)}, where the script of the others {DOING[ReplayKind(event.kind)]}. {REMEDY}"
-                )
+            if self.journal.num_lines > self._lenient_until:
+                of_others = ACTIVITIES[ReplayKind(event.kind)]
+                raise Differs(f"{self._describe_activity(kind)}, where the script of the others {of_others}. {REMEDY}")
             if kind in (ReplayKind.PASS, ReplayKind.EVALUATION, ReplayKind.RESULT):
                 return False
             self._events.popleft()
@@ -270,24 +281,24 @@ class Replay:
         """The values of the next event, or None; see `expect`."""
         return self._events.popleft().values if self.expect(kind) else None
 
-    def _doing(self, kind: ReplayKind) -> str:
-        return f"{DOING[kind]} after {self._newcomer.steps} steps"
+    def _describe_activity(self, kind: ReplayKind) -> str:
+        return f"{ACTIVITIES[kind]} after {self._newcomer.steps} steps"
 
-    def pass_over(self) -> None:
+    def skip_line(self) -> None:
         """Leave out the rest of a line, as the script has loaded a checkpoint of its own that lies behind it."""
         self._events.clear()
-        self._lenient_until = max(self._lenient_until, self.journal.count + 1)
+        self._lenient_until = max(self._lenient_until, self.journal.num_lines + 1)
 
     # -- checkpoints ---------------------------------------------------------------------------------------------
 
     def stored(self) -> torch.Tensor | None:
         """The lines of this training, compressed; None if they are too many, or some are missing."""
         if self._packed is not None and self._packed_until < self._stored_until:
-            wanted = self._stored_until - self._packed_until
-            lines = self.journal.lines_from(self._packed_until)[:wanted]
+            num_lines = self._stored_until - self._packed_until
+            lines = self.journal.lines_from(self._packed_until)[:num_lines]
             self._packed += gzip.compress(b"".join(events + b"\n" for _, events in lines), compresslevel=1, mtime=0)
             self._packed_until = self._stored_until
-            if len(lines) < wanted or len(self._packed) > STORED_MAX:
+            if len(lines) < num_lines or len(self._packed) > STORED_MAX:
                 self._packed = None
         if self._is_off or not self._packed:
             return None
@@ -302,5 +313,5 @@ class Replay:
         header = f'[["{ReplayKind.RESUMED}",{{}},{len(earlier)}]]'.encode()
         lines: list[Line] = [*enumerate([header, *earlier], self._first_line)]
         self.journal.accept(lines)
-        self._inherited = lines
+        self._inherited_lines = lines
         self._stored_until = self._first_line + len(lines)

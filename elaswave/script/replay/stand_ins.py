@@ -25,33 +25,33 @@ def forms_in(frame: FrameType) -> list[Any]:
     return [*map(form_of, attributes_of(frame).values())]
 
 
-class Probes:
+class CountingProbe:
     """Finds out what workers have no time for: whether a loop counts in any object that the script fills.
 
     Args:
-        reach: gives these objects.
+        script_objects: gives these objects.
     """
 
-    def __init__(self, reach: Callable[[], Iterator[Reached]]) -> None:
-        self._reach = reach
-        self._counts: dict[tuple[CodeType, int], bool | None] = {}  # by loop; None after its first run
+    def __init__(self, script_objects: Callable[[], Iterator[Reached]]) -> None:
+        self._script_objects = script_objects
+        self._is_counting: dict[tuple[CodeType, int], bool | None] = {}  # by loop; None after its first run
 
     def may_count(self, loop: FrameType) -> bool:
-        return self._counts.get((loop.f_code, loop.f_lasti)) is not False
+        return self._is_counting.get((loop.f_code, loop.f_lasti)) is not False
 
     def hand_out(self, batches: Iterator[Any], loop: FrameType) -> Iterator[Any]:
         """Let the loop run. Its second run is looked at, as the first one makes its variables."""
-        place = loop.f_code, loop.f_lasti
-        before = self._forms() if self._counts.get(place, True) is None else None
+        loop_key = loop.f_code, loop.f_lasti
+        before = self._forms() if self._is_counting.get(loop_key, True) is None else None
         yield from batches
         if before is None:
-            self._counts.setdefault(place, None)
+            self._is_counting.setdefault(loop_key, None)
         else:
-            self._counts[place] = any(before.get(path, form) != form for path, form in self._forms().items())
+            self._is_counting[loop_key] = any(before.get(path, form) != form for path, form in self._forms().items())
 
     def _forms(self) -> dict[str, Any]:
         forms = dict[str, Any]()
-        for reached in self._reach():
+        for reached in self._script_objects():
             forms |= {f"len({reached.path})": len(reached.entries or ())}
             forms |= {path: form_of(value) for path, _, value in islice(reached.parts(), PARTS_MAX)}
         return forms

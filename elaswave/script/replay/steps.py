@@ -16,7 +16,7 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.script.data.seeds import AFTER_BATCHES, BEFORE_BATCHES
 from elaswave.script.replay import shortcuts
 from elaswave.script.replay.replay import ReplayKind
-from elaswave.script.replay.stand_ins import Probes
+from elaswave.script.replay.stand_ins import CountingProbe
 from elaswave.script.variables.objects import is_of_product
 from elaswave.state import rng
 
@@ -36,15 +36,15 @@ class ReplayedSteps:
         self._loop = loop
         self.needs_batches = True
         self._batch: Any = NO_BATCH
-        self._probes = Probes(loop.script.reached)
-        self._stepped: set[int] = set()  # ids of the optimizers that have their state
-        self._gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
+        self._probes = CountingProbe(loop.script.reachable_objects)
+        self._stepped_optimizers: set[int] = set()  # ids of the optimizers that have their state
+        self._hidden_gradients: list[tuple[torch.Tensor, torch.Tensor]] = []
         self.has_entered = False  # the journal has the beginning of the present loop
 
-    def of_loop(self, done: int | None) -> Generator["Step", None, bool]:
+    def offer_steps(self, last_done: int | None) -> Generator["Step", None, bool]:
         """Offer the steps that the journal has of a loop; returns whether the loop goes on, now with the state.
 
-        `done`: the last step of a checkpoint that the script has loaded itself, counted within the loop if negative.
+        `last_done`: the step of a checkpoint that the script has loaded itself, counted within the loop if negative.
         """
         loop = self._loop
         replay = self._loop.replay
@@ -52,20 +52,20 @@ class ReplayedSteps:
         self.has_entered = False
         if not self._enter():
             return not replay.is_skipping
-        if done is not None and done < 0:
-            done = loop.steps_before - done
+        if last_done is not None and last_done < 0:
+            last_done = loop.steps_before - last_done
         while (event := replay.peek(can_join=True)) is not None:
             if event.kind != ReplayKind.STEP:
                 if event.kind == ReplayKind.END:
                     replay.take(ReplayKind.END)
                 return False
-            elif done is not None and event.values[0] <= done:
+            if last_done is not None and event.values[0] <= last_done:
                 loop.member.step = event.values[0]
-                replay.pass_over()
+                replay.skip_line()
             else:
                 yield from self._offer(*replay.take(ReplayKind.STEP))
         self._batch = NO_BATCH
-        for parameter in loop.kept.parameters() if replay.has_run else ():
+        for parameter in loop.kept.parameters() if replay.has_replayed else ():
             parameter.grad = None
         return True
 
@@ -75,7 +75,7 @@ class ReplayedSteps:
         replay = self._loop.replay
         replay.is_skipping = False
         while (event := replay.peek()) is not None and self._lies_before(event.kind, event.values):
-            replay.pass_over()
+            replay.skip_line()
         if event is None:
             return False
         if event.kind == ReplayKind.LOOP and event.values["index"] > loop.index and not self._is_at(event.values):
@@ -90,13 +90,13 @@ class ReplayedSteps:
         loop.seed, loop.script_seed = beginning["seeds"]
         loop.batches.reseed(loop.data_seed)
         loop.script.restore_older(replay.decode(beginning["older"]), tells=False)
-        replay.shortcuts.learn(loop.kept.named().values())
+        replay.shortcuts.learn(loop.kept.named_parameters().values())
         return True
 
     def _lies_before(self, kind: str, values: Any) -> bool:
         """Whether an event is of a loop that the script leaves out, as it has loaded a checkpoint of its own."""
         loop = self._loop
-        if loop.replay.has_run:
+        if loop.replay.has_replayed:
             return False
         if kind != ReplayKind.LOOP:
             return True
@@ -106,7 +106,9 @@ class ReplayedSteps:
         """Whether the script's first loop is a later one of the others, by its epoch."""
         loop = self._loop
         return (
-            not loop.replay.has_run and loop.request.first_epoch > 0 and beginning["epoch"] == loop.request.first_epoch
+            not loop.replay.has_replayed
+            and loop.request.first_epoch > 0
+            and beginning["epoch"] == loop.request.first_epoch
         )
 
     def _offer(self, number: int, epoch: int, start: int, stop: int, ends_epoch: bool, size: int) -> Iterator["Step"]:
@@ -132,20 +134,21 @@ class ReplayedSteps:
         """A pass over the batches of a step: the script may compute a stand-in, and gets the results of the others."""
         loop = self._loop
         replay = self._loop.replay
-        step.passes = step.passes + 1
+        step.passes += 1
         step.whole = False
-        replay.numbers.listens = False
+        replay.numbers.is_active = False
         for parameter in loop.kept.parameters():
             parameter.grad = None
         is_of_framework = is_of_product(caller.f_globals.get("__name__"))
         is_needed = self.needs_batches if is_of_framework else self._script_needs_batch(caller)
-        if computes := is_needed or self._batch is NO_BATCH:
+        computes = is_needed or self._batch is NO_BATCH
+        if computes:
             stand_ins = self._stand_ins(step)
             yield from stand_ins if is_of_framework else self._probes.hand_out(stand_ins, caller)
         if not computes or this_worker.is_on_host:
             for parameter in filter(lambda parameter: parameter.requires_grad, loop.kept.parameters()):
                 parameter.grad = shortcuts.worthless_like(parameter)
-        step._learn(replay.take(ReplayKind.PASS))
+        step._take_journal_results(replay.take(ReplayKind.PASS))
         step.whole = True
         loop.seed_generators(step.number, step.passes, AFTER_BATCHES)
         loop.engine.after_batches()
@@ -161,11 +164,11 @@ class ReplayedSteps:
         loop = self._loop
         if self._batch is NO_BATCH:
             loop.replay.shortcuts.end()
-            self._batch = loop.once.stand_in(lambda: loop.batches.get_alone((step.epoch, 0)))
+            self._batch = loop.once.stand_in(lambda: loop.batches.get_without_processes((step.epoch, 0)))
             loop.replay.shortcuts.begin()
         loop.is_computing = True
         try:
-            for number in range(0, len(step.batches), loop.script.one_of or len(step.batches)):
+            for number in range(0, len(step.batches), loop.script.visible_every or len(step.batches)):
                 loop.assignment.current = number
                 loop.once.begin_stand_in()
                 with rng.restoring(loop.generators.keys):
@@ -175,18 +178,18 @@ class ReplayedSteps:
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Let an optimizer step once, so that it has a state that scripts may look at; later it finds no gradients."""
-        if id(optimizer) not in self._stepped:
-            self._stepped.add(id(optimizer))
+        if id(optimizer) not in self._stepped_optimizers:
+            self._stepped_optimizers.add(id(optimizer))
             return
         for group in optimizer.param_groups:
             for parameter in group["params"]:
                 if parameter.grad is not None:
-                    self._gradients.append((parameter, parameter.grad))
+                    self._hidden_gradients.append((parameter, parameter.grad))
                     parameter.grad = None
 
     def after_optimizer(self) -> None:
-        while self._gradients:
-            parameter, parameter.grad = self._gradients.pop()
+        while self._hidden_gradients:
+            parameter, parameter.grad = self._hidden_gradients.pop()
 
     def check_reached(self) -> None:
         """The script of a resumed run has ended its training, or begun a loop, beyond the place of its checkpoint."""

@@ -19,7 +19,7 @@ from elaswave.launch import seal
 from elaswave.links.group import Group
 from elaswave.script.variables import objects, values
 from elaswave.script.variables.objects import ARRAYS, Key, Roots
-from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, number_of
+from elaswave.script.variables.values import UNKNOWN, UNSENDABLE, Baseline, Value, Values, short_digest
 from elaswave.state import rng, states
 
 STORED_MAX = 256 << 20  # size of the tensors and arrays that a checkpoint has of them at most
@@ -50,7 +50,7 @@ def change_of(path: str, value: Value, kept: Collection[int]) -> Change:
     return Change(path, value.digest, value.holder.path, name, is_entry, is_sent, sent if is_sent else None)
 
 
-def differing(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
+def differing_columns(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[int]]) -> list[int]:
     """Columns of digests in which all survivors agree, and a new worker doesn't."""
     return [
         column
@@ -61,7 +61,7 @@ def differing(survivors: Sequence[Sequence[int]], newcomers: Sequence[Sequence[i
     ]
 
 
-def listed(paths: Iterable[str]) -> str:
+def format_paths(paths: Iterable[str]) -> str:
     names = [*dict.fromkeys(map(objects.readable, paths))]
     more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
     return ", ".join(names[:NAMES_MAX]) + more
@@ -70,13 +70,13 @@ def listed(paths: Iterable[str]) -> str:
 class Changes:
     """What the script of one worker has changed since its first loop began; it outlasts the script's trainings."""
 
-    def __init__(self, wanted: ScriptState) -> None:
-        self._wanted = wanted
+    def __init__(self, setting: ScriptState) -> None:
+        self._setting = setting
         self._baseline: Baseline | None = None
 
     def begin(self, roots: Roots, kept: Collection[int]) -> None:
         """A loop begins; `kept`: ids of the objects whose contents new workers get with the state."""
-        if self._baseline is None and self._wanted is not ScriptState.OFF:
+        if self._baseline is None and self._setting is not ScriptState.OFF:
             self._baseline = Values(roots, kept).as_baseline()
 
     def compare(
@@ -91,34 +91,34 @@ class Changes:
         """Give new workers what differs. Every member of a group calls this; the lists have numbers in it."""
         if self._baseline is None:
             return
-        is_asked = group.rank in (*survivors, *newcomers)
-        present = Values(roots if is_asked else {}, kept, self._baseline)
-        changed = gather_json(group, [number_of(path) for path in present.changed()])
+        takes_part = group.rank in (*survivors, *newcomers)
+        present = Values(roots if takes_part else {}, kept, self._baseline)
+        changed = gather_json(group, [short_digest(path) for path in present.changed()])
         numbers = sorted({number for row in changed for number in row})
-        paths = {number_of(path): path for path in present.by_path}
+        paths = {short_digest(path): path for path in present.by_path}
         digests = [present.by_path[paths[number]].digest if number in paths else UNKNOWN for number in numbers]
         table = gather_rows(group, [*digests, UNKNOWN])
         changes = None
         if group.rank == survivors[0]:
-            columns = differing([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
+            columns = differing_columns([table[rank] for rank in survivors], [table[rank] for rank in newcomers])
             changes = _changes_of(present, {paths[numbers[column]] for column in columns})
         changes = states.broadcast(group, changes, survivors[0], device)
         if group.rank in newcomers:
-            self._take(present, [Change(*change) for change in changes], "a new worker", witnesses=len(survivors))
+            self._apply(present, [Change(*change) for change in changes], "a new worker", witnesses=len(survivors))
 
     def stored(self, roots: Roots, kept: Collection[int]) -> list[Any] | None:
         """For a checkpoint: all that has changed, as nobody knows what a replay will come to."""
         if self._baseline is None:
             return None
         present = Values(roots, kept, self._baseline)
-        room = STORED_MAX
+        bytes_left = STORED_MAX
         changes = list[Any]()
         for change in map(Change._make, _changes_of(present, present.changed(), is_part_of_whole=False)):
             size = sum(leaf.nbytes for leaf in tree_leaves(change.value) if isinstance(leaf, ARRAYS))
-            if size > room:
+            if size > bytes_left:
                 change = change._replace(is_sent=False, value=None)
                 size = 0
-            room -= size
+            bytes_left -= size
             changes.append(tuple(change._replace(value=states.copy_state(change.value, _compact))))
         return changes
 
@@ -126,9 +126,10 @@ class Changes:
         """Go on with what `stored` has returned, after the replay of a resumed run."""
         if stored and self._baseline is not None:
             present = Values(roots, kept, self._baseline)
-            self._take(present, [Change(*change) for change in stored], "the resumed run" * tells, witnesses=1)
+            who = "the resumed run" if tells else ""
+            self._apply(present, [Change(*change) for change in stored], who, witnesses=1)
 
-    def _take(self, present: Values, changes: Sequence[Change], who: str, witnesses: int) -> None:
+    def _apply(self, present: Values, changes: Sequence[Change], who: str, witnesses: int) -> None:
         """Set the values that differ here; `who`: this process, for the line that tells which; empty for none."""
         assert self._baseline is not None
         taken = list[str]()
@@ -140,16 +141,18 @@ class Changes:
                 replaced.add(change.path)
             elif value is None or value.digest == change.digest or self._may_be_own(change, value, witnesses):
                 continue
-            elif change.is_sent and self._wanted is ScriptState.SHARE and _is_taken(value, change, self._baseline):
+            elif (
+                change.is_sent and self._setting is ScriptState.SHARE and _try_to_assign(value, change, self._baseline)
+            ):
                 taken.append(change.path)
                 replaced.add(change.path)
             else:
                 lacking.append(change.path)
         if taken and who:
-            seal.print_line(f"{who} gets what the script has computed: {listed(taken)}")
+            seal.print_line(f"{who} gets what the script has computed: {format_paths(taken)}")
         if lacking and who:
             remedy = "if the training needs any of it, give that to job.keep"
-            seal.print_line(f"{who} keeps its own {listed(lacking)}, which differ and aren't sent; {remedy}")
+            seal.print_line(f"{who} keeps its own {format_paths(lacking)}, which differ and aren't sent; {remedy}")
 
     def _may_be_own(self, change: Change, value: Value, witnesses: int) -> bool:
         """A single other worker can't show what is the same on all.
@@ -200,10 +203,10 @@ def _counterpart(present: Values, change: Change) -> Value | None:
     return Value(None, objects.Reached(change.holder, holder.thing, None, {}), change.name)
 
 
-def _is_taken(value: Value, change: Change, baseline: Baseline) -> bool:
+def _try_to_assign(value: Value, change: Change, baseline: Baseline) -> bool:
     try:
         with torch.no_grad():
-            values.take(value, change.value, baseline)
+            values.assign(value, change.value, baseline)
     except Exception:  # such as an entry of a tuple; the script's classes may raise anything
         return False
     return True

@@ -25,12 +25,12 @@ from elaswave.state.states import IMMUTABLE_TYPES, is_immutable
 
 PRODUCT = __name__.partition(".")[0]
 STANDARD_LIBRARY = sysconfig.get_path("stdlib")
-LONG = 64  # a longer container probably holds samples, so its entries are looked at last
-SIMPLE = frozenset({type(None), bool, int, float, str, bytes, complex})
+LONG_CONTAINER = 64  # a longer container probably holds samples, so its entries are looked at last
+SIMPLE_TYPES = frozenset({type(None), bool, int, float, str, bytes, complex})
 CONTAINERS = (dict, list, tuple, deque, set, frozenset)
 ARRAYS = (torch.Tensor, np.ndarray)
-OF_THE_SYSTEM = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
-OF_THE_SYSTEM += (type(threading.Lock()), type(threading.RLock()))
+SYSTEM_RESOURCES = (IOBase, socket.socket, threading.Thread, threading.Event, threading.Condition, BaseProcess)
+SYSTEM_RESOURCES += (type(threading.Lock()), type(threading.RLock()))
 """An object that holds one of these belongs to its process: its numbers are descriptors, process ids and positions."""
 
 Roots = Mapping[str, Any]  # modules and running functions, by the beginning of the paths that lead through them
@@ -59,7 +59,8 @@ def running_frames() -> Iterator[tuple[str, types.FrameType]]:
         elif not is_of_product(frame.f_globals.get("__name__")):
             name = f"{frame.f_code.co_qualname}()"
             names.append(name)
-            yield name + f"#{names.count(name)}" * (names.count(name) > 1), frame
+            occurrence = names.count(name)
+            yield f"{name}#{occurrence}" if occurrence > 1 else name, frame
 
 
 def script_modules() -> dict[str, Any]:
@@ -170,7 +171,7 @@ def _slots(kind: type) -> tuple[tuple[str, Any], ...]:
 
 
 @cache
-def _is_own_kind(kind: type) -> bool:
+def _is_elaswave_class(kind: type) -> bool:
     """Whether a class is elaswave's alone, and not one of a framework that elaswave has made elastic."""
     packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__}
     return PRODUCT in packages and packages - sys.stdlib_module_names == {PRODUCT}
@@ -215,7 +216,7 @@ def set_part(holder: Any, name: str | Key, value: Any) -> None:
 
 def walk(
     roots: Roots,
-    most: int,
+    parts_left: int,
     left_out: Collection[int] = (),
     is_entered: Callable[[Reached], bool] = lambda _: True,
     is_early: Callable[[str], bool] = lambda _: True,
@@ -223,7 +224,7 @@ def walk(
     """The objects that can be reached from some roots, each once, the nearest first.
 
     Args:
-        most: parts that are looked at in all.
+        parts_left: how many parts are looked at in all.
         left_out: ids of objects.
         is_entered: whether to go on through the parts of an object.
         is_early: whether to follow a root's variable of this path before the others. Those of the loop over batches
@@ -233,9 +234,9 @@ def walk(
     early = deque(roots.items())
     late = deque[tuple[str, Any]]()
     samples = deque[Reached]()
-    while most > 0 and (early or late or samples):
+    while parts_left > 0 and (early or late or samples):
         if not early and not late:
-            early.extend(_objects_in(samples.popleft(), most))
+            early.extend(_objects_in(samples.popleft(), parts_left))
             continue
         path, thing = (early or late).popleft()
         is_root = roots.get(path) is thing
@@ -243,30 +244,30 @@ def walk(
             continue
         seen[id(thing)] = thing
         if type(thing) in (dict, OrderedDict) and not thing:  # every module has a dozen of them
-            most -= 1
+            parts_left -= 1
             yield Reached(path, thing, {}, {})
             continue
         if issubclass(type(thing), (*ARRAYS, *rng.GENERATOR_TYPES)):
-            most -= 1
+            parts_left -= 1
             yield Reached(path, thing, None, {})
             continue
         reached = Reached(path, thing, entries_of(thing), attributes_of(thing))
         if not is_root and _belongs_to_process(reached):
             continue
-        most -= 1 + len(reached.attributes) + min(LONG, len(reached.entries or ()))
+        parts_left -= 1 + len(reached.attributes) + min(LONG_CONTAINER, len(reached.entries or ()))
         yield reached
         if not is_entered(reached):
             continue
-        if len(reached.entries or ()) > LONG:
+        if len(reached.entries or ()) > LONG_CONTAINER:
             samples.append(reached)
         else:
-            for part in _objects_in(reached, most):
+            for part in _objects_in(reached, parts_left):
                 (late if is_root and not is_early(part[0]) else early).append(part)
 
 
-def _objects_in(reached: Reached, most: int) -> Iterator[tuple[str, Any]]:
+def _objects_in(reached: Reached, parts_left: int) -> Iterator[tuple[str, Any]]:
     for number, (path, _, value) in enumerate(reached.parts()):
-        if number >= most:
+        if number >= parts_left:
             return
         if type(value) not in IMMUTABLE_TYPES:
             yield path, value
@@ -274,16 +275,16 @@ def _objects_in(reached: Reached, most: int) -> Iterator[tuple[str, Any]]:
 
 @cache
 def _can_be_reached(kind: type) -> bool:
-    is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *OF_THE_SYSTEM))
+    is_closed = issubclass(kind, (types.ModuleType, types.FrameType, Enum, np.generic, *SYSTEM_RESOURCES))
     # Groups, meshes and shards differ by rank, and the engine makes them anew.
     is_of_rank = str(kind.__module__).startswith("torch.distributed") and not issubclass(kind, torch.nn.Module)
-    return not (is_closed or is_of_rank or _is_own_kind(kind))
+    return not (is_closed or is_of_rank or _is_elaswave_class(kind))
 
 
 def _belongs_to_process(reached: Reached) -> bool:
     if is_of_script(str(type(reached.thing).__module__)):  # such as a trainer of the script's, with a log
         return False
-    return any(issubclass(kind, OF_THE_SYSTEM) for kind in set(map(type, reached.attributes.values())))
+    return any(issubclass(kind, SYSTEM_RESOURCES) for kind in set(map(type, reached.attributes.values())))
 
 
 def readable(path: str) -> str:

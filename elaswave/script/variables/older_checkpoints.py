@@ -18,7 +18,7 @@ from torch import nn
 
 from elaswave.launch import seal
 from elaswave.script.variables import objects
-from elaswave.script.variables.changes import listed
+from elaswave.script.variables.changes import format_paths
 from elaswave.script.variables.objects import Roots
 from elaswave.state import rng, states
 
@@ -46,7 +46,7 @@ def restore(stored: Sequence[Any], roots: Roots, *, tells: bool) -> None:
             except Exception:
                 lacking.append(path)
     if lacking and tells:
-        seal.print_line(f"the resumed run lacks what the script had changed of {listed(lacking)}")
+        seal.print_line(f"the resumed run lacks what the script had changed of {format_paths(lacking)}")
 
 
 def _follow(roots: Roots, path: str) -> Any:

@@ -21,7 +21,7 @@ from elaswave.state import rng
 
 STATEMENTS_MAX = 32
 
-_passed: deque[tuple[FrameType, ast.stmt]] = deque(maxlen=STATEMENTS_MAX)
+_skipped: deque[tuple[FrameType, ast.stmt]] = deque(maxlen=STATEMENTS_MAX)
 _is_noting = True
 
 
@@ -31,12 +31,12 @@ def note_until_batches(*, is_on: bool) -> None:
     _is_noting = is_on
 
 
-def answered(is_main: bool) -> bool:
+def note_answer(is_main: bool) -> bool:
     """The script has asked whether this is the main worker, and gets this answer."""
-    if is_main and _passed:
-        _make_up()
+    if is_main and _skipped:
+        _run_skipped_statements()
     elif not is_main and _is_noting:
-        _note()
+        _note_skipped_statement()
     return is_main
 
 
@@ -44,18 +44,18 @@ class NotMain(int):
     """False, for a framework's attribute that scripts read in place of asking."""
 
     def __bool__(self) -> bool:
-        return answered(False)
+        return note_answer(False)
 
 
-def _note() -> None:
+def _note_skipped_statement() -> None:
     frames = (frame for frame, _ in walk_stack(sys._getframe()))
     frame = next((frame for frame in frames if objects.is_of_script(frame.f_globals.get("__name__", ""))), None)
     if frame is None:
         return
     source = "".join(linecache.getlines(frame.f_code.co_filename, frame.f_globals))
     statement = _asking_statement(source, frame.f_lineno)
-    if statement is not None and any(_assignments([statement], lambda _: True)) and (frame, statement) not in _passed:
-        _passed.append((frame, statement))
+    if statement is not None and any(_assignments([statement], lambda _: True)) and (frame, statement) not in _skipped:
+        _skipped.append((frame, statement))
 
 
 @lru_cache(maxsize=STATEMENTS_MAX)
@@ -87,28 +87,30 @@ def _assignments(statements: list[ast.stmt], is_lacking: Callable[[ast.expr], bo
             yield statement
 
 
-def _make_up() -> None:
-    passed = [*_passed]
-    _passed.clear()
+def _run_skipped_statements() -> None:
+    skipped = [*_skipped]
+    _skipped.clear()
     seal.begin(arrival.job_paths())
     try:
         with rng.restoring(rng.GLOBAL_GENERATORS):
-            for frame, statement in passed:
-                place = f"{frame.f_code.co_filename}:{statement.lineno}"
+            for frame, statement in skipped:
+                source_line = f"{frame.f_code.co_filename}:{statement.lineno}"
                 try:
-                    if names := _run(frame, statement):
+                    if names := _run_assignments(frame, statement):
                         seal.print_line(
-                            f"the new main worker makes {names} anew ({place}): what the lost one held there is "
+                            f"the new main worker makes {names} anew ({source_line}): what the lost one held there is "
                             "gone. Make it on all workers if the training needs it, as with an average of the weights"
                         )
                 except Exception as error:  # of the script's code
-                    seal.print_line(f"the new main worker lacks what {place} opens: {type(error).__name__}: {error}")
+                    seal.print_line(
+                        f"the new main worker lacks what {source_line} opens: {type(error).__name__}: {error}"
+                    )
     finally:
         seal.end()
     seal.move_to_ends()
 
 
-def _run(frame: FrameType, statement: ast.stmt) -> str:
+def _run_assignments(frame: FrameType, statement: ast.stmt) -> str:
     """Returns the targets of the assignments that were due."""
     is_function = frame.f_code.co_flags & CO_OPTIMIZED
     variables: dict[str, Any] = frame.f_globals | (objects.attributes_of(frame) if is_function else {})

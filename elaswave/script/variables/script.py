@@ -10,7 +10,7 @@ from elaswave.launch import seal
 from elaswave.links.group import Group
 from elaswave.script.kept import Kept, KeptValues
 from elaswave.script.variables import older_checkpoints
-from elaswave.script.variables.changes import Changes, listed
+from elaswave.script.variables.changes import Changes, format_paths
 from elaswave.script.variables.main_values import MainValues
 from elaswave.script.variables.objects import CONTAINERS, Reached, is_of_script, roots_of_script
 from elaswave.script.variables.undo import FILLED_BY_SCRIPTS, Undo, objects_of_script
@@ -20,20 +20,22 @@ from elaswave.state import states
 class Script:
     """Attributes:
     loader: of the present loop.
-    one_of: a script that gets a step's batches one by one sees only one of so many in a row, those that all workers
-        had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
-    shown: numbers of such rows of which it has seen a batch in this step.
+    visible_every: a script that gets a step's batches one by one sees only one of so many in a row, those that all
+        workers had at the start: so it counts the same on each of them, also when others are lost. 0: it sees all.
+    shown_rows: numbers of such rows of which it has seen a batch in this step.
     """
 
-    def __init__(self, wanted: ScriptState, changes: Changes, kept: Kept) -> None:
-        self._is_off = wanted is ScriptState.OFF
+    def __init__(self, setting: ScriptState, changes: Changes, kept: Kept) -> None:
+        self._is_off = setting is ScriptState.OFF
         self.changes = changes
         self._kept = kept
         self.loader: Any = None
-        self.of_main = MainValues()
-        self.one_of = 0
-        self.shown = set[int]()
-        self._repeated = set[int]()  # batches of this pass that the script has seen, and that are computed again
+        self.main_values = MainValues()
+        self.visible_every = 0
+        self.shown_rows = set[int]()
+        self._repeated_batches = set[
+            int
+        ]()  # batches of this pass that the script has seen, and that are computed again
         self._before_batch: Undo | None = None
         self._before_iteration: Undo | None = None
         self._before_step: Undo | None = None
@@ -51,49 +53,49 @@ class Script:
         kept = self._kept
         tensors = [tensor for module in kept.modules for tensor in (*module.parameters(), *module.buffers())]
         whole = [
-            thing.values if isinstance(thing, KeptValues) else thing for thing in kept.things if not _has_more(thing)
+            thing.values if isinstance(thing, KeptValues) else thing for thing in kept.objects if not _has_more(thing)
         ]
         return {id(thing) for thing in (*tensors, *kept.parameters(), *kept.optimizers, *whole)}
 
-    def reached(self) -> Iterator[Reached]:
+    def reachable_objects(self) -> Iterator[Reached]:
         return objects_of_script(self._roots(), self._kept_ids())
 
-    def answered(self, is_main: bool) -> bool:
+    def note_answer(self, is_main: bool) -> bool:
         """The script has asked whether this is the main worker, and gets this answer."""
         if not self._is_off:
-            self.of_main.asked(is_main=is_main)
+            self.main_values.note_question(is_main=is_main)
         return is_main
 
     # -- code that runs twice ------------------------------------------------------------------------------------
 
-    def _noted(self) -> Undo | None:
+    def _snapshot(self) -> Undo | None:
         return None if self._is_off else Undo(self._roots(), self._kept_ids())
 
     def hides(self, number: int) -> bool:
         """Whether the script is not to see that it computes this batch of the step."""
-        row = number // (self.one_of or 1)
-        was_shown = row in self.shown
-        self.shown.add(row)
-        return was_shown if self.one_of else number in self._repeated
+        row = number // (self.visible_every or 1)
+        was_shown = row in self.shown_rows
+        self.shown_rows.add(row)
+        return was_shown if self.visible_every else number in self._repeated_batches
 
     def begin_pass(self) -> None:
-        self.shown.clear()
-        self._repeated.clear()
+        self.shown_rows.clear()
+        self._repeated_batches.clear()
 
     def repeat_pass(self) -> None:
         """The batches that the script has seen in this pass are computed again, such as with other scales."""
-        self._repeated |= self.shown
+        self._repeated_batches |= self.shown_rows
 
-    def note(self, *, is_first_batch: bool = False) -> None:
+    def snapshot_before_batch(self, *, is_first_batch: bool = False) -> None:
         """The batch that follows is to leave no trace.
 
         A script that gets batches one by one ends each in the middle of its loop's body. So what is put back reaches
         from there to there; but for the first batch of a step, from the top of the body to `end_iteration`.
         """
-        if is_first_batch and self.one_of:
-            self._before_iteration = self._noted()
+        if is_first_batch and self.visible_every:
+            self._before_iteration = self._snapshot()
         else:
-            self._before_batch = self._noted()
+            self._before_batch = self._snapshot()
 
     def end_iteration(self) -> None:
         """A script that gets batches one by one asks for the next."""
@@ -107,7 +109,7 @@ class Script:
         """Whether the script computes a batch that it is not to see."""
         return self._before_batch is not None or self._before_iteration is not None
 
-    def carried(self) -> list[str]:
+    def carried_values(self) -> list[str]:
         """A batch has been computed twice: paths of the values that the second time has left otherwise."""
         return [] if self._before_batch is None else self._before_batch.other_values()
 
@@ -117,28 +119,30 @@ class Script:
         self._before_batch = None
         return [] if undo is None else undo.put_back()
 
-    def note_step(self) -> None:
+    def snapshot_before_step(self) -> None:
         """A step follows that is offered again if a member is lost in it."""
-        self._before_step = self._noted()
+        self._before_step = self._snapshot()
 
-    def end_step(self, *, again: bool) -> None:
-        """Its code has run; if it is offered `again`, what that code has changed is put back."""
+    def end_step(self, *, is_offered_again: bool) -> None:
+        """Its code has run; if it is offered again, what that code has changed is put back."""
         undo = self._before_step
         self._before_step = None
-        if again and undo is not None:
+        if is_offered_again and undo is not None:
             undo.put_back()
             if paths := undo.too_large():
                 seal.print_line(
-                    f"the repeated step changes {listed(paths)} a second time: give such large ones to job.keep"
+                    f"the repeated step changes {format_paths(paths)} a second time: give such large ones to job.keep"
                 )
 
     # -- new workers and resumed runs ----------------------------------------------------------------------------
 
     def compare(self, group: Group, survivors: Sequence[int], newcomers: Sequence[int], device: torch.device) -> None:
         self.changes.compare(group, survivors, newcomers, self._roots(), self._kept_ids(), device)
-        of_main = states.broadcast(group, self.of_main.state() if group.rank == survivors[0] else None, survivors[0])
+        of_main = states.broadcast(
+            group, self.main_values.state() if group.rank == survivors[0] else None, survivors[0]
+        )
         if group.rank in newcomers:
-            self.of_main.load(of_main)
+            self.main_values.load(of_main)
 
     def stored(self) -> Any:
         return self.changes.stored(self._roots(), self._kept_ids())

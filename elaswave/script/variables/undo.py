@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from elaswave.script.variables import objects
-from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG, Reached, Roots, is_of_script
+from elaswave.script.variables.objects import ARRAYS, CONTAINERS, LONG_CONTAINER, Reached, Roots, is_of_script
 from elaswave.state import rng
 
 PARTS_MAX = 20_000
@@ -38,7 +38,7 @@ class Undo:
         self._objects: list[Reached] = []
         self._copies: list[tuple[Reached, Any]] = []
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
-        self._room = COPIED_MAX
+        self._bytes_left = COPIED_MAX
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
                 self._objects.append(reached)
@@ -53,8 +53,8 @@ class Undo:
         array = reached.thing
         if not is_plain(array):
             return
-        if array.nbytes <= self._room:
-            self._room -= array.nbytes
+        if array.nbytes <= self._bytes_left:
+            self._bytes_left -= array.nbytes
             self._copies.append((reached, array.detach().clone() if isinstance(array, torch.Tensor) else array.copy()))
         elif isinstance(array, torch.Tensor) and not array.is_inference():
             self._versions.append((reached, array._version))
@@ -66,7 +66,8 @@ class Undo:
             if isinstance(thing, rng.GENERATOR_TYPES):
                 now = rng.state_text(thing)
                 rng.set_state(thing, before)
-                changed += [path] * (rng.state_text(thing) != now)
+                if rng.state_text(thing) != now:
+                    changed.append(path)
             elif thing.shape == before.shape and not _are_equal(thing, before):
                 (thing.data if isinstance(thing, torch.Tensor) else thing)[...] = before
                 changed.append(path)
@@ -102,7 +103,7 @@ def is_plain(array: Any) -> bool:
 
 
 def _is_entered(reached: Reached) -> bool:
-    return len(reached.entries or ()) <= LONG and _is_undone(reached.thing)
+    return len(reached.entries or ()) <= LONG_CONTAINER and _is_undone(reached.thing)
 
 
 def _are_equal(now: Any, before: Any) -> bool:
@@ -144,9 +145,12 @@ def _put_back_parts(reached: Reached) -> list[str]:
             if name not in now or now[name] is not value:
                 objects.set_attribute(thing, name, value)
                 is_same = (
-                    type(value) in objects.SIMPLE and type(now.get(name)) is type(value) and now.get(name) == value
+                    type(value) in objects.SIMPLE_TYPES
+                    and type(now.get(name)) is type(value)
+                    and now.get(name) == value
                 )
-                changed += [path] * (not is_same)
+                if not is_same:
+                    changed.append(path)
     return changed
 
 

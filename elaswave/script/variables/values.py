@@ -14,7 +14,7 @@ from torch.optim import Optimizer
 
 from elaswave.errors import ConfigError
 from elaswave.script.variables import objects
-from elaswave.script.variables.objects import ARRAYS, LONG, Key, Reached, Roots
+from elaswave.script.variables.objects import ARRAYS, LONG_CONTAINER, Key, Reached, Roots
 from elaswave.script.variables.undo import is_plain
 from elaswave.state import rng, states
 from elaswave.state.numerics.digests import digest
@@ -94,11 +94,11 @@ class Values:
             self._whole.add(id(reached.thing))
             value.digest = whole
             return
-        value.digest = number_of(_shape_of(reached)) if value.holder else UNKNOWN
+        value.digest = short_digest(_shape_of(reached)) if value.holder else UNKNOWN
         for count, (path, name, part) in enumerate(reached.parts()):
             if count >= PARTS_MAX:
                 break
-            self.by_path[path] = Value(part, reached, name, number_of(repr(part)) if is_immutable(part) else UNKNOWN)
+            self.by_path[path] = Value(part, reached, name, short_digest(repr(part)) if is_immutable(part) else UNKNOWN)
 
     def _digest_of_whole(self, reached: Reached) -> int | None:
         """Of an object that is one value; None for others."""
@@ -106,17 +106,17 @@ class Values:
         if issubclass(type(thing), ARRAYS):
             return _digest_of_array(thing, self._read_max) if is_plain(thing) else UNKNOWN
         if issubclass(type(thing), rng.GENERATOR_TYPES):
-            return number_of(rng.state_text(thing)) if _has_state(thing) else UNKNOWN
+            return short_digest(rng.state_text(thing)) if _has_state(thing) else UNKNOWN
         if issubclass(type(thing), Optimizer):  # whose state has tensors for keys
             return _digest_of_optimizer(thing, self._read_max)
         if is_immutable(thing):
-            return number_of(repr(thing))
+            return short_digest(repr(thing))
         if isinstance(reached.entries, list) and issubclass(type(thing), set | frozenset):
-            return number_of(repr(sorted(map(repr, filter(is_immutable, reached.entries)))))
-        return _digest_of_entries(reached.entries) if len(reached.entries or ()) > LONG else None
+            return short_digest(repr(sorted(map(repr, filter(is_immutable, reached.entries)))))
+        return _digest_of_entries(reached.entries) if len(reached.entries or ()) > LONG_CONTAINER else None
 
 
-def number_of(text: str | bytes) -> int:
+def short_digest(text: str | bytes) -> int:
     """A digest that fits into an int64, and is never `UNKNOWN`."""
     data = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
     return int.from_bytes(hashlib.blake2b(data, digest_size=7).digest()) | 1
@@ -141,7 +141,7 @@ def _digest_of_entries(entries: Any) -> int | None:
     """None if a long container holds objects."""
     listed = [*entries.items()] if isinstance(entries, dict) else entries
     try:
-        return number_of(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
+        return short_digest(marshal.dumps([len(listed), listed[:: 1 + len(listed) // ENTRIES_MAX]], 2))
     except (ValueError, BufferError):
         return None
 
@@ -150,13 +150,13 @@ def _digest_of_array(array: Any, read_max: int) -> int:
     form = f"{tuple(array.shape)} {array.dtype}"
     count = array.numel() if isinstance(array, torch.Tensor) else array.size
     if array.nbytes > read_max and count > SAMPLE:
-        places = np.unravel_index(np.arange(0, count, count // SAMPLE), tuple(array.shape))
-        array = array[tuple(map(torch.from_numpy, places))] if isinstance(array, torch.Tensor) else array[places]
+        indices = np.unravel_index(np.arange(0, count, count // SAMPLE), tuple(array.shape))
+        array = array[tuple(map(torch.from_numpy, indices))] if isinstance(array, torch.Tensor) else array[indices]
     if isinstance(array, np.ndarray):
         data = np.ascontiguousarray(array).reshape(-1).view(np.uint8)
         array = torch.from_numpy(data if data.flags.writeable else data.copy())
     flat = array.detach().cpu().resolve_conj().contiguous().view(-1).view(torch.uint8)
-    return number_of(f"{form} {digest(((0, flat.numel()),), {'': flat})}")
+    return short_digest(f"{form} {digest(((0, flat.numel()),), {'': flat})}")
 
 
 def _digest_of_optimizer(optimizer: Optimizer, read_max: int) -> int:
@@ -167,7 +167,7 @@ def _digest_of_optimizer(optimizer: Optimizer, read_max: int) -> int:
         return UNKNOWN
     if not all(map(is_plain, tensors)):
         return UNKNOWN
-    return number_of(repr([skeleton, [_digest_of_array(tensor, read_max) for tensor in tensors]]))
+    return short_digest(repr([skeleton, [_digest_of_array(tensor, read_max) for tensor in tensors]]))
 
 
 def digest_of(roots: Roots) -> str:
@@ -177,7 +177,7 @@ def digest_of(roots: Roots) -> str:
         (path, value.digest) for path, value in values.items() if not isinstance(value.thing, rng.GENERATOR_TYPES)
     ]
     tensors = [value.thing for value in values.values() if type(value.thing) is torch.Tensor]
-    return f"{number_of(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"
+    return f"{short_digest(repr([digests, [tensor._version for tensor in tensors if not tensor.is_inference()]])):016x}"
 
 
 # -- from one process to another -------------------------------------------------------------------------------------
@@ -204,10 +204,10 @@ def _is_data(thing: Any, kept: Collection[int], depth: int = 16) -> bool:
     if isinstance(entries, dict) and not all(map(is_immutable, entries)):
         return False
     parts = entries.values() if isinstance(entries, dict) else entries
-    return set(map(type, parts)) <= objects.SIMPLE or all(_is_data(part, kept, depth - 1) for part in parts)
+    return set(map(type, parts)) <= objects.SIMPLE_TYPES or all(_is_data(part, kept, depth - 1) for part in parts)
 
 
-def take(value: Value, sent: Any, baseline: Baseline) -> None:
+def assign(value: Value, sent: Any, baseline: Baseline) -> None:
     """Let a path of this process lead to what another one has sent; objects stay the same ones where they can."""
     thing = value.thing
     kind = type(value.thing)

@@ -35,7 +35,7 @@ def runs(monkeypatch):
         monkeypatch.setenv(name, "")
         monkeypatch.delenv(name)
     found = {"wandb": "first"}
-    monkeypatch.setattr("elaswave.script.loop.trackers.active", lambda: dict(found))
+    monkeypatch.setattr("elaswave.script.loop.trackers.open_run_ids", lambda: dict(found))
     return found
 
 

@@ -187,11 +187,11 @@ def test_gradients_that_differ_when_a_batch_is_computed_again_are_refused_by_nam
     (kept := Kept()).add(net)
     gradients = Gradients(kept, Numerics.EXACT)
     gradients.open()
-    for done in (gradients.remember, gradients.prove):
+    for done in (gradients.remember_first_computation, gradients.prove):
         net(torch.ones(1, 2)).sum().backward()
         done()
-    assert gradients.proven
-    gradients.remember()
+    assert gradients.is_proven
+    gradients.remember_first_computation()
     (net(torch.ones(1, 2)) * 2).sum().backward()
     with pytest.raises(ConfigError, match="'weight': has different gradients when"):
         gradients.prove()

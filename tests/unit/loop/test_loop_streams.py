@@ -9,7 +9,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 import elaswave
 from elaswave.errors import ConfigError
 from elaswave.script.data.batches import Batches
-from elaswave.script.data.streams import Lanes, Whole
+from elaswave.script.data.streams import ShardedStream, WholeStream
 
 datasets, distributed = Lazy("datasets"), Lazy("datasets.distributed")
 stateful = Lazy("torchdata.stateful_dataloader")
@@ -63,15 +63,15 @@ def ahead(place):
 @pytest.mark.parametrize(
     ("make", "kind", "told"),
     [
-        (lambda processes: stateful.StatefulDataLoader(Numbers(), 4, num_workers=processes), Whole, True),
-        (lambda processes: stateful.StatefulDataLoader(Plain(), 4, num_workers=processes), Whole, True),
-        (lambda processes: DataLoader(rows().map(noisy), 4, num_workers=processes), Lanes, True),
+        (lambda processes: stateful.StatefulDataLoader(Numbers(), 4, num_workers=processes), WholeStream, True),
+        (lambda processes: stateful.StatefulDataLoader(Plain(), 4, num_workers=processes), WholeStream, True),
+        (lambda processes: DataLoader(rows().map(noisy), 4, num_workers=processes), ShardedStream, True),
         (
             lambda processes: DataLoader(rows().map(many_noisy, batched=True, batch_size=3), 4, num_workers=processes),
-            Lanes,
+            ShardedStream,
             False,
         ),
-        (lambda processes: DataLoader(rows().shuffle(1, buffer_size=9), 4, num_workers=processes), Whole, False),
+        (lambda processes: DataLoader(rows().shuffle(1, buffer_size=9), 4, num_workers=processes), WholeStream, False),
     ],
 )
 @pytest.mark.parametrize("processes", [0, 2])
@@ -82,8 +82,8 @@ def test_a_stream_is_read_on_from_what_others_have_told(make, kind, told, proces
     for number in range(36):
         expected.append(first.get((0, number)))
         first.stream.learn([first.stream.report()])
-    assert bool(first.stream.known) == told
-    known = first.stream.known
+    assert bool(first.stream.bookmarks) == told
+    known = first.stream.bookmarks
     first.close()
     later = Batches(make(processes), 7, ahead, 4)
     later.resume({"stream": known})

@@ -52,11 +52,11 @@ def test_readers_get_each_line_once_whoever_is_killed_while_writing(journals, se
     first = draw.randrange(len(lines))
     assert [json.loads(events) for _, events in workers[0].lines_from(first)] == lines[first:]
     of_other_node = Journal()
-    while of_other_node.count < len(lines):
-        of_other_node.accept(workers[0].lines_from(of_other_node.count, bytes_max=1000))
+    while of_other_node.num_lines < len(lines):
+        of_other_node.accept(workers[0].lines_from(of_other_node.num_lines, bytes_max=1000))
         assert of_other_node.has_unread
         while of_other_node.has_unread:
-            assert of_other_node.next_line() == lines[of_other_node.count - 1]
+            assert of_other_node.next_line() == lines[of_other_node.num_lines - 1]
 
 
 def decide(loss, weights):
@@ -72,7 +72,7 @@ def test_a_replay_decides_by_the_numbers_of_the_others():
     for loss, weights in [(torch.tensor(5.0), torch.tensor([0, 0.1, 3])), (torch.tensor(0.0), torch.zeros(3))]:
         process = numbers.Numbers()
         process.give(noted)
-        process.listens = True
+        process.is_active = True
         numbers.activate(process)
         try:
             found.append(decide(loss, weights))

@@ -22,7 +22,7 @@ from torch.utils.data import TensorDataset
 from elaswave.config import ScriptState
 from elaswave.errors import ConfigError
 from elaswave.script.kept import Kept
-from elaswave.script.variables.changes import Changes, differing, listed
+from elaswave.script.variables.changes import Changes, differing_columns, format_paths
 from elaswave.script.variables.undo import Undo
 from elaswave.script.variables.values import UNKNOWN, Values, digest_of
 from elaswave.state import states
@@ -152,12 +152,12 @@ def test_what_is_not_sent_is_named(capsys):
 
 def test_only_what_all_survivors_have_alike_is_sent():
     survivors, newcomers = [[5, 7, 9, UNKNOWN], [5, 8, 9, UNKNOWN]], [[5, 1, 9, 3], [5, 1, 1, 3]]
-    assert differing(survivors, newcomers) == [2]
+    assert differing_columns(survivors, newcomers) == [2]
 
 
 def test_paths_are_named_once_in_one_line():
-    assert listed(["a", "b", "a", "net._modules['head']._parameters['bias']"]) == "a, b, net.head.bias"
-    assert listed([*map(str, range(14))]).endswith("10, 11 and 2 more")
+    assert format_paths(["a", "b", "a", "net._modules['head']._parameters['bias']"]) == "a, b, net.head.bias"
+    assert format_paths([*map(str, range(14))]).endswith("10, 11 and 2 more")
 
 
 def test_code_that_ran_twice_leaves_the_trace_of_once():
