@@ -63,7 +63,7 @@ def _a_test_in_this_process_is_the_whole_script(request: pytest.FixtureRequest) 
             patch.setattr(generators, "LEAVES", generators.LEAVES + OF_PYTEST)
         if objects := sys.modules.get("elaswave.script.variables.objects"):
             frames, own = objects.running_frames, {f"{request.module.__name__}:": request.module}
-            patch.setattr(objects, "OF_THE_SYSTEM", objects.OF_THE_SYSTEM + OF_PYTEST)
+            patch.setattr(objects, "SYSTEM_RESOURCES", objects.SYSTEM_RESOURCES + OF_PYTEST)
             patch.setattr(objects, "script_modules", lambda: own)
             patch.setattr(objects, "running_frames", lambda: takewhile(_is_of_test, frames()))
         yield
