@@ -22,7 +22,7 @@ class Trained:
         self.weights = [nn.Parameter(torch.randn(shape, generator=random)) for shape in SHAPES]
         self.optimizer, self.steps = torch.optim.Adam(self.weights[:5], lr=0.1), 0
         if me is not None:
-            self.workers = SimpleNamespace(has_state=True, domains_of=tuple, together=lambda work: work())
+            self.workers = SimpleNamespace(has_state=True, domains_of=tuple, run_together=lambda work: work())
             self.workers.carrier = SimpleNamespace(carry_on=lambda group, device, work: work(lambda group: group))
             self.enter(me)
             self.holders = Holders(self.workers, self.optimizer, copies=1)  # type: ignore[arg-type]

@@ -38,7 +38,7 @@ def steps_of(sampler, **sizes):
 @pytest.fixture
 def small_pieces(monkeypatch):
     def shrink():
-        for name in ("LISTED_MAX", "UNTOLD_MAX", "PIECE"):
+        for name in ("LISTED_MAX", "UNSIZED_MAX", "PIECE_INDICES"):
             monkeypatch.setattr(order, name, 10)
 
     torch.manual_seed(0)
