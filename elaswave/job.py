@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch.distributed import device_mesh, distributed_c10d
 
 from elaswave.config import Config
-from elaswave.core import joining, session
+from elaswave.core import joining, session, stay
 from elaswave.core.engine import Engine
 from elaswave.core.member import Member, Probe
 from elaswave.core.step import offer_steps
@@ -69,7 +69,7 @@ def join(
     """
     session.connect_to_launcher()
     config = as_launched(config or Config(), os.environ)
-    session.check_resume(config, joining.next_training())
+    session.check_resume(config, stay.next_training())
     recorder = session.open_recorder(config, loggers, callbacks)
     return connect_job(config, recorder=recorder, probe=open_probe(recorder))
 

@@ -14,8 +14,7 @@ EXPORTS = {
     "note_finished",
     "engine": "Engine StepResult",
     "identity": "job_identity option_texts shapes_identity text_of",
-    "joining": "SoloClient Stay begin_stay connect current_stay join leave_at_exit next_training take_rank "
-    "wait_for_local_rank",
+    "joining": "SoloClient connect join take_rank wait_for_local_rank",
     "liveness": "UNKNOWN_SHARE",
     "member": "Member Probe WORLD",
     "profile": "Profile SINGLE_LAYER",
@@ -28,6 +27,7 @@ EXPORTS = {
     "replacements": "wait_for_replacements",
     "session": "FIRST_RUN_FOLDER check_resume connect_to_launcher open_recorder",
     "speeds": "SPARES_WORDS Speeds spares_report",
+    "stay": "Stay begin_stay current_stay leave_at_exit next_training",
     "step": "begin_attempt change_members commit_step end_attempt exchange_reports finish_step offer_steps "
     "record_commit",
 }

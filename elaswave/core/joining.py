@@ -1,14 +1,10 @@
-"""How a worker joins its job, stays in it between two trainings of its script, and leaves."""
+"""How a worker joins its job: it connects to its node, and waits for a rank."""
 
-import atexit
 import os
 import secrets
 import sys
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from functools import partial
 from signal import Signals
-from typing import TYPE_CHECKING, Any
 
 from elaswave.base import topology
 from elaswave.base.clock import Deadline
@@ -17,8 +13,8 @@ from elaswave.base.topology import View
 from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import versions
-from elaswave.core.member import Member, Offer, Probe
-from elaswave.core.views import WorkerViews
+from elaswave.core.member import Member, Probe
+from elaswave.core.stay import end_stay
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.launch_settings import as_launched
@@ -29,9 +25,6 @@ from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
 from elaswave.run.run_folder import began, name_of
 from elaswave.state.numerics.threads import pin_threads
-
-if TYPE_CHECKING:
-    from elaswave.core.recovery import Recovery
 
 SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
 
@@ -97,66 +90,6 @@ class SoloClient:
 
 
 Client = NodeClient | SoloClient  # what connects a worker to its node, or takes its place
-
-
-@dataclass(frozen=True, slots=True)
-class Stay:
-    """A member between two trainings of its script; if it is lost there, it is replaced."""
-
-    training_index: int
-    client: NodeClient
-    mesh: Mesh
-    views: WorkerViews
-    offer: Offer  # with which this process has joined, or will
-    last_recovery: "Recovery | None"
-    engine_state: Any  # what the engine keeps from one training to the next
-    has_state: bool  # it has trained to the end; a new worker has only followed the script
-    is_main: bool  # it is the main worker when the next training begins
-    successors: tuple[str, ...]  # ids of the main worker, and of those that take over from it, in this order
-    pid: int = field(default_factory=os.getpid)  # children of the process inherit this
-
-
-_stay: Stay | None = None
-
-
-def begin_stay(stay: Stay) -> None:
-    global _stay
-    stay.client.report_training_ended()
-    stay.client.on_view = partial(_note_view, stay.views, stay.mesh)  # the member's would keep the job in memory
-    stay.mesh.watcher = None
-    _stay = stay
-    this_worker.has_finished = stay.has_state
-    atexit.unregister(leave_at_exit)
-    atexit.register(leave_at_exit)
-
-
-def _note_view(course: WorkerViews, mesh: Mesh, view: View) -> None:
-    """Keep a view for the next training, which enters it."""
-    if (interrupting_epoch := course.note_received(view)) is not None:
-        mesh.interrupt(interrupting_epoch)
-
-
-def current_stay() -> Stay | None:
-    return _stay if _stay is not None and _stay.pid == os.getpid() else None
-
-
-def next_training() -> int:
-    return 0 if (stay := current_stay()) is None else stay.training_index
-
-
-def end_stay() -> Stay | None:
-    global _stay
-    stay, _stay = (_stay, None) if next_training() else (None, _stay)
-    return stay
-
-
-def leave_at_exit() -> None:
-    """The script has ended: so has the job, as all scripts are the same."""
-    if (stay := end_stay()) is not None:
-        if stay.has_state:
-            stay.client.finish()
-        stay.mesh.close()
-        stay.client.close()
 
 
 SLACK_S = 10.0  # the coordinator ends a paused job; workers wait a little longer than it does

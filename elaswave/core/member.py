@@ -36,8 +36,9 @@ from elaswave.run.run_folder import current_run_folder, mark_begun
 from elaswave.state.numerics import threads
 
 if TYPE_CHECKING:
-    from elaswave.core.joining import Client, Stay
+    from elaswave.core.joining import Client
     from elaswave.core.recovery import Recovery
+    from elaswave.core.stay import Stay
 
 
 WORLD = "world"  # name of the group of all members

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from elaswave.base.plugins import import_named
 from elaswave.config import Config
-from elaswave.core import joining
+from elaswave.core import stay
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.launch_settings import FOLLOWED
@@ -38,7 +38,7 @@ def connect_to_launcher() -> None:
     bootstrap.die_with_parent()
     exit_report.install()
     if folder := os.environ.get(VARIABLE):
-        if training := joining.next_training():
+        if training := stay.next_training():
             later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER}{training + 1}"
             os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:

@@ -23,7 +23,8 @@ from accelerate.state import PartialState
 from elaswave.base.clock import Deadline
 from elaswave.base.device import visible_device_name
 from elaswave.config import Config
-from elaswave.core.joining import leave_at_exit, wait_for_local_rank
+from elaswave.core.joining import wait_for_local_rank
+from elaswave.core.stay import leave_at_exit
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of

@@ -19,7 +19,7 @@ from functools import partial
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View
-from elaswave.core.joining import Stay, current_stay
+from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
 from elaswave.launch.bootstrap import is_worker_itself

@@ -7,12 +7,13 @@ from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from elaswave.core.ending import exit_status, note_finished
-from elaswave.core.joining import Stay, begin_stay, take_rank
+from elaswave.core.joining import take_rank
+from elaswave.core.stay import Stay, begin_stay
 from elaswave.core.step import change_members, exchange_reports
 from elaswave.errors import Dismissed, Interrupted, LaunchError, PeerLost, WorkersDiffer
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.inbox import PendingMessage
-from elaswave.script.loop import state
+from elaswave.script.loop import checkpoints, state
 from elaswave.script.loop.workers import KnownWorkers
 from elaswave.script.replay.replay import Replay
 from elaswave.script.variables.changes import Changes
@@ -85,7 +86,7 @@ class Boundaries:
 
     def _start_on_first_worker(self) -> None:
         if self._workers.is_first and not self._has_started_training:
-            self._workers.loop_index = state.start_training(self._loop)
+            self._workers.loop_index = checkpoints.start_training(self._loop)
             self._has_started_training = True
 
     def begin_loop(self, begin: Callable[[], None]) -> None:
@@ -185,7 +186,7 @@ class Boundaries:
         note_finished(member, is_early=is_early)
 
     def _save_last(self, _: bool) -> bool:
-        state.save_last(self._loop)
+        checkpoints.save_last(self._loop)
         return self._workers.agree()
 
     def stay_for_next_training(self) -> None:

@@ -1,4 +1,4 @@
-"""What is in a checkpoint of a training loop, and which one it resumes from."""
+"""When a training loop saves its state, what is in the checkpoint, and which one it resumes from."""
 
 import sys
 from collections.abc import Callable, Mapping
@@ -16,17 +16,64 @@ from elaswave.core.checkpoints import Content, changed_settings, optimizer_setti
 from elaswave.links.group import Group
 from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.script.kept import Kept
+from elaswave.script.loop.state import inherit_script_state
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Manifest, Outcome
+from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member
+    from elaswave.script.loop.loop import Loop
 
 
 SEED_SETTING = "torch.manual_seed"
 COPIES_SHARE = 0.8  # of the device's unused memory that copies may take; some of it may lie in pieces
+
+
+def save_if_due(loop: "Loop") -> None:
+    if not loop.member.checkpoints.is_due(loop.member.step):
+        return
+    if loop.saver.in_background:
+        loop.workers.run_together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
+    else:
+        loop.workers.run_together(lambda: _save(loop, loop.saver.save))
+        loop.member.checkpoints.saved_step = loop.member.step
+
+
+def save_last(loop: "Loop") -> None:
+    """No further step follows: save the state, if checkpoints are on and it is not saved."""
+    if loop.saver.is_unsaved(loop.workers.group):
+        _save(loop, loop.saver.save)
+        loop.member.checkpoints.saved_step = loop.member.step
+    if loop.workers.is_first:
+        loop.member.checkpoints.drop_older()
+
+
+def _save(loop: "Loop", write: Callable[[], None]) -> None:
+    with loop.engine.whole_state():
+        if loop.engine.writes_checkpoints:
+            write()
+
+
+def start_training(loop: "Loop") -> int:
+    """No member has the state, and this one begins: read a checkpoint, or keep the script's initial state.
+
+    Returns the index of the loop that the state belongs to.
+    """
+    training = loop.member.config.training
+    loop.saver.informs_user = loop.workers.is_first
+    request = loop.rechecks.referee.going_back.request
+    loop.checkpoint_state = loop.saver.resume(loop.script_seed, request.checkpoint if request else "")
+    loop.is_founder = True
+    if "seed" not in training.model_fields_set and loop.script_seed < SCRIPT_SEED_LIMIT:
+        loop.seed = key_of(training.seed, loop.script_seed)
+        loop.batches.reseed(loop.data_seed)
+    if loop.checkpoint_state is None:
+        return loop.index
+    inherit_script_state(loop, loop.checkpoint_state)
+    return loop.checkpoint_state["loop"]
 
 
 class StateSaver:

@@ -14,7 +14,7 @@ from elaswave.errors import Dismissed, is_failure
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.script.kept import Kept
-from elaswave.script.loop import state
+from elaswave.script.loop import checkpoints
 from elaswave.script.loop.loop import Loop
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.digests import Digests
@@ -59,7 +59,7 @@ class LoopEngine(Engine):
         self.loop.report_step(result)
 
     def secure_step(self) -> None:
-        state.save_if_due(self.loop)
+        checkpoints.save_if_due(self.loop)
         self.loop.files.write_due()
 
     def note_view(self, view: View) -> None:
@@ -84,7 +84,7 @@ class LoopEngine(Engine):
     def save(self, timeout_s: float | None = None) -> None:
         """The job was told to stop: save the state, and let the script do so in its own way."""
         loop = self.loop
-        state.save_last(loop)
+        checkpoints.save_last(loop)
         if loop.on_stop is not None and loop.workers.is_first:
             loop.stop_advice = loop.on_stop()
 

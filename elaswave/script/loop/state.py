@@ -1,13 +1,11 @@
 """The state of a loop as one value: what new workers receive, checkpoints contain, and a job continues from."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from elaswave.config import Denormals
 from elaswave.core.denormals import choose_denormals
-from elaswave.script.data.seeds import SCRIPT_SEED_LIMIT
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.rng import key_of
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -75,50 +73,3 @@ def restore_script_state(loop: "Loop") -> None:
     loop.inherited_script_state = {}
     loop.script.restore(inherited.get("values"), tells=loop.is_main)
     loop.script.restore_older(inherited.get("changes"), tells=loop.is_main)
-
-
-# -- checkpoints -----------------------------------------------------------------------------------------------
-
-
-def start_training(loop: "Loop") -> int:
-    """No member has the state, and this one begins: read a checkpoint, or keep the script's initial state.
-
-    Returns the index of the loop that the state belongs to.
-    """
-    training = loop.member.config.training
-    loop.saver.informs_user = loop.workers.is_first
-    request = loop.rechecks.referee.going_back.request
-    loop.checkpoint_state = loop.saver.resume(loop.script_seed, request.checkpoint if request else "")
-    loop.is_founder = True
-    if "seed" not in training.model_fields_set and loop.script_seed < SCRIPT_SEED_LIMIT:
-        loop.seed = key_of(training.seed, loop.script_seed)
-        loop.batches.reseed(loop.data_seed)
-    if loop.checkpoint_state is None:
-        return loop.index
-    inherit_script_state(loop, loop.checkpoint_state)
-    return loop.checkpoint_state["loop"]
-
-
-def save_if_due(loop: "Loop") -> None:
-    if not loop.member.checkpoints.is_due(loop.member.step):
-        return
-    if loop.saver.in_background:
-        loop.workers.run_together(lambda: _save(loop, lambda: loop.saver.start_saving(loop.weights_digest)))
-    else:
-        loop.workers.run_together(lambda: _save(loop, loop.saver.save))
-        loop.member.checkpoints.saved_step = loop.member.step
-
-
-def save_last(loop: "Loop") -> None:
-    """No further step follows: save the state, if checkpoints are on and it is not saved."""
-    if loop.saver.is_unsaved(loop.workers.group):
-        _save(loop, loop.saver.save)
-        loop.member.checkpoints.saved_step = loop.member.step
-    if loop.workers.is_first:
-        loop.member.checkpoints.drop_older()
-
-
-def _save(loop: "Loop", write: Callable[[], None]) -> None:
-    with loop.engine.whole_state():
-        if loop.engine.writes_checkpoints:
-            write()

@@ -20,8 +20,8 @@ from elaswave.launch.exit_report import this_worker
 from elaswave.links.group import Group, GroupSpec
 from elaswave.run.event_fields import RecoveryFields
 from elaswave.run.events import Phase
+from elaswave.script.loop.checkpoints import start_training
 from elaswave.script.loop.hints import remedy_for
-from elaswave.script.loop.state import start_training
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
