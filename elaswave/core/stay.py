@@ -2,6 +2,7 @@
 
 import atexit
 import os
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from elaswave.base.topology import View
 from elaswave.core.member import Offer
 from elaswave.core.views import WorkerViews
+from elaswave.launch import exit_report
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.node_client import NodeClient
 from elaswave.links.mesh import Mesh
@@ -35,6 +37,8 @@ class Stay:
 
 
 _stay: Stay | None = None
+_end_open_training: Callable[[], None] | None = None
+_is_exiting = False
 
 
 def begin_stay(stay: Stay) -> None:
@@ -44,8 +48,7 @@ def begin_stay(stay: Stay) -> None:
     stay.mesh.watcher = None
     _stay = stay
     this_worker.has_finished = stay.has_state
-    atexit.unregister(leave_at_exit)
-    atexit.register(leave_at_exit)
+    leave_at_exit()
 
 
 def _note_view(views: WorkerViews, mesh: Mesh, view: View) -> None:
@@ -64,12 +67,31 @@ def next_training() -> int:
 
 def end_stay() -> Stay | None:
     global _stay
-    stay, _stay = (_stay, None) if next_training() else (None, _stay)
+    stay = current_stay()
+    if stay is not None:
+        _stay = None
     return stay
 
 
-def leave_at_exit() -> None:
+def leave_at_exit(end_open_training: Callable[[], None] | None = None) -> None:
+    """Leave the job when the script ends; before that, end a training that no `with` block ends."""
+    global _end_open_training
+    _end_open_training = end_open_training or _end_open_training
+    if not _is_exiting:
+        atexit.unregister(_leave_job)
+        atexit.register(_leave_job)  # anew, to run before the handlers of all that the training may still use
+
+
+def _leave_job() -> None:
     """The script has ended: so has the job, as all scripts are the same."""
+    global _is_exiting
+    _is_exiting = True
+    try:
+        if _end_open_training is not None:
+            _end_open_training()
+    except BaseException as error:
+        exit_report.exit_with(error)  # Python drops errors that are raised at its exit
+        raise
     if (stay := end_stay()) is not None:
         if stay.has_state:
             stay.client.finish()

@@ -4,7 +4,6 @@ If transformers, Accelerate and Lightning find a launcher's variables, they crea
 variables are removed from the environment before such a framework looks, and restored while a job is joined.
 """
 
-import atexit
 import fcntl
 import itertools
 import os
@@ -29,7 +28,7 @@ from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.role import Role
 from elaswave.job import Job, loop_of
 from elaswave.job import join as join_job
-from elaswave.launch import arrival, exit_report
+from elaswave.launch import arrival
 from elaswave.launch.exit_report import this_worker
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import current_run_folder
@@ -179,10 +178,10 @@ def hold_job(job: Job | None, seed: int | None) -> Job:
     """The given job; or a new one, which all workers end together when their scripts end, or by `release_job`."""
     global _held_job
     if job is None:
-        job = _held_job = join(seed)
+        job = join(seed)
+        _held_job = job
         job.__enter__()
-        atexit.unregister(_release_at_exit)
-        atexit.register(_release_at_exit)
+        leave_at_exit(_release_held_job)
     return job
 
 
@@ -194,15 +193,9 @@ def release_job(job: Job) -> None:
         job.__exit__(type(error) if error else None, error, None)
 
 
-def _release_at_exit() -> None:
-    if _held_job is None:
-        return
-    try:
+def _release_held_job() -> None:
+    if _held_job is not None:
         release_job(_held_job)
-        leave_at_exit()  # which has just been registered, too late for this exit
-    except BaseException as late:
-        exit_report.exit_with(late)  # Python drops errors that are raised at its exit
-        raise
 
 
 PATIENCE_S = 12 * 3600.0  # longest time that a process waits for another one, which may download for hours
