@@ -38,5 +38,5 @@ def test_a_whole_model_sends_half_as_much_again_as_ddp_if_its_sums_are_exact(cap
 
 
 @pytest.mark.slow
-def test_plain_fsdp2_plays_somewhat_faster_than_it_is_published(capsys: pytest.CaptureFixture[str]):
-    assert [*bench(capsys, "--published")["ratios"].values()] == pytest.approx([1.125, 1.125], abs=0.125)
+def test_plain_fsdp2_plays_about_as_fast_as_it_is_published(capsys: pytest.CaptureFixture[str]):
+    assert [*bench(capsys, "--published")["ratios"].values()] == pytest.approx([1, 1], abs=0.12)

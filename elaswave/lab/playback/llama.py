@@ -1,15 +1,20 @@
-"""A Llama with the kernels that it would launch on a GPU without torch.compile."""
+"""A Llama with the kernels that it would launch on a GPU without torch.compile.
+
+They are those of torchtitan's model, whose published figures the player is compared with: norms are made of single
+operations in float32, and keys and values are repeated for all heads that share them.
+"""
 
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy, embedding, layer_norm, linear, silu
+from torch.nn.functional import cross_entropy, embedding, linear, silu
 from torch.utils.checkpoint import CheckpointPolicy, checkpoint, create_selective_checkpoint_contexts
 
 from elaswave.lab.playback.setup import Recompute, Shape
 
 COMPUTED_IN = torch.bfloat16
+NORM_EPSILON = 1e-5
 
 
 def _weight(*size: int) -> nn.Parameter:
@@ -21,8 +26,14 @@ def _project(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
 
 
 def _normalize(x: torch.Tensor, weight: torch.Tensor) -> torch.Tensor:
-    """Moves as many bytes as the single kernel that torch has for an RMS norm on CUDA only."""
-    return layer_norm(x, weight.shape, weight.to(COMPUTED_IN))
+    wide = x.float()
+    scale = (wide.square().mean(-1, keepdim=True) + NORM_EPSILON).rsqrt()
+    return (wide * scale).to(COMPUTED_IN) * weight.to(COMPUTED_IN)
+
+
+def _repeat(x: torch.Tensor, heads: int) -> torch.Tensor:
+    """(batch, position, head, element) with each head so often that there are `heads`; a copy unless there are."""
+    return x.unsqueeze(3).expand(-1, -1, -1, heads // x.shape[2], -1).flatten(2, 3)
 
 
 def _rotate(x: torch.Tensor, angles: torch.Tensor) -> torch.Tensor:
@@ -61,7 +72,8 @@ class Block(nn.Module):
         query, key, value = (
             _project(x, weight).unflatten(-1, (-1, self._head_width)) for weight in (self.query, self.key, self.value)
         )
-        by_head = [tensor.transpose(1, 2) for tensor in (_rotate(query, angles), _rotate(key, angles), value)]
+        rotated = _rotate(query, angles), _rotate(key, angles), value
+        by_head = [_repeat(tensor, query.shape[2]).transpose(1, 2) for tensor in rotated]
         attended, *_ = torch.ops.aten._scaled_dot_product_flash_attention(*by_head, is_causal=True)
         return _project(attended.transpose(1, 2).flatten(2), self.output)
 
