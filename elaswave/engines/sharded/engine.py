@@ -409,6 +409,7 @@ class ShardedEngine(LoopEngine):
             self.rows.is_within_batches = False
         if not loop.step_is_abandoned:
             loop.present_step._begin_anew(self.gradients.open())
+            loop.rechecks.skip_drawn_checks(loop.present_step.number)
         return not loop.step_is_abandoned
 
     @property

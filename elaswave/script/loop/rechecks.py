@@ -73,6 +73,10 @@ class Rechecks:
         checks = self.referee.checks_of(loop.seed, step, num_batches, len(loop.workers.ids))
         return checks if checks is NO_CHECKS or self._can_swap_batches else replace(checks, batches=())
 
+    def _chance_of_check(self) -> float:
+        loop = self._loop
+        return chance_of_check(self.referee.share, len(loop.assignment.all_batches), len(loop.workers.ids))
+
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
         """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
         turn = self._loop.assignment.even_share(num_batches).start
@@ -94,6 +98,13 @@ class Rechecks:
             self.pending = [Recheck(disputed), Recheck(disputed), Recheck(disputed, self._log)]
         else:
             self.pending = [*map(Recheck, self.batches_in(step, num_batches))] if self._checks.batches else []
+
+    def skip_drawn_checks(self, step: int) -> None:
+        """All workers compute a pass anew after a loss: a check that it has only by chance would delay it further."""
+        docket = self.referee.docket
+        if self._chance_of_check() < 1 and docket.inquiry is None and step not in docket.forced_steps:
+            self._checks = NO_CHECKS
+            self.pending = []
 
     @property
     def is_checked(self) -> bool:
@@ -191,11 +202,7 @@ class Rechecks:
 
     def _rule_on(self, finding: Finding) -> Ruling:
         loop = self._loop
-        num_batches = len(loop.assignment.all_batches)
-        share = self.referee.share
-        chance = (
-            share if finding.subject is Subject.SUMS else chance_of_check(share, num_batches, len(loop.workers.ids))
-        )
+        chance = self.referee.share if finding.subject is Subject.SUMS else self._chance_of_check()
         steps_repeat = loop.member.is_exact and not loop.once.is_used  # its results of past steps are gone
         return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
 
