@@ -165,6 +165,11 @@ def test_unions_of_types_are_as_written_whatever_was_imported_before(server: For
     assert type(outcome(server, folder, "unions.py")[1]) is int
 
 
+def test_what_torch_subscripts_in_each_record_function_stays_cached(server: ForkServer, folder: Path):
+    (folder / "cached.py").write_text("from typing import *\nprint(int(Optional['name'] is Optional['name']))")
+    assert outcome(server, folder, "cached.py")[1] == 1
+
+
 def test_an_import_that_copies_the_environment_has_read_no_variable(monkeypatch: pytest.MonkeyPatch):
     def imported(name: str) -> None:
         _ = os.environ.copy(), dict(os.environ), {**os.environ}, [*os.environ.items()], os.environ.get("ASKED")

@@ -110,9 +110,13 @@ def keep_unions_as_written() -> None:
 
     What was used shortly before differs in a fork, where many modules are imported already. Parsers try the types in
     order: LightningCLI would read a limit of 1 batch as 1.0, which means all.
+
+    A name in quotes has no order, and stays cached: torch subscripts one in each `record_function`.
     """
     special_form: Any = type(typing.Optional)
-    special_form.__getitem__ = getattr(special_form.__getitem__, "__wrapped__", special_form.__getitem__)
+    cached = special_form.__getitem__
+    uncached = getattr(cached, "__wrapped__", cached)
+    special_form.__getitem__ = lambda form, types: (cached if isinstance(types, str) else uncached)(form, types)
 
 
 def has_used_accelerator() -> bool:
