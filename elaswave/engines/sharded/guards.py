@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import torch
 from torch import nn
@@ -87,10 +87,11 @@ class UnkeptTensors:
     def find(self, state: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """All that don't share their memory with the sharded tensors of the `state`; looks at all objects."""
         gradients = [parameter.grad for parameter in self._parameters() if parameter.grad is not None]
-        inner = tree_leaves([getattr(thing, "__dict__", None) for thing in self._kept.objects])
-        known = [tensor for tensor in (*state, *self._parameters(), *gradients, *inner) if is_sharded(tensor)]
-        memories = {*map(torch_fsdp.memory_of, known)}
-        return [tensor for tensor in self._all() if torch_fsdp.memory_of(tensor) not in memories]
+        unkept = _apart_from(torch_fsdp.all_tensors(), [*state, *self._parameters(), *gradients])
+        if unkept:
+            attributes = tree_leaves([getattr(kept, "__dict__", None) for kept in self._kept.objects])
+            unkept = _apart_from(unkept, attributes)
+        return [*filter(self._kept.is_sharded, unkept)]
 
     def watch(self, state: Sequence[torch.Tensor], *, refuses: bool) -> None:
         """A step has ended: refuse their use in a later one; or only warn, so that no training is thrown away."""
@@ -110,7 +111,8 @@ class UnkeptTensors:
         numbers = dict[object, int]()
         for number, tensor in enumerate([*self._parameters(), *state]):
             numbers.setdefault(torch_fsdp.memory_of(tensor), number)
-        return [(tensor, numbers.get(torch_fsdp.memory_of(tensor))) for tensor in self._all()]
+        tensors = filter(self._kept.is_sharded, torch_fsdp.all_tensors())
+        return [(tensor, numbers.get(torch_fsdp.memory_of(tensor))) for tensor in tensors]
 
     def renew(self, aliases: Aliases, state: Sequence[torch.Tensor], *, rows_move: bool) -> None:
         """Let other names for kept tensors, as in a `state_dict()`, follow them. If `rows_move`, all else is void."""
@@ -124,8 +126,11 @@ class UnkeptTensors:
     def _parameters(self) -> list[torch.Tensor]:
         return [part.sharded_param for _, unit in self._kept.units for part in unit.fsdp_params]
 
-    def _all(self) -> list[torch.Tensor]:
-        return [tensor for tensor in torch_fsdp.all_tensors() if self._kept.is_sharded(tensor)]
+
+def _apart_from(tensors: Iterable[torch.Tensor], known: Iterable[Any]) -> list[torch.Tensor]:
+    """The sharded tensors that share their memory with none of the `known` values."""
+    memories = {*map(torch_fsdp.memory_of, filter(is_sharded, known))}
+    return [tensor for tensor in tensors if torch_fsdp.memory_of(tensor) not in memories]
 
 
 def _refuse_unkept(shape: tuple[int, ...]) -> NoReturn:

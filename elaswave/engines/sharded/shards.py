@@ -62,13 +62,14 @@ def layout(leaves: tuple[Leaf, ...], grid: Grid) -> Layout:
     """Which part of the state has which bytes, as torch cuts each tensor by rows."""
     sizes = [leaf.size for leaf in leaves for _ in range(grid.partners)]
     offsets = [*accumulate(sizes, initial=0)]
+    matrices = [(leaf.part[0], leaf.row_bytes) for leaf in leaves]
     shards = []
     for part in range(grid.num_parts):
         _, index, partner = grid.place(part)
         ranges = []
-        for leaf, at in zip(leaves, offsets[partner :: grid.partners], strict=False):
-            rows = rows_of(leaf.part[0], grid.shards, index)
-            ranges.append((at + rows.start * leaf.row_bytes, at + rows.stop * leaf.row_bytes))
+        for (num_rows, row_bytes), at in zip(matrices, offsets[partner :: grid.partners], strict=False):
+            rows = rows_of(num_rows, grid.shards, index)
+            ranges.append((at + rows.start * row_bytes, at + rows.stop * row_bytes))
         shards.append(tuple((start, stop) for start, stop in ranges if start < stop))
     return Layout(
         unit_sizes=tuple(sizes),
