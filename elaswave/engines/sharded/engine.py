@@ -234,13 +234,15 @@ class ShardedEngine(LoopEngine):
         if not self.loop.replay.is_on:
             self.loop.script.snapshot_before_step()
 
-    def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> None:
+    def _add_gradients(self, unit: Unit, rows: torch.Tensor) -> bool:
+        """See `Reduce`."""
         if (sums := self.gradients.sharded_sums) is None:
-            return
-        sums.expect(unit, counts=self.is_live)
+            return False
+        is_hidden = sums.expect(unit, counts=self.is_live)
         if self.is_live:
             self.gradients.add_to_batch_digest(rows)
             sums.add(unit, rows)
+        return is_hidden
 
     def batch_weight(self) -> float | None:
         """That of the batch that the script computes; None if another worker counts it."""

@@ -6,7 +6,9 @@ tensor, the rows of the first tensor-parallel partner are followed by those of t
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import accumulate
@@ -41,6 +43,25 @@ class SplitState(NamedTuple):
         return devices.pop() if len(devices) == 1 else CPU
 
 
+@contextmanager
+def cloning() -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
+    """Gives a function that clones tensors; single numbers on a device, as step counts, in one launch at the end."""
+    clones = defaultdict[Hashable, list[torch.Tensor]](list)
+    originals = defaultdict[Hashable, list[torch.Tensor]](list)
+
+    def clone(tensor: torch.Tensor) -> torch.Tensor:
+        if tensor.is_cpu or tensor.ndim or type(tensor) is not torch.Tensor:
+            return tensor.clone()
+        kind = tensor.device, tensor.dtype
+        originals[kind].append(tensor)
+        clones[kind].append(torch.empty_like(tensor))
+        return clones[kind][-1]
+
+    yield clone
+    for kind, targets in clones.items():
+        torch._foreach_copy_(targets, originals[kind])
+
+
 def split_state(state: Any, partners: int) -> SplitState:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
     tensors = list[DTensor]()
@@ -48,12 +69,13 @@ def split_state(state: Any, partners: int) -> SplitState:
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):
-            return tensor.clone()
+            return clone(tensor)
         tensors.append(tensor)
         leaves.append(leaf_of(tensor, partners))
         return leaves[-1].mark(len(leaves) - 1)
 
-    unsharded = states.copy_state(state, of)
+    with cloning() as clone:
+        unsharded = states.copy_state(state, of)
     return SplitState(unsharded, tensors, tuple(leaves))
 
 

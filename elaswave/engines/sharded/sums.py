@@ -35,6 +35,13 @@ class Columns(NamedTuple):
     stop: int
 
 
+class UnitSums(NamedTuple):
+    """This worker's row of a unit's buffer, summed over the workers: fixed-point numbers, or float32 if fast."""
+
+    values: torch.Tensor
+    has_totals: bool = False  # the sums of the step's earlier batches are in it
+
+
 class ShardedSums(Scaled):
     """This worker's rows of the sums; the same methods as `Sums`.
 
@@ -103,11 +110,12 @@ class ShardedSums(Scaled):
     def pending_reads(self) -> list[PendingRead]:
         return self._magnitudes.pending_reads()
 
-    def expect(self, unit: Unit, *, counts: bool) -> None:
-        """FSDP2 has computed the gradients of a unit, and will set `.grad` next."""
-        parameters = (part.sharded_param for part in unit.fsdp_params)
+    def expect(self, unit: Unit, *, counts: bool) -> bool:
+        """FSDP2 has computed the gradients of a unit, and will set `.grad` next; true if the script may read none."""
+        parameters = [part.sharded_param for part in unit.fsdp_params]
         summed = [parameter for parameter in parameters if id(parameter) in self._index]
         self.batch_gradients.expect(summed, counts=counts)
+        return counts and all(id(parameter) in self._index for parameter in parameters if parameter.requires_grad)
 
     def give_zeros(self) -> None:
         """For the rest of a step that will be offered again: the script takes its gradients for granted."""
@@ -125,17 +133,22 @@ class ShardedSums(Scaled):
         if weight is not None:
             self._used_weights.append(weight)
             rows = self._weighted(rows, weight)
-        results = list[torch.Tensor]()
+        results = list[UnitSums]()
 
         def reduce(workers: Collectives) -> None:
             results.append(self._summed(workers, rows, columns, counts=weight is not None))
 
         if self._carry(rows.device, reduce):
-            self._add_to_totals({number: results[-1][start:stop] for number, start, stop in columns})
+            own_sums, has_totals = results[-1]
+            sums = {number: own_sums[start:stop] for number, start, stop in columns}
+            if has_totals:
+                self._totals |= sums
+            else:
+                self._add_to_totals(sums)
 
     def _columns_of(self, unit: Unit, row_length: int) -> list[Columns]:
         """Of the parameters that are summed; a unit may have others, which no optimizer trains."""
-        trained = [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
+        trained = torch_fsdp.trained_parts(unit)
         bounds = [*accumulate((part.padded_sharded_param_size.numel() for part in trained), initial=0)]
         if bounds[-1] != row_length:
             raise RuntimeError(f"a unit's buffer has {row_length} elements per worker, its parameters {bounds[-1]}")
@@ -160,26 +173,33 @@ class ShardedSums(Scaled):
 
     def _summed(
         self, workers: Collectives, rows: torch.Tensor, columns: Sequence[Columns], *, counts: bool
-    ) -> torch.Tensor:
-        """This worker's rows, summed over all that have the same layers: fixed-point numbers, or float32 if fast.
+    ) -> UnitSums:
+        """Sum over all workers that have the same layers.
 
         `rows`: by number of the shard; with replicas, each is that of several workers.
         """
         if rows.is_cpu and workers.size > 1:
             own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape, columns)
             if own_sums is not None:
-                return own_sums
+                return UnitSums(own_sums)
         dtype = dtype_of_sums(self._numerics, rows.device)
-        addends = self._rounded(rows, columns, dtype) if counts else rows.new_zeros(rows.shape, dtype=dtype)
+        # The kernel that rounds can add the totals on its way, which saves two of three passes over them.
+        has_totals = counts and self._is_exact and workers.size == len(rows)
+        if counts:
+            addends = self._rounded(rows, columns, dtype, workers.rank if has_totals else None)
+        else:
+            addends = rows.new_zeros(rows.shape, dtype=dtype)
         if workers.size == 1:
-            return addends[0].clone() if addends is rows else addends[0]
+            return UnitSums(addends[0].clone() if addends is rows else addends[0], has_totals)
         if workers.size > len(rows):
             addends = addends.repeat(workers.size // len(rows), 1)
         own_sums = addends.new_empty(rows.shape[1])
         workers.reduce_scatter(addends.view(-1), own_sums)
-        return own_sums
+        return UnitSums(own_sums, has_totals)
 
-    def _rounded(self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype) -> torch.Tensor:
+    def _rounded(
+        self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype, row_of_totals: int | None
+    ) -> torch.Tensor:
         """Gradients as they are summed; a device rounds all in one launch, and keeps the largest until the vote."""
         if not self._is_exact:
             return rows
@@ -188,7 +208,12 @@ class ShardedSums(Scaled):
         gradients = [row for _, start, stop in columns for row in rows[:, start:stop].unbind()]
         targets = [row for _, start, stop in columns for row in fixed[:, start:stop].unbind()]
         numbers = [number for number, _, _ in columns for _ in range(len(rows))]
-        magnitudes = add_exactly(gradients, [None] * len(targets), targets, [*map(self._kernel_exponent, numbers)])
+        earlier = [
+            self._totals.get(number) if row == row_of_totals else None
+            for number, _, _ in columns
+            for row in range(len(rows))
+        ]
+        magnitudes = add_exactly(gradients, earlier, targets, [*map(self._kernel_exponent, numbers)])
         if isinstance(magnitudes, torch.Tensor):  # so that the host reads no more of them with more workers
             self._magnitudes.add(numbers[:: len(rows)], magnitudes.view(-1, len(rows)).amax(1))
         else:
@@ -314,14 +339,18 @@ class BothSums:
 
 
 class Reduce(ReduceScatter):
-    """Takes the place of FSDP2's reduction for one unit."""
+    """Takes the place of FSDP2's reduction for one unit.
 
-    def __init__(self, unit: Unit, add: Callable[[Unit, torch.Tensor], None]) -> None:
+    The gradients go into the sums by `add`, which returns whether the script is kept from reading `.grad`. FSDP2 sets
+    that to the output, which so needs neither values nor a conversion.
+    """
+
+    def __init__(self, unit: Unit, add: Callable[[Unit, torch.Tensor], bool]) -> None:
         self._unit = unit
         self._add = add
 
     def allocate(self, size: Sequence[int | torch.SymInt], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
-        return torch.empty(*size, dtype=dtype, device=device)
+        return torch.empty(*size, dtype=torch_fsdp.dtype_if_reduced(self._unit, size[0]) or dtype, device=device)
 
     def __call__(
         self,
@@ -331,8 +360,8 @@ class Reduce(ReduceScatter):
         op: Any,
         async_op: bool = False,
     ) -> None:
-        output_tensor.zero_()
-        self._add(self._unit, input_tensor.view(group.size(), -1))
+        if not self._add(self._unit, input_tensor.view(group.size(), -1)):
+            output_tensor.zero_()
 
     def alone(self, reduced: torch.Tensor) -> None:
         """FSDP2 reduces nothing for a single worker, and only calls this hook behind it."""

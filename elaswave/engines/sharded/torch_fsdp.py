@@ -187,6 +187,17 @@ def pack_gradients_unwidened(unit: Unit) -> None:
         unit._init_mp_dtypes()
 
 
+def trained_parts(unit: Unit) -> list[Any]:
+    """Those of torch's `FSDPParam`s whose gradients are reduced."""
+    return [part for part in unit.fsdp_params if part.sharded_param.requires_grad]
+
+
+def dtype_if_reduced(unit: Unit, num_elements: int | torch.SymInt) -> torch.dtype | None:
+    """The dtype of `.grad`, if a buffer of this size is the output of a reduction among several workers."""
+    own_elements = sum(part.padded_sharded_param_size.numel() for part in trained_parts(unit))
+    return unit._orig_dtype if unit.mesh_info.shard_mesh_size > 1 and num_elements == own_elements else None
+
+
 def grid_of(units: Sequence[tuple[Any, Unit]]) -> Grid:
     """How the script has divided its workers; all units must agree."""
     grids = set[Grid]()

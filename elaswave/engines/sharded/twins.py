@@ -5,13 +5,13 @@ that its owner gets, and the script's settings, schedules and subclasses apply t
 """
 
 from collections import defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
-from elaswave.engines.sharded.shards import ShardRows
+from elaswave.engines.sharded.shards import ShardRows, cloning
 from elaswave.engines.sharded.torch_fsdp import memory_of, own_rows
 from elaswave.script.kept import is_sharded
 from elaswave.state import states
@@ -58,24 +58,29 @@ class Twins:
         self._twins = list[Twin]()
         self.parameters = {owner: dict[int, nn.Parameter]() for owner in copies}
         group_of = {id(parameter): group for group in optimizer.param_groups for parameter in group["params"]}
-        for index, parameter in enumerate(trained_parameters(optimizer)):
-            state = optimizer.state.get(parameter, {})
-            its_numbers = {name: numbers.get(memory_of(tensor), ()) for name, tensor in _sharded(parameter, state)}
-            if not all(its_numbers.values()):
-                continue  # the script has replaced a tensor, which the owner will send
-            for owner, copy in copies.items():
-                twin = self._make(parameter, state, copy, its_numbers)
-                twin.grad = gradients[owner][index]
-                group_of[id(parameter)]["params"].append(twin)
-                self.parameters[owner][index] = twin
+        with cloning() as clone:
+            for index, parameter in enumerate(trained_parameters(optimizer)):
+                state = optimizer.state.get(parameter, {})
+                its_numbers = {name: numbers.get(memory_of(tensor), ()) for name, tensor in _sharded(parameter, state)}
+                if not all(its_numbers.values()):
+                    continue  # the script has replaced a tensor, which the owner will send
+                for owner, copy in copies.items():
+                    twin = self._make(parameter, copy, its_numbers, clone)
+                    twin.grad = gradients[owner][index]
+                    group_of[id(parameter)]["params"].append(twin)
+                    self.parameters[owner][index] = twin
 
     def _make(
-        self, like: nn.Parameter, state: Mapping[str, Any], copy: ShardRows, numbers: Mapping[str | None, Sequence[int]]
+        self,
+        like: nn.Parameter,
+        copy: ShardRows,
+        numbers: Mapping[str | None, Sequence[int]],
+        clone: Callable[[torch.Tensor], torch.Tensor],
     ) -> nn.Parameter:
         parameter = nn.Parameter(copy[numbers[WEIGHTS][0]], requires_grad=like.requires_grad)
-        if state:
+        if state := self._optimizer.state.get(like):
             self._optimizer.state[parameter] = {
-                name: copy[numbers[name][0]] if name in numbers else states.copy_state(value, torch.Tensor.clone)
+                name: copy[numbers[name][0]] if name in numbers else states.copy_state(value, clone)
                 for name, value in state.items()
             }
         self._twins.append(Twin(parameter, copy, numbers))

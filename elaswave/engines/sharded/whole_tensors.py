@@ -111,8 +111,9 @@ class WholeTensors:
         return own_numbers() if engine.member.has_finished else self._surviving(work)
 
     def _own_rows(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
-        parts = [own_rows(tensor) if is_sharded(tensor) else tensor for tensor in tensors if self._kept.counts(tensor)]
-        return [torch.atleast_1d(part.detach()) for part in parts if part.numel()]
+        counted = filter(self._kept.counts, tensors)
+        parts = [own_rows(tensor) if is_sharded(tensor) else torch.atleast_1d(tensor.detach()) for tensor in counted]
+        return [part for part in parts if part.numel()]
 
     def gather(self, work: Callable[[], Result], *, only_first_gets: bool = False) -> Result:
         workers = self._engine.loop.workers

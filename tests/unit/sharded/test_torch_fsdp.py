@@ -22,7 +22,7 @@ PRIVATE = {
     | {"sharded_size", "padded_sharded_param_size", "_sharded_param_data", "sharded_param", "all_gather_outputs"}
     | {"fsdp_placement", "is_dtensor", "pin_memory", "_unsharded_param"},
     "FSDPParamGroup": {"modules", "fsdp_params", "mesh_info", "post_forward_mesh_info", "reduce_grads"}
-    | {"mp_policy", "device"},
+    | {"mp_policy", "device", "_orig_dtype"},
     "FSDPState": {"_is_root", "_fsdp_param_groups"},
 }
 
