@@ -377,43 +377,45 @@ class Sums(Scaled):
             all_means = torch.empty(self._size, dtype=torch.float32, device=self.device)
             means = [all_means[low:high] for low, high in self._bounds]
             block_size = max(block_size, self._size // (2 * NUM_BUCKETS) // block_size * block_size)
+        # All blocks use the same memory: many allocations would fragment the heap, which then grows for good.
+        addends = torch.empty(min(block_size, self._size), dtype=torch.int64, device=self.device)
+        sums = torch.empty_like(addends[: -(-len(addends) // workers.size)])
+        block_means = torch.empty_like(addends, dtype=torch.float32)
         audit = SumAudit(workers.size)
         for start in range(0, self._size, block_size):
-            self._reduce_block(workers, weight, (start, min(self._size, start + block_size)), audit, means)
+            size = min(block_size, self._size - start)
+            pieces = _pieces_in(self._bounds, (start, start + size))
+            self._pack_pieces(pieces, addends[:size])
+            own_sums = _sum_audited(workers, addends[:size], sums, audit)
+            scales = [(span.start, span.stop, self._kernel_exponent(index)) for index, _, span in pieces]
+            self._gather_means(workers, weight, own_sums, scales, block_means[:size])
+            for index, in_parameter, in_block in pieces:
+                means[index][in_parameter] = block_means[in_block]
         self._means = means
         self._has_unit_weights = weight == self._num_batches
         return audit.digests()
 
-    def _reduce_block(
-        self, workers: Collectives, weight: float, block: Range, audit: SumAudit, means: Sequence[torch.Tensor]
-    ) -> None:
-        start, stop = block
-        pieces = _pieces_in(self._bounds, block)
-        addends = self._pack_pieces(pieces, stop - start)
-        shares = equal_shares(len(addends), workers)
-        for receiver, (low, high) in enumerate(shares):
-            audit.add_part(receiver, [(start + low, start + high)], addends[low:high])
-        low, high = shares[workers.rank]
-        own_sums = addends.new_empty(high - low)
-        workers.reduce_scatter(addends, own_sums, [(share,) for share in shares])
-        audit.add_total([(start + low, start + high)], own_sums)
-        scales = [(span.start, span.stop, self._kernel_exponent(index)) for index, _, span in pieces]
-        block_means = torch.empty(len(addends), dtype=torch.float32, device=self.device)
-        self._gather_means(workers, weight, own_sums, scales, block_means)
+    def _pack_pieces(self, pieces: Sequence[Piece], out: torch.Tensor) -> None:
+        """Write this worker's sums of a block."""
         for index, in_parameter, in_block in pieces:
-            means[index][in_parameter] = block_means[in_block]
-
-    def _pack_pieces(self, pieces: Sequence[Piece], size: int) -> torch.Tensor:
-        """This worker's sums of a block, as int64."""
-        packed = torch.zeros(size, dtype=torch.int64, device=self.device)
-        for index, in_parameter, in_block in pieces:
-            if (total := self._total_of(index)) is not None:
-                packed[in_block] = total[in_parameter]
+            total = self._total_of(index)
+            out[in_block] = 0 if total is None else total[in_parameter]
         of_last_batch = [piece for piece in pieces if piece.number in self._last_gradients]
         gradients = [self._last_gradients[piece.number][piece.in_parameter] for piece in of_last_batch]
-        targets = [packed[piece.in_block] for piece in of_last_batch]
+        targets = [out[piece.in_block] for piece in of_last_batch]
         add_exactly(gradients, targets, targets, [self._kernel_exponent(piece.number) for piece in of_last_batch])
-        return packed
+
+
+def _sum_audited(workers: Collectives, addends: torch.Tensor, room: torch.Tensor, audit: SumAudit) -> torch.Tensor:
+    """This worker's share of the sum of a block, at the start of `room`."""
+    shares = equal_shares(len(addends), workers)
+    for receiver, (start, stop) in enumerate(shares):
+        audit.add_part(receiver, [(start, stop)], addends[start:stop])
+    start, stop = shares[workers.rank]
+    own_sums = room[: stop - start]
+    workers.reduce_scatter(addends, own_sums, [(share,) for share in shares])
+    audit.add_total([(start, stop)], own_sums)
+    return own_sums
 
 
 def _pieces_in(bounds: Sequence[Range], block: Range) -> list[Piece]:
