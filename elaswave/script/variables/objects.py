@@ -13,6 +13,7 @@ from enum import Enum
 from functools import cache, lru_cache, partial
 from inspect import CO_OPTIMIZED
 from io import IOBase
+from itertools import islice
 from multiprocessing.process import BaseProcess
 from traceback import walk_stack
 from typing import Any, NamedTuple
@@ -260,17 +261,16 @@ def walk(
             continue
         if len(reached.entries or ()) > LONG_CONTAINER:
             samples.append(reached)
-        else:
+        elif is_root:
             for part in _objects_in(reached, parts_left):
-                (late if is_root and not is_early(part[0]) else early).append(part)
+                (early if is_early(part[0]) else late).append(part)
+        else:
+            early.extend(_objects_in(reached, parts_left))
 
 
-def _objects_in(reached: Reached, parts_left: int) -> Iterator[tuple[str, Any]]:
-    for number, (path, _, value) in enumerate(reached.parts()):
-        if number >= parts_left:
-            return
-        if type(value) not in IMMUTABLE_TYPES:
-            yield path, value
+def _objects_in(reached: Reached, parts_left: int) -> list[tuple[str, Any]]:
+    parts = islice(reached.parts(), max(0, parts_left))
+    return [(path, value) for path, _, value in parts if type(value) not in IMMUTABLE_TYPES]
 
 
 @cache
@@ -284,7 +284,12 @@ def _can_be_reached(kind: type) -> bool:
 def _belongs_to_process(reached: Reached) -> bool:
     if is_of_script(str(type(reached.thing).__module__)):  # such as a trainer of the script's, with a log
         return False
-    return any(issubclass(kind, SYSTEM_RESOURCES) for kind in set(map(type, reached.attributes.values())))
+    return any(map(_is_system_resource, set(map(type, reached.attributes.values()))))
+
+
+@cache
+def _is_system_resource(kind: type) -> bool:
+    return issubclass(kind, SYSTEM_RESOURCES)
 
 
 def readable(path: str) -> str:

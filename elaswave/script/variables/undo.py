@@ -1,5 +1,6 @@
 """Put back what the script holds, after code that must leave no trace: a batch or a step that runs a second time."""
 
+import ctypes
 import types
 from argparse import Namespace
 from collections import OrderedDict
@@ -20,6 +21,9 @@ PARTS_MAX = 20_000
 COPIED_MAX = 16 << 20  # size of the tensors and arrays that are copied at most
 FILLED_BY_SCRIPTS = (*CONTAINERS, nn.Module, Dataset, Sampler, DataLoader, types.SimpleNamespace, Namespace)
 """Other objects of libraries are left alone: their code is in the middle of its work, and relies on what it has set."""
+_MEMCMP = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
+    ("memcmp", ctypes.CDLL(None))
+)
 
 
 def _is_undone(thing: Any) -> bool:
@@ -36,12 +40,13 @@ class Undo:
 
     def __init__(self, roots: Roots, left_out: Collection[int] = ()) -> None:
         self._objects: list[Reached] = []
+        self._empty_dicts: list[Reached] = []  # every module has a dozen of them
         self._copies: list[tuple[Reached, Any]] = []
         self._versions: list[tuple[Reached, int]] = []  # of tensors that are too large to be copied
         self._bytes_left = COPIED_MAX
         for reached in objects.walk(roots, PARTS_MAX, left_out, is_entered=_is_entered):
             if type(reached.thing) in (dict, OrderedDict):  # most are, so they come first
-                self._objects.append(reached)
+                (self._objects if reached.entries else self._empty_dicts).append(reached)
             elif isinstance(reached.thing, rng.GENERATOR_TYPES):
                 self._copies.append((reached, rng.state_of(reached.thing)))
             elif issubclass(type(reached.thing), ARRAYS):
@@ -59,9 +64,13 @@ class Undo:
         elif isinstance(array, torch.Tensor) and not array.is_inference():
             self._versions.append((reached, array._version))
 
+    def _candidates(self) -> list[Reached]:
+        """The objects that may hold something else now."""
+        return [*self._objects, *(reached for reached in self._empty_dicts if reached.thing)]
+
     def put_back(self) -> list[str]:
         """Set everything to what it held; returns the paths of what held something else."""
-        changed = [path for reached in self._objects for path in _put_back_parts(reached)]
+        changed = [path for reached in self._candidates() for path in _put_back_parts(reached)]
         for (path, thing, *_), before in self._copies:
             if isinstance(thing, rng.GENERATOR_TYPES):
                 now = rng.state_text(thing)
@@ -75,7 +84,7 @@ class Undo:
 
     def other_values(self) -> list[str]:
         """Paths of numbers, tensors and containers that hold something else now; an equal new tensor doesn't count."""
-        paths = [path for reached in self._objects for path in _parts_with_other_values(reached)]
+        paths = [path for reached in self._candidates() for path in _parts_with_other_values(reached)]
         paths += [reached.path for reached, before in self._copies if _is_other_value(before, reached.thing)]
         return [*dict.fromkeys(map(objects.readable, paths))]
 
@@ -107,7 +116,17 @@ def _is_entered(reached: Reached) -> bool:
 
 
 def _are_equal(now: Any, before: Any) -> bool:
-    return torch.equal(now, before) if isinstance(now, torch.Tensor) else now.tobytes() == before.tobytes()
+    if not isinstance(now, torch.Tensor):
+        return now.tobytes() == before.tobytes()
+    if _is_one_block(now) and _is_one_block(before) and (now.dtype, now.shape) == (before.dtype, before.shape):
+        return not _MEMCMP(now.data_ptr(), before.data_ptr(), now.nbytes)  # five times as fast, and data sets are large
+    return torch.equal(now, before)
+
+
+def _is_one_block(tensor: torch.Tensor) -> bool:
+    """Whether a plain tensor's values are the bytes at its address."""
+    has_memory = tensor.untyped_storage().nbytes() >= tensor.nbytes > 0
+    return has_memory and tensor.is_cpu and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _is_other_value(before: Any, now: Any) -> bool:
