@@ -20,7 +20,7 @@ def step_of(member: int, tasks: tuple[Task, ...] = PLAN.tasks) -> OpenStep:
 
 def test_a_member_has_the_micro_batches_of_which_it_computes_some_part():
     assert [step_of(member).micro_batches for member in range(4)] == [(0, 2), (0, 2), (1, 3), (1, 3)]
-    rest = retask(PLAN, {3: [2]})
+    rest = retask(PLAN, {3: [2]}, COSTS)
     assert [step_of(member, rest).micro_batches for member in range(4)] == [(3,), (3,), (), ()]
 
 
@@ -37,7 +37,7 @@ def test_operations_are_made_again_only_for_other_tasks():
     before = step.operations
     step.set_tasks(PLAN, PLAN.tasks, 0, PARALLEL, COSTS)
     assert step.operations is before
-    step.set_tasks(PLAN, retask(PLAN, {3: [2]}), 0, PARALLEL, COSTS)
+    step.set_tasks(PLAN, retask(PLAN, {3: [2]}, COSTS), 0, PARALLEL, COSTS)
     assert step.operations is not before
 
 

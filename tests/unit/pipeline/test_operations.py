@@ -153,7 +153,7 @@ def test_two_stages_with_four_micro_batches_and_a_split_backward():
 def test_only_forwards_below_all_that_is_missing_and_no_messages_back():
     costs = (1.0,) * 6
     plan = plan_of(range(3), costs, 2, stages=3)
-    tasks = retask(plan, {1: [3, 5]})
+    tasks = retask(plan, {1: [3, 5]}, costs)
     first, second, third = lists_of(plan, tasks, Schedule.ONE_F_ONE_B, costs)
     assert words(first) == "F1 >a1@1"
     assert words(second) == "<a1@0 F1 >a1@2 <g1@2 I1 W1"

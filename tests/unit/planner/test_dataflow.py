@@ -40,20 +40,20 @@ def test_a_step_of_which_everything_is_missing_is_the_planned_one(job) -> None:
 
 def test_what_is_missing_is_shared_evenly_whoever_had_it_before() -> None:
     plan = plan_of(range(4), [1.0] * 4, 12, stages=2)
-    tasks = retask(plan, dict.fromkeys([0, 2, 4, 6], range(4)))
+    tasks = retask(plan, dict.fromkeys([0, 2, 4, 6], range(4)), [1.0] * 4)
     assert [[leg.member for leg in task.legs] for task in tasks] == [[0, 1], [2, 3], [0, 1], [2, 3]]
 
 
 def test_little_that_is_missing_counts_little() -> None:
     plan = plan_of(range(2), [1.0] * 10, 4)
-    tasks = retask(plan, {0: range(10), 1: [9], 2: [9], 3: range(10)})
+    tasks = retask(plan, {0: range(10), 1: [9], 2: [9], 3: range(10)}, [1.0] * 10)
     assert [task.legs[0].member for task in tasks] == [0, 1, 1, 1]
 
 
 @pytest.mark.parametrize("missing", [{4: [0]}, {0: [4]}, {0: [-1]}])
 def test_what_no_plan_contains_cannot_be_missing(missing: dict) -> None:
     with pytest.raises(ValueError, match="not in a plan of 4 layers"):
-        retask(plan_of(range(2), [1.0] * 4, 4), missing)
+        retask(plan_of(range(2), [1.0] * 4, 4), missing, [1.0] * 4)
 
 
 def test_a_leg_costs_what_is_wanted_of_it() -> None:

@@ -38,8 +38,8 @@ boosts = st.floats(1, 1.5)
 
 def times(clocks: Clocks) -> list[float]:
     return [
-        load * clocks.request.profile.slowdown(mhz)
-        for load, mhz in zip(clocks.request.loads_s, clocks.mhz, strict=True)
+        device.load_s * clocks.request.profile.slowdown(mhz)
+        for device, mhz in zip(clocks.request.devices, clocks.mhz, strict=True)
     ]
 
 

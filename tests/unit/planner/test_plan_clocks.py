@@ -56,5 +56,6 @@ def test_clocks_are_chosen_for_the_step_as_it_runs():
     plan = replace(plan_of(range(2), costs, 4, stages=2, virtual_stages=2), message=0.5)
     clocks = clocks_of(plan, costs, parallel, Dvfs(boost=1.0, tolerance=0.125), OFFER, slowdowns=[1.0, 2.0])
     assert clocks.before[0] == step_time(plan, parallel, costs, {"w1": 2.0})
-    assert (clocks.request.loads_s, clocks.request.tolerance) == ((24.0, 48.0), 0.125)
+    assert [device.load_s for device in clocks.request.devices] == [24.0, 48.0]
+    assert clocks.request.tolerance == 0.125
     assert clocks_of(plan, costs, parallel, Dvfs(), OFFER).before[0] == step_time(plan, parallel, costs, {})

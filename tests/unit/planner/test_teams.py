@@ -124,8 +124,8 @@ def test_what_is_missing_is_weighed_by_costs_and_speeds():
     def members(*arguments):
         return [task.legs[0].member for task in retask(plan, missing, *arguments)]
 
-    assert members() == [0, 1, 1]
-    assert members(None, [1.0, 0.25]) == [0, 0, 0]
+    assert members([1.0, 1.0]) == [0, 1, 1]
+    assert members([1.0, 1.0], [1.0, 0.25]) == [0, 0, 0]
     missing = {0: [1], 1: [0], 3: [1]}
     assert members([8.0, 1.0]) == [0, 1, 0]
 

@@ -183,7 +183,7 @@ def test_virtual_stages_divide_the_bubble():
 
 def test_only_forwards_below_the_lowest_missing_layer_and_no_weights_between():
     plan = plan_of(range(4), [1.0] * 8, 2, stages=4)
-    tasks = retask(plan, {1: [2, 7]})
+    tasks = retask(plan, {1: [2, 7]}, [1.0] * 8)
     found = table(plan, Schedule.SPLIT, tasks=tasks)
     assert [words(ops, "FIW") for ops in found.ops] == ["F1", "F1 I1 W1", "F1 I1", "F1 I1 W1"]
     assert found.busy == (2.0, 2 + 2 + 1, 2 + 2, 2 + 2 + 1)

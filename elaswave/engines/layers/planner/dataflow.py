@@ -3,10 +3,10 @@
 import heapq
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
-from itertools import accumulate, pairwise
+from itertools import pairwise, zip_longest
 
 from elaswave.base.ranges import Ranges, ranges_of
-from elaswave.engines.layers.planner.plan import Leg, Plan, Task
+from elaswave.engines.layers.planner.plan import Leg, Plan, Task, prefix_sums
 
 # A team is one replica, or several that share their micro-batches stage by stage. A replica that has lost a worker
 # distributes its layers again and gets fewer micro-batches, as in Oobleck (https://arxiv.org/abs/2309.08125), but with
@@ -49,7 +49,7 @@ def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
 def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
     """Replicas of the given sizes, largest to largest; members of those that are too large fill up the others."""
     order = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
-    targets = dict(zip(order, [*sizes, *[0] * (len(order) - len(sizes))], strict=True))
+    targets = dict(zip_longest(order, sizes, fillvalue=0))
     spare: list[tuple[int, int]] = []
     for i in sorted(targets, key=lambda i: targets[i]):
         while len(replicas[i]) > targets[i]:
@@ -147,15 +147,11 @@ def route(
 
 
 def retask(
-    plan: Plan,
-    missing: Mapping[int, Collection[int]],
-    costs: Sequence[float] | None = None,
-    speeds: Sequence[float] | None = None,
+    plan: Plan, missing: Mapping[int, Collection[int]], costs: Sequence[float], speeds: Sequence[float] | None = None
 ) -> tuple[Task, ...]:
     """Distribute the layers whose gradient no member has, by micro-batch; they stay at their stage of the plan."""
-    num_layers = plan.tasks[0].legs[-1].stop
-    costs = costs or [1.0] * num_layers
-    total = list(accumulate(costs, initial=0.0))
+    num_layers = len(costs)
+    total = prefix_sums(costs)
     paths = _paths_by_team(plan)
     wanted: dict[int, Ranges] = {}
     for micro_batch in sorted(missing):
@@ -204,9 +200,9 @@ def pass_costs(start: int, stop: int, missing: Ranges, total: Sequence[float]) -
 
     Gradients of inputs are needed down to the lowest layer whose gradient is missing.
     """
-    lowest = max(start, missing[0][0])
-    wanted = sum(total[min(b, stop)] - total[max(a, start)] for a, b in missing if a < stop and b > start)
-    return total[stop] - total[start], total[stop] - total[lowest] if lowest < stop else 0.0, wanted
+    lowest = min(max(start, missing[0][0]), stop)
+    weights = sum(total[min(b, stop)] - total[max(a, start)] for a, b in missing if a < stop and b > start)
+    return total[stop] - total[start], total[stop] - total[lowest], weights
 
 
 def assign(
@@ -216,7 +212,7 @@ def assign(
     speeds: Sequence[float] | None = None,
 ) -> tuple[Task, ...]:
     """Assign micro-batches (id, path, missing layers), in order, to the member of each stage that finishes first."""
-    total = list(accumulate(costs, initial=0.0))
+    total = prefix_sums(costs)
     speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
     queues = [_StageQueue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
     alone = all(len(members) < 2 for members in stages)

@@ -58,28 +58,45 @@ StepTime = Callable[[Sequence[float]], float]
 """Slowdown of each member relative to its nominal clock -> seconds of a step; must not fall when one rises."""
 
 
+@dataclass(frozen=True, slots=True)
+class Device:
+    """The device of a member; it may stand for `count` equal ones."""
+
+    load_s: float  # work per step at the nominal clock
+    count: int
+    fixed_mhz: int | None = None  # its clock, if it did not apply a requested one
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Request:
     """Everything that clocks are chosen from."""
 
-    loads_s: tuple[float, ...]  # per member, seconds of work per step at the nominal clock
-    counts: tuple[int, ...]
+    devices: tuple[Device, ...]
     range_mhz: tuple[int, ...]
     profile: ClockProfile
     boost: float
     tolerance: float
     step_s: StepTime | None = field(default=None, compare=False)
-    applied: tuple[int | None, ...]  # fixed clocks of members that did not apply a requested one
+
+    def busy_s(self, device: Device, mhz: int) -> float:
+        return device.load_s * self.profile.slowdown(mhz)
+
+    def longest_busy_s(self, clocks: Sequence[int]) -> float:
+        return max(self.busy_s(device, mhz) for device, mhz in zip(self.devices, clocks, strict=True))
 
     def step_of(self, clocks: Sequence[int]) -> float:
-        slowdowns = [self.profile.slowdown(mhz) for mhz in clocks]
-        if self.step_s is not None:
-            return self.step_s(slowdowns)
-        return max(load * slowdown for load, slowdown in zip(self.loads_s, slowdowns, strict=True))
+        if self.step_s is None:
+            return self.longest_busy_s(clocks)
+        return self.step_s([self.profile.slowdown(mhz) for mhz in clocks])
 
     def energy_of(self, clocks: Sequence[int], step_s: float) -> float:
-        rows = zip(clocks, self.loads_s, self.counts, strict=True)
-        return sum(self.profile.energy_j(mhz, load, step_s) * count for mhz, load, count in rows)
+        rows = zip(self.devices, clocks, strict=True)
+        return sum(self.profile.energy_j(mhz, device.load_s, step_s) * device.count for device, mhz in rows)
+
+    @property
+    def nominal_mhz(self) -> int:
+        """The available clock that stands for the nominal one."""
+        return self.at_most(self.profile.nominal_mhz)
 
     def at_most(self, mhz: float) -> int:
         """The highest available clock up to `mhz`; the lowest if all are above."""
@@ -121,14 +138,12 @@ def choose(
         why = f"range_mhz = {tuple(range_mhz)}, boost = {boost}, tolerance = {tolerance}"
         raise ValueError(f"{why}: give positive clocks, a boost of 1 or more, and a tolerance of 0 or more")
     request = Request(
-        loads_s=tuple(loads_s),
-        counts=numbers,
+        devices=tuple(map(Device, loads_s, numbers)),
         range_mhz=tuple(sorted(set(range_mhz))),
         profile=profile,
         boost=boost,
         tolerance=tolerance,
         step_s=step_s,
-        applied=(None,) * len(loads_s),
     )
     return _solve(request)
 
@@ -137,22 +152,24 @@ def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
     """Choose again after some members applied another clock than requested; each round fixes at least one member."""
     if len(applied) != len(plan.mhz) or min(applied) <= 0:
         raise ValueError(f"applied = {tuple(applied)}: give a positive clock for each of {len(plan.mhz)} members")
-    rows = zip(plan.request.applied, plan.mhz, applied, strict=True)
-    fixed = tuple(actual if was_fixed is not None or actual != asked else None for was_fixed, asked, actual in rows)
-    return _solve(replace(plan.request, applied=fixed))
+    devices = list(plan.request.devices)
+    for member, mhz in enumerate(applied):
+        if devices[member].fixed_mhz or mhz != plan.mhz[member]:
+            devices[member] = replace(devices[member], fixed_mhz=mhz)
+    return _solve(replace(plan.request, devices=tuple(devices)))
 
 
 def _solve(request: Request) -> Clocks:
-    nominal = [request.at_most(request.profile.nominal_mhz) if fixed is None else fixed for fixed in request.applied]
-    untouched = [request.at_most(request.profile.nominal_mhz)] * len(nominal)
-    without_s = request.step_of(untouched)
-    before = (without_s, request.energy_of(untouched, without_s))
-    raised, pace_s = _raise_clocks(request, nominal)
+    untouched = [request.nominal_mhz] * len(request.devices)
+    untouched_s = request.step_of(untouched)
+    before = (untouched_s, request.energy_of(untouched, untouched_s))
+    nominal = [device.fixed_mhz or request.nominal_mhz for device in request.devices]
+    raised, pace_s = _raise_clocks(request)
     if raised != nominal and request.step_of(raised) > request.step_of(nominal) * (1 - EPSILON):
         raised = nominal
-        pace_s = max(_times(request, nominal))
+        pace_s = request.longest_busy_s(nominal)
     # available clocks are discrete, so raised members may finish earlier than requested
-    mhz = _lower_clocks(request, raised, min(pace_s, max(_times(request, raised))))
+    mhz = _lower_clocks(request, raised, min(pace_s, request.longest_busy_s(raised)))
     step_s = request.step_of(mhz)
     energy_j = request.energy_of(mhz, step_s)
     return Clocks(
@@ -165,35 +182,31 @@ def _solve(request: Request) -> Clocks:
     )
 
 
-def _times(request: Request, clocks: Sequence[int]) -> list[float]:
-    return [load * request.profile.slowdown(mhz) for load, mhz in zip(request.loads_s, clocks, strict=True)]
-
-
-def _raise_clocks(request: Request, nominal: Sequence[int]) -> tuple[list[int], float]:
+def _raise_clocks(request: Request) -> tuple[list[int], float]:
     """Clocks after raising those that limit the step, and the seconds in which every member then finishes."""
-    top = request.at_most(request.profile.nominal_mhz * request.boost)
-    fastest = [top if fixed is None else fixed for fixed in request.applied]
-    times = _times(request, nominal)
-    mean_s = sum(time * count for time, count in zip(times, request.counts, strict=True)) / max(sum(request.counts), 1)
-    pace_s = max(mean_s, *_times(request, fastest))
-    rows = zip(request.loads_s, nominal, times, request.applied, strict=True)
-    return [
-        mhz if time <= pace_s or fixed is not None else max(mhz, _lowest_clock(request, load, pace_s, top))
-        for load, mhz, time, fixed in rows
-    ], pace_s
+    devices = request.devices
+    nominal_mhz = request.nominal_mhz
+    top_mhz = request.at_most(request.profile.nominal_mhz * request.boost)
+    total_s = sum(request.busy_s(device, device.fixed_mhz or nominal_mhz) * device.count for device in devices)
+    mean_s = total_s / max(sum(device.count for device in devices), 1)
+    pace_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
+    clocks = [
+        device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, pace_s, top_mhz)) for device in devices
+    ]
+    return clocks, pace_s
 
 
 def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
     """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
     goal_s = request.step_of(clocks) * (1 + EPSILON + request.tolerance)
-    rows = list(zip(request.loads_s, clocks, request.applied, strict=True))
-    lowest = [mhz if fixed is not None else _lowest_clock(request, load, pace_s, mhz) for load, mhz, fixed in rows]
+    rows = list(zip(request.devices, clocks, strict=True))
+    lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s, mhz) for device, mhz in rows]
     if request.step_of(lowest) <= goal_s:
         return lowest
     alike: dict[tuple[float, int], list[int]] = {}
-    for member, (load, mhz, _) in enumerate(rows):
+    for member, (device, mhz) in enumerate(rows):
         if lowest[member] < mhz:
-            alike.setdefault((load * (mhz - lowest[member]), mhz), []).append(member)
+            alike.setdefault((device.load_s * (mhz - lowest[member]), mhz), []).append(member)
     best = list(clocks)
     trials = 0
     groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
@@ -212,24 +225,24 @@ def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> lis
     return best
 
 
-def _lowest_clock(request: Request, load_s: float, deadline_s: float, top: int) -> int:
-    """The lowest clock at which the work is done in time, which always saves energy; `top` if there is none."""
-    limit = deadline_s * (1 + EPSILON)
-    allowed = request.range_mhz[: bisect_right(request.range_mhz, top)]
-    place = bisect_left(allowed, True, key=lambda mhz: load_s * request.profile.slowdown(mhz) <= limit)
-    return allowed[place] if place < len(allowed) else top
+def _lowest_clock(request: Request, device: Device, deadline_s: float, top_mhz: int) -> int:
+    """The lowest clock at which the work is done in time, which always saves energy; `top_mhz` if no lower one is."""
+    limit_s = deadline_s * (1 + EPSILON)
+    top = bisect_left(request.range_mhz, top_mhz)
+    lowest = bisect_left(request.range_mhz, True, hi=top, key=lambda mhz: request.busy_s(device, mhz) <= limit_s)
+    return request.range_mhz[lowest]
 
 
 def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]) -> str:
-    usual = request.at_most(request.profile.nominal_mhz)
-    rows = [(clock, count) for clock, count in zip(mhz, request.counts, strict=True) if count]
+    usual = request.nominal_mhz
+    rows = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
     moved = {"raised": [row for row in rows if row[0] > usual], "lowered": [row for row in rows if row[0] < usual]}
     parts = [
         f"{sum(count for _, count in moved_rows)} {word} to {min_to_max([clock for clock, _ in moved_rows])} MHz"
         for word, moved_rows in moved.items()
         if moved_rows
     ]
-    if other := sum(fixed is not None for fixed in request.applied):
+    if other := sum(device.fixed_mhz is not None for device in request.devices):
         parts.append(f"{other} at clocks of their own")
     if not parts:
         return f"all stay at {usual} MHz"

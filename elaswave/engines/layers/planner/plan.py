@@ -5,6 +5,7 @@ from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import accumulate
 
 import numpy as np
 
@@ -176,22 +177,24 @@ def cut(
     """
     _check_costs_and_capacities(costs, capacities)
     num_layers = len(costs)
-    bounds = np.arange(len(costs) + 1)
-    total = _prefix_sums(costs)
-    held = _prefix_sums(memory or [0.0] * num_layers)
+    memory = memory or [0] * num_layers
+    bounds = np.arange(num_layers + 1)
+    total = np.array(prefix_sums(costs))
+    held = np.array(prefix_sums(memory))
     may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
     width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
     cost = total[:, None] - total
     size = held[:, None] - held
     load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
-    late = np.array([*delays, 0.0]) if delays else 0.0
+    delay = np.zeros(len(bounds))
+    delay[: len(delays)] = delays
     best = np.where(bounds == 0, 0.0, np.inf)
     reach = np.empty_like(cost)
     choices: list[np.ndarray] = []
     for capacity in capacities:
         if capacity > 0:
             np.divide(load, capacity, out=reach)
-            reach += late
+            reach += delay
             np.maximum(reach, best, out=reach)
             choices.append(reach.argmin(axis=1))
             best = reach[bounds, choices[-1]]
@@ -199,7 +202,7 @@ def cut(
             choices.append(bounds)
     if not np.isfinite(best[-1]):
         why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
-        if max(memory, default=0) > limit:
+        if max(memory) > limit:
             why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
         raise ConfigError("limit", limit, why)
     cuts = [num_layers]
@@ -217,14 +220,13 @@ def fluid_cuts(
     reversal), and are the same for all bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
-    bounds = list(zip(low.tolist(), num_high.tolist(), strict=True))
     known: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
     steps = sorted(set(num_high.tolist()))
     cuts = []
     for rank in _bit_reversed(num_micro_batches):
         step = bisect_right(steps, rank)
         if step not in known:
-            known[step] = tuple(floor + (rank < high) for floor, high in bounds)
+            known[step] = tuple((low + (rank < num_high)).tolist())
         cuts.append(known[step])
     return tuple(cuts)
 
@@ -246,15 +248,16 @@ def fractions(
     _check_costs_and_capacities(costs, capacities)
     if min(costs) <= 0:
         raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
-    total = _prefix_sums(costs)
-    cumulated = _prefix_sums(capacities)
-    ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total), dtype=np.float64))
+    total = prefix_sums(costs)
+    cumulated = np.array(prefix_sums(capacities))
+    ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total)))
     low = np.floor(ideal).astype(np.int64)
     return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)
 
 
-def _prefix_sums(values: Sequence[float]) -> np.ndarray:
-    return np.concatenate([[0.0], np.cumsum(np.asarray(values, dtype=np.float64))])
+def prefix_sums(values: Iterable[float]) -> list[float]:
+    """Per bound, the sum of the values below it; so it begins with 0, and ends with the sum of all."""
+    return list(accumulate(values, initial=0.0))
 
 
 def _check_costs_and_capacities(costs: Sequence[float], capacities: Sequence[float]) -> None:

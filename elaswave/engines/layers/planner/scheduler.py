@@ -26,6 +26,7 @@ from elaswave.engines.layers.planner.plan import (
     cut,
     fluid_cuts,
     memory_limit_of,
+    prefix_sums,
 )
 from elaswave.engines.layers.planner.timetable import end_of, step_time_function, timetable
 from elaswave.errors import ConfigError
@@ -70,7 +71,7 @@ def cuts_of(
     if kind is CutKind.FLUID:
         return fluid_cuts(costs, chunks, count)
     turns = 1 if parallel.schedule is Schedule.SPLIT else 2
-    delays = [turns * cost / (PASSES * count) for cost in accumulate(costs[:-1], initial=0.0)]
+    delays = [turns * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
     limit = memory_limit.limit_bytes / parallel.virtual_stages
     bounds = cut(
         costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
@@ -191,15 +192,15 @@ def divide_unevenly(
     ranks: Sequence[int],
     num_micro_batches: int,
     speeds: Sequence[float],
-    message: float = 0.0,
-    memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
+    message: float,
+    memory_limit: MemoryLimit,
 ) -> Division:
     """Of several divisions, the one with the shortest step; considering speeds never makes a step longer."""
     candidates = [divide(parallel, costs, ranks, num_micro_batches, memory_limit)]
     team_choices = [dataflow.one_team(ranks, parallel.stages)]
     variants = [(None, CutKind.WHOLE), (speeds, CutKind.WHOLE)]
     if parallel.fluid:
-        team_choices.insert(0, dataflow.replica_teams(ranks, parallel.stages))
+        team_choices = [dataflow.replica_teams(ranks, parallel.stages), *team_choices]
         variants.append((speeds, CutKind.FLUID))
     for teams in team_choices:
         paces = [1 / sum(speeds[member] for stage in team for member in stage) for team in teams]
@@ -243,7 +244,7 @@ def _step_end(
 
 
 def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
-    total = list(accumulate(costs, initial=0.0))
+    total = prefix_sums(costs)
     loads = [0.0] * len(speeds)
     for task in tasks:
         for leg in task.legs:

@@ -9,10 +9,10 @@ https://arxiv.org/abs/2104.04473), backward in two halves (zero bubble, https://
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heapify, heappop, heappush
-from itertools import accumulate, pairwise
+from itertools import pairwise
 from operator import add
 from typing import Literal
 
@@ -20,7 +20,7 @@ from elaswave.base.kernels import library
 from elaswave.base.ranges import Ranges
 from elaswave.config import Schedule
 from elaswave.engines.layers.planner.dataflow import pass_costs
-from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team
+from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Plan, Task, by_team, prefix_sums
 
 # The inner loop of every plan; `elaswave/base/kernels/scheduling.c`, if compiled, does the same in a third of the time.
 # Messages take no time here, on purpose: otherwise gradients of weights would start while those of inputs are still on
@@ -168,6 +168,8 @@ OpKind = Literal["F", "I", "W"]
 
 KINDS: tuple[OpKind, ...] = ("F", "I", "W")
 
+OpKey = tuple[OpKind, int, int]  # kind, micro-batch, and index of the leg
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Op:
@@ -277,36 +279,32 @@ def step_time_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
     """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
-    total = list(accumulate(costs, initial=0.0))
+    total = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
-    position: dict[tuple[OpKind, int, int], int] = {}
-    rows: list[tuple[int, float, tuple[tuple[int, float], ...]]] = []
+    position: dict[OpKey | None, int] = {}
+    rows: list[tuple[int, float, int | None]] = []  # member, work, and the position of the operation that it waits for
     for member, op in table.order:
-        amount = pass_costs(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
-        waits = [
-            position[kind, op.micro_batch, leg]
-            for kind, leg in _dependencies(op)
-            if (kind, op.micro_batch, leg) in position
-        ]
-        rows.append((member, amount, tuple((other, message * (rows[other][0] != member)) for other in waits)))
-        position[op.kind, op.micro_batch, op.leg] = len(position)
+        work = pass_costs(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
+        position[op.kind, op.micro_batch, op.leg] = len(rows)
+        rows.append((member, work, position.get(_sender_of(op))))
 
-    def ends(slowdowns: Sequence[float]) -> float:
-        free = [0.0] * len(table.busy)
-        done = [0.0] * len(rows)
-        for number, (member, amount, waits) in enumerate(rows):
-            begin = max([free[member], *(done[other] + travels for other, travels in waits)])
-            done[number] = free[member] = begin + amount * slowdowns[member]
-        return max(free, default=0.0)
+    def step_end(slowdowns: Sequence[float]) -> float:
+        free_at = [0.0] * len(table.busy)
+        ends = list[float]()
+        for member, work, sender in rows:
+            begin = free_at[member] if sender is None else max(free_at[member], ends[sender] + message)
+            free_at[member] = begin + work * slowdowns[member]
+            ends.append(free_at[member])
+        return max(free_at)
 
-    return ends
+    return step_end
 
 
-def _dependencies(op: Op) -> list[tuple[OpKind, int]]:
-    """Kinds and legs that an operation may depend on; gradients of inputs don't depend on those of weights."""
+def _sender_of(op: Op) -> OpKey | None:
+    """The operation of an adjacent leg whose result this one needs; all else is ensured by its member's order."""
     if op.kind == "F":
-        return [("F", op.leg - 1)]
-    return [("I", op.leg)] if op.kind == "W" else [("F", op.leg), ("I", op.leg + 1)]
+        return "F", op.micro_batch, op.leg - 1
+    return ("I", op.micro_batch, op.leg + 1) if op.kind == "I" else None
 
 
 def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
@@ -338,7 +336,7 @@ def legs_of(
 ) -> tuple[Legs, EarlyLegs]:
     """All legs, those of a task adjacent, with members numbered by their position in `members`."""
     position_of = {member: position for position, member in enumerate(members)}
-    total = list(accumulate(ticks, initial=0))
+    total = prefix_sums(ticks)
     times_by_leg: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
     member: list[int] = []
     times: list[tuple[int, int, int]] = []
@@ -362,43 +360,42 @@ def legs_of(
     return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
 
 
+Urgency = tuple[int, int]  # the lowest comes first; among equals, the earlier micro-batch
+
+
 def _rounds(
     tasks: Sequence[Task], stages: Sequence[Sequence[int]], position_of: Mapping[int, int]
-) -> tuple[list[int], list[int], EarlyLegs]:
+) -> tuple[list[Urgency], list[Urgency], EarlyLegs]:
     """Urgency of each leg's forward and backward, if micro-batches come to each stage several times.
 
     They go through these rounds in groups, just large enough to keep all stages busy; backwards do so in reverse.
     """
     stage_of = {member: stage for stage, members in enumerate(stages) for member in members}
-    count = max(len(tasks), 1)
     group_size = sum(map(bool, stages)) * max(map(len, stages))
-    laps: list[list[int]] = []
-    for task in tasks:
-        lap = 0
-        before = -1
-        task_laps = []
-        for leg in task.legs:
-            stage = stage_of[leg.member]
-            lap = lap + (stage <= before)
-            before = stage
-            task_laps.append(lap)
-        laps.append(task_laps)
-    most = 1 + max((task_laps[-1] for task_laps in laps), default=0)
-    last = [max(task_laps[-1] for task_laps in laps[at : at + group_size]) for at in range(0, len(laps), group_size)]
-    forward: list[int] = []
-    backward: list[int] = []
+    forward = list[Urgency]()
+    backward = list[Urgency]()
     early: Counter[tuple[int, int]] = Counter()
-    for position, (task, task_laps) in enumerate(zip(tasks, laps, strict=True)):
-        group = position // group_size
-        for leg, lap in zip(task.legs, task_laps, strict=True):
-            forward.append((group * most + lap) * count + position)
-            backward.append((group * most + most - 1 - lap) * count + position)
-            if lap < last[group]:
-                early[position_of[leg.member], group] += 1
+    for group, first in enumerate(range(0, len(tasks), group_size)):
+        legs = [row for task in tasks[first : first + group_size] for row in _members_and_rounds(task, stage_of)]
+        last_round = max(round_number for _, round_number in legs)
+        for member, round_number in legs:
+            forward.append((group, round_number))
+            backward.append((group, -round_number))
+            if round_number < last_round:
+                early[position_of[member], group] += 1
     return forward, backward, early
 
 
-def _ranked(keys: Sequence[int]) -> list[int]:
+def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tuple[int, int]]:
+    """Of each leg; a new round begins whenever the micro-batch goes back to an earlier stage."""
+    round_number = 0
+    yield task.legs[0].member, round_number
+    for previous, leg in pairwise(task.legs):
+        round_number += stage_of[leg.member] < stage_of[previous.member]
+        yield leg.member, round_number
+
+
+def _ranked(keys: Sequence[Urgency]) -> list[int]:
     """The position of each key in sorted order; equal keys keep their order."""
     positions = [0] * len(keys)
     for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__)):
@@ -417,19 +414,19 @@ def _leg_limits(
     live = [group for group in stages if group]
     depth = len(live)
     largest = max(map(len, live))
-    least = [0] * len(members)
-    for (member, _), count in early.items():
-        least[member] = max(least[member], count + 1)
+    least = Counter[int]()
+    for (position, _), count in early.items():
+        least[position] = max(least[position], count + 1)
 
     def limit(stage: int, stage_size: int) -> int:
         warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
-        return max(1, math.ceil(warmup * largest / stage_size))
+        return math.ceil(warmup * largest / stage_size)
 
     stage_of = {member: stage for stage, group in enumerate(live) for member in group}
     waiting = list[int]()
     held = list[int]()
-    for member, minimum in zip(members, least, strict=True):
+    for position, member in enumerate(members):
         stage = stage_of[member]
-        waiting.append(max(limit(stage, len(live[stage])), minimum))
-        held.append(max(limit(0, len(live[stage])), minimum))
+        waiting.append(max(limit(stage, len(live[stage])), least[position]))
+        held.append(max(limit(0, len(live[stage])), least[position]))
     return waiting, held
