@@ -7,8 +7,10 @@ are in ascending order within every unit, so layouts for similar numbers of memb
 """
 
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import accumulate
 
 import numpy as np
@@ -101,17 +103,16 @@ def cut(
     offsets = np.concatenate(([0], np.cumsum(sizes)))
     kind = ZeroLayout(kind)
     chosen = _checked_buckets(buckets, len(sizes), num_shards)
-    whole = {}
-    if kind is ZeroLayout.INTERLEAVED:
-        whole = {
-            num_members: _interleaved(sizes, offsets, num_members, chunk)
-            for num_members in {len(members) for _, members in chosen}
-        }
+    interleaved = cache(lambda num_members: _interleaved(sizes, offsets, num_members, chunk))
     shards: list[list[Range]] = [[] for _ in range(num_shards)]
     for units, members in chosen:
-        index = np.array(units, np.int64)
-        num_members = len(members)
-        bounds = whole[num_members][index] if whole else _contiguous(sizes[index], offsets[index], num_members, chunk)
+        if not units:
+            continue
+        index = list(units)
+        if kind is ZeroLayout.INTERLEAVED:
+            bounds = interleaved(len(members))[index]
+        else:
+            bounds = _contiguous(sizes[index], offsets[index], len(members), chunk)
         for place, member in enumerate(members):
             starts = bounds[:, place]
             stops = bounds[:, place + 1]
@@ -154,7 +155,7 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk
     error of a whole shard does not grow with the number of units.
     """
     bounds = np.empty((len(sizes), num_members + 1), np.int64)
-    index = np.arange(num_members + 1, dtype=np.int64)
+    index = np.arange(num_members + 1)
     before = np.zeros(num_members + 1, np.int64)  # elements in front of each boundary, in the units done so far
     for unit, size in enumerate(sizes.tolist()):
         wanted = index * offsets[unit + 1] - num_members * before  # in units of 1 / num_members element
@@ -169,11 +170,9 @@ def _interleaved(sizes: np.ndarray, offsets: np.ndarray, num_members: int, chunk
 
 def _contiguous(sizes: np.ndarray, begins: np.ndarray, num_members: int, chunk: int) -> np.ndarray:
     """Boundaries (units, num_members + 1), global: equal parts of the whole, each rounded to the nearest chunk."""
-    if not len(sizes):
-        return np.empty((0, num_members + 1), np.int64)
     local = np.concatenate(([0], np.cumsum(sizes)))
-    wanted = np.arange(num_members + 1, dtype=np.int64) * local[-1] // num_members
-    unit = np.clip(np.searchsorted(local, wanted, side="right") - 1, 0, len(sizes) - 1)
+    wanted = np.arange(num_members + 1) * local[-1] // num_members
+    unit = np.minimum(np.searchsorted(local, wanted, side="right") - 1, len(sizes) - 1)
     inside = (2 * (wanted - local[unit]) + chunk) // (2 * chunk) * chunk
     points = local[unit] + np.minimum(inside, sizes[unit])
     points[-1] = local[-1]
@@ -232,14 +231,10 @@ def _transfers(
     sources = _sources(stops - starts, old_shards, targets, holders, owners)
     merged: list[Transfer] = []
     rows = zip(starts.tolist(), stops.tolist(), old_shards.tolist(), targets.tolist(), strict=True)
-    first = 0
-    last = (-1, -1, -1)
+    previous_end = None
     for start, stop, shard, target in rows:
-        if last == (shard, target, start):
-            merged.pop()
-        else:
-            first = start
-        last = (shard, target, stop)
+        first = merged.pop().start if previous_end == (shard, target, start) else start
+        previous_end = (shard, target, stop)
         merged.append(
             Transfer(source=sources[shard, target], destination=owners[target], shard=shard, start=first, stop=stop)
         )
@@ -250,8 +245,8 @@ def _segments(
     old: Layout, wanted: Sequence[tuple[int, int, int]]
 ) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """The rows of `wanted`, split at the boundaries of old shards: starts, stops, old shards, and numbers."""
-    ranges = np.array(sorted(_numbered(old.shards)), np.int64).reshape(-1, 3)
-    rows = np.array(wanted, np.int64).reshape(-1, 3)
+    ranges = _as_table(sorted(_numbered(old.shards)))
+    rows = _as_table(wanted)
     first = np.searchsorted(ranges[:, 0], rows[:, 0], side="right") - 1
     sizes = np.searchsorted(ranges[:, 0], rows[:, 1], side="left") - first
     row = np.repeat(np.arange(len(rows)), sizes)
@@ -259,6 +254,11 @@ def _segments(
     starts = np.maximum(ranges[index, 0], rows[row, 0])
     stops = np.minimum(ranges[index, 1], rows[row, 1])
     return starts, stops, ranges[index, 2], rows[row, 2]
+
+
+def _as_table(rows: Sequence[tuple[int, int, int]]) -> np.ndarray:
+    """(rows, 3), also if there are none."""
+    return np.array(rows, np.int64).reshape(len(rows), 3)
 
 
 def _distinct(values: np.ndarray) -> np.ndarray:
@@ -274,22 +274,20 @@ def _sources(
     holders: Sequence[Sequence[str]],
     owners: Sequence[str],
 ) -> Mapping[tuple[int, int], str]:
-    width = int(targets.max(initial=0)) + 1
-    codes = old_shards * width + targets
+    """By old shard and target, the worker that gives all these elements."""
+    codes = old_shards * len(owners) + targets
     pairs = _distinct(codes)
-    index = np.searchsorted(pairs, codes)
-    weights = np.bincount(index, weights=sizes, minlength=len(pairs)).astype(np.int64)
+    pair_sizes = np.bincount(np.searchsorted(pairs, codes), weights=sizes)
     sources: dict[tuple[int, int], str] = {}
-    load: dict[str, int] = {}
-    for i in np.lexsort((pairs, -weights)).tolist():
-        shard, target = divmod(int(pairs[i]), width)
-        candidates = holders[shard]
-        if not candidates:
+    load = Counter[str]()
+    for i in np.lexsort((pairs, -pair_sizes)).tolist():
+        shard, target = divmod(int(pairs[i]), len(owners))
+        if not holders[shard]:
             raise ValueError(f"no worker has shard {shard}")
-        if owners[target] in candidates:
+        if owners[target] in holders[shard]:
             sources[shard, target] = owners[target]
-            continue
-        source = min(candidates, key=lambda worker: (load.get(worker, 0), candidates.index(worker)))
-        load[source] = load.get(source, 0) + int(weights[i])
-        sources[shard, target] = source
+        else:
+            source = min(holders[shard], key=load.__getitem__)
+            load[source] += int(pair_sizes[i])
+            sources[shard, target] = source
     return sources

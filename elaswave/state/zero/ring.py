@@ -16,8 +16,8 @@ LOAD_MAX = 3  # limit for the copies that a member keeps, relative to an equal s
 SHARDS_MAX = 8
 """... unless that is fewer than this: so a worker that is alone on its machine can keep the state of eight others."""
 
-SHIFTS_MAX = 256
-"""Maximum number of shifts to consider; only jobs with more members have more, and there the first ones suffice."""
+STEPS_MAX = 64
+"""Shifts are tried up to this many positions in either direction, and up to this many lengths of the longest arc."""
 
 FLAW_WEIGHTS = np.array([27, 9, 3, 1])
 """Weights of the flaws from `_flaws`; one flaw outweighs all lesser ones of two owners together."""
@@ -98,21 +98,23 @@ def at_risk(domains: Sequence[str], held: Sequence[Sequence[int]]) -> tuple[int,
 
 def _move_copies_out_of_domain(holders_by_owner: list[tuple[int, ...]], domain_of: np.ndarray, copies: int) -> None:
     """Move the last copy of each shard that exists only in its own domain to a member of another domain."""
-    kept = np.bincount([holder for row in holders_by_owner for holder in row], minlength=len(holders_by_owner))
-    most = most_copies(copies)
-    for owner in at_risk(domain_of.tolist(), holders_by_owner):
-        outside = np.flatnonzero((domain_of != domain_of[owner]) & (kept < most))
-        if not holders_by_owner[owner] or not len(outside):
-            continue
-        holder = int(outside[kept[outside].argmin()])
-        kept[holders_by_owner[owner][-1]] -= 1
+    owners = at_risk(domain_of.tolist(), holders_by_owner)
+    if not copies or not owners:
+        return
+    crowded_domain = domain_of[owners[0]]  # the one with more than half of the members; no other has shards at risk
+    kept = np.bincount([holder for row in holders_by_owner for holder in row])
+    for owner in owners:
+        with_room = np.flatnonzero((domain_of != crowded_domain) & (kept < most_copies(copies)))
+        if not len(with_room):
+            return
+        holder = int(with_room[kept[with_room].argmin()])
         kept[holder] += 1
         holders_by_owner[owner] = (*holders_by_owner[owner][:-1], holder)
 
 
 def _codes(names: Sequence[str] | Sequence[int]) -> np.ndarray:
     codes = {name: code for code, name in enumerate(dict.fromkeys(names))}
-    return np.array([codes[name] for name in names], np.int64)
+    return np.array([codes[name] for name in names])
 
 
 def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.ndarray]) -> np.ndarray:
@@ -126,12 +128,13 @@ def _best_shift(domains: np.ndarray, stages: np.ndarray, chosen: Sequence[np.nda
     return (positions + min(_shifts(domains), key=cost)) % size
 
 
-def _shifts(domains: np.ndarray) -> list[int]:
+def _shifts(domains: np.ndarray) -> set[int]:
     size = len(domains)
     longest = int(np.bincount(domains).max())
-    near = [shift for step in range(1, SHIFTS_MAX // 4 + 1) for shift in (step, size - step)]
-    far = [step * longest + more for step in range(1, SHIFTS_MAX // 4 + 1) for more in (0, 1)]
-    return [shift for shift in dict.fromkeys(near + far) if 0 < shift < size]
+    shifts = set[int]()
+    for step in range(1, STEPS_MAX + 1):
+        shifts |= {step, size - step, step * longest, step * longest + 1}  # one further is at another stage
+    return shifts.intersection(range(1, size))
 
 
 def _exchange_holders(
