@@ -90,6 +90,9 @@ class NodeCore:
     def finished(self) -> bool:
         return self.view is not None and self.view.finished and not self.view.members
 
+    def _known_epoch(self) -> int:
+        return msg.NO_EPOCH if self.view is None else self.view.epoch
+
     def next_deadline(self) -> float | None:
         return self.coordinator.next_deadline() if self.coordinator is not None else None
 
@@ -110,7 +113,7 @@ class NodeCore:
             if self.coordinator is not None:
                 self._tell_peers(msg.Pulse())
             elif self._primary_address is not None:
-                self.actions.append(ToPrimary(msg.Pulse(epoch=self.view.epoch if self.view is not None else -1)))
+                self.actions.append(ToPrimary(msg.Pulse(epoch=self._known_epoch())))
         self.advance(now)
 
     def _check_suspended(self, now: float) -> None:
@@ -240,7 +243,6 @@ class NodeCore:
         self.advance(now)
 
     def _handle_from_primary(self, now: float, message: msg.Message) -> None:
-        known_epoch = -1 if self.view is None else self.view.epoch
         match message:
             case msg.NodeWelcome(index=index):
                 self.index = index
@@ -255,10 +257,10 @@ class NodeCore:
                     if same_host and entry.pid and entry.node_id not in self._watched_nodes:
                         self._watched_nodes.add(entry.node_id)
                         self.actions.append(WatchNode(entry))
-            case msg.NewView(base_epoch=base) if base in (None, known_epoch):
+            case msg.NewView(base_epoch=base) if base in (None, self._known_epoch()):
                 self._take_view(now, msg.apply_delta(self.view, message), message)
             case msg.NewView():
-                if known_epoch < message.view.epoch:
+                if self._known_epoch() < message.view.epoch:
                     self._to_primary(now, msg.Resend())
             case msg.StopJob():
                 self.is_told_to_stop = True

@@ -79,7 +79,6 @@ class Failover:
         self.has_found_primary = True
         self._queue = []
         self.dialling = None
-        self._in_round = False
         self._claimed_address = None
         self._problems = {}
 

@@ -47,7 +47,7 @@ class Worker:
     fate: msg.Fate | None = None  # how it has ended, when that was planned
     turned_away: msg.Turn | None = None  # why it was asked to stop, if it was
     suspected: bool = False  # another worker has reported that it doesn't respond
-    sent_epoch: int = -1  # epoch of the last view sent to it
+    sent_epoch: int = msg.NO_EPOCH  # epoch of the last view sent to it
     kill_at: float | None = None  # when to kill it if it has not stopped by then
     error: str = ""  # the error that it reported before its end
     killed_for: str = ""  # why it was killed although it lived
@@ -272,7 +272,7 @@ class NodeWorkers:
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
         spare = next(iter(self._idle_spares()), None)
-        if self.leaving or self.finished or spare is None or local_rank in self._barred:
+        if spare is None or local_rank in self._barred:
             return
         spare.spare = False
         spare.local_rank = local_rank
@@ -290,7 +290,10 @@ class NodeWorkers:
         self.report_is_due = True
 
     def _idle_spares(self) -> list[Worker]:
-        """Spares that could take over a rank; those that have joined, and can train at once, come first."""
+        """Spares that could take over a rank; those that have joined, and can train at once, come first.
+
+        A node that leaves, or whose job has finished, has none: it dismisses them as soon as they are ready.
+        """
         spares = [worker for worker in self._workers.values() if worker.spare and not worker.has_ended]
         return [worker for worker in spares if worker.join] + [worker for worker in spares if worker.stands_by]
 

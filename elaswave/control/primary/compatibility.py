@@ -75,23 +75,21 @@ def _differing(expected: Mapping[str, str], actual: Mapping[str, str]) -> list[s
 
 def _cause_order(name: str) -> int:
     """Sort key: the user's own settings come before values that follow from them."""
-    consequences = (_CLASS, _GROUPS, _RATES, "parameter ", PARAMETERS, SCRIPT, DATA)
-    position = next((number for number, start in enumerate(consequences) if name.startswith(start)), -1)
-    return position + 2 if position >= 0 else int(name.startswith("argument "))
+    later = ("argument ", _CLASS, _GROUPS, _RATES, "parameter ", PARAMETERS, SCRIPT, DATA)
+    return next((order for order, start in enumerate(later, start=1) if name.startswith(start)), 0)
 
 
 def _causes(names: Sequence[str]) -> list[str]:
-    kinds = [name.split(" ")[0].split(".")[0] for name in names]
-    optimizer_setting_differs = any(
-        name.startswith("optimizer.") and not name.startswith((_CLASS, _GROUPS, _RATES)) for name in names
-    )
-    return [
-        name
-        for name in names
-        if not (optimizer_setting_differs and name.startswith((_CLASS, _GROUPS, _RATES)))
-        and not (name.startswith(_RATES) and any(other.startswith(_GROUPS) for other in names))
-        and not (name == PARAMETERS and "parameter" in kinds)
-    ]
+    """The differences without those that follow from another one."""
+    built_optimizer = (_CLASS, _GROUPS, _RATES)
+    consequences = list[str]()
+    if any(name.startswith("optimizer.") and not name.startswith(built_optimizer) for name in names):
+        consequences += built_optimizer
+    if any(name.startswith(_GROUPS) for name in names):
+        consequences.append(_RATES)
+    if any(name.startswith("parameter ") for name in names):
+        consequences.append(PARAMETERS)
+    return [name for name in names if not name.startswith(tuple(consequences))]
 
 
 def _difference(name: str, expected: str | None, actual: str | None, in_reference: str) -> str:

@@ -192,7 +192,7 @@ class Coordinator:
             case msg.StopJob():
                 actions += [Send(other_id, message) for other_id, _ in self._registry.connected()]
             case msg.Resend():
-                node.sent_epoch = -1
+                node.sent_epoch = msg.NO_EPOCH
             case msg.Suspect(worker_id=worker_id) if view is not None:
                 if not view.finished:
                     self._complaints.add(now, view, worker_id)

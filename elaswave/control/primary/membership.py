@@ -4,6 +4,7 @@ Pure functions of the time and of the nodes' reports. After `quorum_compute` in 
 the clock as an argument and returns its reason.
 """
 
+import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum, StrEnum
@@ -365,7 +366,7 @@ def _cause_of_absence(member: ViewMember, state: MembershipState) -> str:
 
 
 def lowest_free(taken: Collection[int]) -> int:
-    return next(number for number in range(len(taken) + 1) if number not in taken)
+    return next(number for number in itertools.count() if number not in taken)
 
 
 def counted(number: int, noun: str) -> str:

@@ -18,8 +18,8 @@ class KnownNode:
     disconnected_at: float | None = None
     patience_s: float = 0.0
     gone: bool = False
-    sent_epoch: int = -1
-    seen_epoch: int = -1
+    sent_epoch: int = msg.NO_EPOCH
+    seen_epoch: int = msg.NO_EPOCH
 
     @property
     def connected(self) -> bool:
@@ -51,7 +51,7 @@ class NodeRegistry:
         listener_host, port = hello.node.address
         index = previous.entry.index if previous else lowest_free({node.entry.index for node in self.nodes.values()})
         entry = replace(hello.node, address=(listener_host or host, port), index=index)
-        epoch = hello.view.epoch if hello.view else -1
+        epoch = hello.view.epoch if hello.view else msg.NO_EPOCH
         self.nodes[entry.node_id] = KnownNode(entry, hello.report, heard_at=now, sent_epoch=epoch, seen_epoch=epoch)
         return entry
 
@@ -186,7 +186,8 @@ class NodeRegistry:
         With its older view and this roster, it would count the witness taken against it as its own, and take the next
         one. New nodes need the roster first: a node must not have a view without knowing the lineage of its job.
         """
-        was_cut_off = node.entry.node_id not in member_nodes and max(node.sent_epoch, node.seen_epoch) >= 0
+        has_a_view = max(node.sent_epoch, node.seen_epoch) != msg.NO_EPOCH
+        was_cut_off = has_a_view and node.entry.node_id not in member_nodes
         newest_view = self._catch_up(node, view) if was_cut_off else []
         return [*newest_view, Send(node.entry.node_id, roster)]
 

@@ -18,6 +18,7 @@ from elaswave.control.protocol.codec import from_json, to_json
 from elaswave.errors import Dismissed, ElasWaveError, Fenced, LaunchError, ProtocolError, RefusedError
 
 VERSION = 6  # both ends of a connection must have the same version
+NO_EPOCH = -1  # stands for the epoch of a view where there is none, or none is known
 
 _ID = re.compile(r"[0-9a-f]{12}")
 
@@ -55,7 +56,7 @@ class Pulse(Message):
     # the last point that the worker has reached
     step: int = -1
     stage: str = ""
-    epoch: int = -1
+    epoch: int = NO_EPOCH
     points: int = 0  # how many points it has reached; doesn't change while it makes no progress
     patience_s: float = 0.0  # how long it may stay at this point before it counts as hung; 0: no limit
     waiting: bool = False  # it waits for others, and so doesn't count as hung itself
@@ -316,7 +317,7 @@ class Failed(Message):
     worker_id: str
     error: str  # its error message; empty when it was killed
     step: int = -1  # the last committed step that it knew; -1 if unknown
-    epoch: int = -1  # of its view; -1 if unknown
+    epoch: int = NO_EPOCH  # of its view
     lasting: bool = False  # a restarted worker would fail with the same error
     bars_place: bool = False  # the others go on without it, and no spare may take its local rank
 
