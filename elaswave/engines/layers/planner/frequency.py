@@ -190,23 +190,21 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
     total_s = sum(request.busy_s(device, device.fixed_mhz or nominal_mhz) * device.count for device in devices)
     mean_s = total_s / max(sum(device.count for device in devices), 1)
     pace_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
-    clocks = [
-        device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, pace_s, top_mhz)) for device in devices
-    ]
+    clocks = [device.fixed_mhz or max(nominal_mhz, _lowest_clock(request, device, pace_s)) for device in devices]
     return clocks, pace_s
 
 
 def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
     """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
     goal_s = request.step_of(clocks) * (1 + EPSILON + request.tolerance)
-    rows = list(zip(request.devices, clocks, strict=True))
-    lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s, mhz) for device, mhz in rows]
+    lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s) for device in request.devices]
     if request.step_of(lowest) <= goal_s:
         return lowest
     alike: dict[tuple[float, int], list[int]] = {}
-    for member, (device, mhz) in enumerate(rows):
+    for member, mhz in enumerate(clocks):
         if lowest[member] < mhz:
-            alike.setdefault((device.load_s * (mhz - lowest[member]), mhz), []).append(member)
+            saving = request.devices[member].load_s * (mhz - lowest[member])
+            alike.setdefault((saving, mhz), []).append(member)
     best = list(clocks)
     trials = 0
     groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
@@ -225,11 +223,10 @@ def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> lis
     return best
 
 
-def _lowest_clock(request: Request, device: Device, deadline_s: float, top_mhz: int) -> int:
-    """The lowest clock at which the work is done in time, which always saves energy; `top_mhz` if no lower one is."""
+def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
+    """The lowest clock at which the work is done in time, which always saves energy; there must be such a clock."""
     limit_s = deadline_s * (1 + EPSILON)
-    top = bisect_left(request.range_mhz, top_mhz)
-    lowest = bisect_left(request.range_mhz, True, hi=top, key=lambda mhz: request.busy_s(device, mhz) <= limit_s)
+    lowest = bisect_left(request.range_mhz, True, key=lambda mhz: request.busy_s(device, mhz) <= limit_s)
     return request.range_mhz[lowest]
 
 
@@ -246,8 +243,14 @@ def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], a
         parts.append(f"{other} at clocks of their own")
     if not parts:
         return f"all stay at {usual} MHz"
-    time, energy = (100 * (new / old - 1) if old else 0.0 for new, old in zip(after, before, strict=True))
-    return f"{', '.join(parts)}: step time {time:+.1f} %, energy {energy:+.1f} %"
+    before_s, before_j = before
+    after_s, after_j = after
+    return f"{', '.join(parts)}: step time {_change(before_s, after_s)}, energy {_change(before_j, after_j)}"
+
+
+def _change(before: float, after: float) -> str:
+    percent = 100 * (after / before - 1) if before else 0.0
+    return f"{percent:+.1f} %"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
