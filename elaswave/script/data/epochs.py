@@ -101,8 +101,9 @@ class LoopRequest:
         size = self.limited(size)
         if epochs is not None and steps is not None:
             raise ConfigError("job.steps", f"epochs={epochs}, steps={steps}", "give one of them")
-        if min(epochs or 0, steps or 0) < 0:
-            raise ConfigError("job.steps", min(epochs or 0, steps or 0), "give the number of steps or epochs to train")
+        length = steps if epochs is None else epochs
+        if length is not None and length < 0:
+            raise ConfigError("job.steps", length, "give the number of steps or epochs to train")
         if steps is None and size is None and epochs not in (None, 1):
             why = "iterable data does not tell its length; give steps=, or write a loop of one epoch for each"
             raise ConfigError("job.steps", f"epochs={epochs}", why)
