@@ -481,3 +481,9 @@ def test_any_object_that_stands_for_a_path_is_taken(tmp_path: Path):
 
 def test_steps_are_in_the_order_of_their_numbers_beyond_eight_digits(tmp_path: Path):
     assert steps_in(made(tmp_path, 10**8 - 1, 10**8)) == [10**8 - 1, 10**8]
+
+
+@pytest.mark.parametrize(("count", "milestones"), [(0, []), (1, [40, 50, 60])])
+def test_older_checkpoints_stay_only_if_some_are_wanted(count, milestones):
+    steps = range(10, 70, 10)
+    assert [step for step in steps if folders.is_milestone(step, 69, 10, count)] == milestones

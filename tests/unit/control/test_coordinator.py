@@ -6,6 +6,7 @@ import pytest
 
 from elaswave.base.topology import View, ViewMember
 from elaswave.control.detector import Timeouts
+from elaswave.control.primary import membership
 from elaswave.control.primary.coordinator import Coordinator
 from elaswave.control.primary.failures import FREE_LOSSES, RECONNECTS_MAX, WITHIN_LEASES
 from elaswave.control.primary.membership import Drop, JobLimits, Published, RecordEvent, Send
@@ -202,6 +203,21 @@ def test_newcomers_give_no_quorum_to_a_side_whose_earlier_members_are_too_few():
     assert len(primary.views) == 2
     assert not sent(actions, msg.NewView)
     assert primary.runs(1.0) == [], "it has ended"
+
+
+def test_a_primary_to_which_nothing_happens_decides_nothing(monkeypatch):
+    """With thousands of nodes, a decision at every tick would take all its time."""
+    primary = formed()
+    monkeypatch.setattr(membership, "next_view", lambda now, state: pytest.fail("nothing has changed"))
+    assert primary.runs(2 * TIMEOUTS.suspicion_s) == []
+
+
+def test_a_side_without_quorum_sends_nothing_but_the_end():
+    primary = formed(has_storage=False)
+    primary.connects("d", report=report())
+    primary.beating -= {"b", "c", "d"}
+    actions = primary.runs(TIMEOUTS.suspicion_s)
+    assert [type(action.message) for action in actions] == [msg.Turned]
 
 
 # -- failover --------------------------------------------------------------------------------------------------
@@ -480,3 +496,13 @@ def test_a_worker_is_turned_away_only_when_its_node_can_hear_it():
     assert primary.views[-1].finished
     actions = primary.reconnects("c", primary.views[0], report=report("wc", "late"))
     assert sent(actions, msg.Turned)["c"].worker_id == "late"
+
+
+def test_a_successor_compares_newcomers_with_the_members_even_if_their_node_is_gone_since():
+    known = view(5, "c")
+    primary = Primary("b", view=known, roster=roster("bcd"))
+    primary.connects("b", report=report("new", digest="other"), view=known, roster=roster("bcd"))
+    primary.reconnects("c", known)
+    primary.gets(Coordinator.gone, "c")
+    actions = primary.gets(Coordinator.gone, "d")
+    assert sent(actions, msg.Turned)["b"].turn is msg.Turn.REFUSED

@@ -445,3 +445,14 @@ def test_a_report_that_others_wait_counts_for_a_limited_time(node: Node):
     node.workers.awaited(node.now, "a")
     node.runs(AWAITED_S, a=Pulse(patience_s=1.0))
     assert node.done(Kill) == []
+
+
+def test_no_spare_takes_the_place_of_a_worker_with_a_faulty_processor(node: Node) -> None:
+    node.join("s", spare=True)
+    node.workers.on_message(node.now, "a", Failed(worker_id="a", error="wrong results", bars_place=True))
+    assert not any(isinstance(action, ToPrimary) for action in node.workers.actions), "the step isn't to blame"
+    node.workers.death_sign(node.now, "a", Evidence.EXIT)
+    assert node.workers.report().evidence == {"a": "wrong results"}
+    assert node.done(Activate) == []
+    node.workers.death_sign(node.now, "b", Evidence.EXIT)
+    assert node.done(Activate) == ["s"]

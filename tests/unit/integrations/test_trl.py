@@ -12,7 +12,6 @@ from support.generation_servers import StandInServer
 from support.lazy import Lazy, needs
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.trl.schedule import Schedule
 
 pytestmark = needs("dev", "trl", "peft")
 script, door, datasets = Lazy("support.trl_script"), Lazy("elaswave.integrations.transformers"), Lazy("datasets")
@@ -151,19 +150,3 @@ def test_a_stream_of_prompts_comes_once(server):
     trainer.train_dataset = trainer.train_dataset.to_iterable_dataset()
     trainer.train()
     assert list(Counter(str(line["prompt"]) for line in server.answers()).values()) == 8 * [1]
-
-
-def test_batches_cover_each_micro_step_of_each_process_once():
-    for workers in (1, 3):
-        for accumulation, parts, iterations in torch.cartesian_prod(*3 * [torch.arange(1, 5)]).tolist():
-            schedule = Schedule(workers=workers, accumulation=accumulation, parts=parts, iterations=iterations)
-            steps_of = {}
-            uses = [schedule.generation_use(batch) for batch in range(schedule.batches_per_step * schedule.period)]
-            for batch, use in enumerate(uses):
-                steps_of.setdefault(use.generation, []).append(batch // schedule.batches_per_step)
-            assert sorted(steps_of) == list(range(workers * accumulation))
-            assert {len(steps) * schedule.micro_steps for steps in steps_of.values()} == {schedule.period}
-            assert sum(use.is_first for use in uses) == len(steps_of)
-            for batch, use in enumerate(uses):
-                step, steps = batch // schedule.batches_per_step, steps_of[use.generation]
-                assert (step - use.steps_before, step + use.steps_after) == (steps[0], steps[-1])

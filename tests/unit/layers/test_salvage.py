@@ -138,6 +138,25 @@ def test_work_done_again_is_weighed_by_what_it_takes():
     assert plan_from(members).recomputed_share == pytest.approx((8 + 4 + 4) / (3 * 8 * 4))
 
 
+def test_a_member_counts_only_what_it_computes_again_itself():
+    members = [done({0: range(LAYERS), 1: range(LAYERS)}), done({2: range(LAYERS)}, begun=[3])]
+    assert [plan_from(members, me).recomputed for me in range(2)] == [1, 0]
+
+
+def test_a_step_that_is_rolled_back_is_lost_with_all_work_on_the_next():
+    members = [done({}, begun=[0, 1]), done({}, VERSION + 1, begun=[2])]
+    assert plan_from(members).recomputed_share == 1 + 1 / 4
+
+
+def test_what_is_left_is_shared_by_costs_and_speeds():
+    def members(kept, speeds):
+        left = salvage(plan_for(2), 0, [done(kept), done({})], VERSION, costs=COSTS, speeds=speeds, spoiled=False)
+        return [task.legs[0].member for task in left.tasks]
+
+    assert members({0: range(LAYERS)}, [1.0, 0.1]) == [0, 0, 0]
+    assert members({0: [0, 1, 2], 1: [0, 1, 3], 3: range(LAYERS)}, None) == [0, 1, 1]
+
+
 def test_only_sums_in_the_newest_scales_count():
     """A member was lost while the step was begun again: some have begun, and others do not know of it."""
     whole, newer = range(LAYERS), Scales(gradients={0: -9}, squares={}, changes=1)

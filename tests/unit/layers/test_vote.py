@@ -1,5 +1,8 @@
 """The vote adds up to the same bits however the micro-batches and their layers were shared."""
 
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 import torch
 from hypothesis import given
@@ -7,9 +10,20 @@ from hypothesis import strategies as st
 
 from elaswave.core.carrier import signed
 from elaswave.engines.layers.pipeline.counting import Count
-from elaswave.engines.layers.vote import Ballot, Vote, VoteSize, count_ballots, encode_ballot
+from elaswave.engines.layers.vote import (
+    Ballot,
+    CommitReport,
+    Vote,
+    VoteSize,
+    count_ballots,
+    encode_ballot,
+    encode_renormalized_rows,
+    renormalized_shard,
+)
 from elaswave.errors import CorruptState
+from elaswave.state.max_norm import NormLimit
 from elaswave.state.numerics.norm import LIMBS
+from elaswave.state.zero.schema import MASTER
 
 WORKERS = 4
 LAYERS = 3
@@ -128,3 +142,67 @@ def test_how_gradients_fit_is_added_up_beside_the_rest() -> None:
         total = total + ballot(losses, counts, contributions, (0,) * LIMBS, digests, 1, 2, fit=fit)
     vote = count(total, 1, 2, 3)
     assert (vote.fit, vote.digests) == ((2, 6, 7), (1, 9))
+
+
+def test_whole_numbers_are_losses_and_weights_too() -> None:
+    vote = count(one({0: 1, 1: 2}, WHOLE, dict.fromkeys((0, 1), Count(2, 2))), 2)
+    assert (vote.losses, vote.correction) == ((1.0, 2.0), TARGETS / 4)
+
+
+def vote_of(*parts: dict[str, Any], num_row_words: int = 0) -> Vote:
+    """Of one micro-batch, which a further member has computed."""
+    size = VoteSize(1, LAYERS, 1, num_row_words=num_row_words)
+    idle = {"losses": {}, "counts": {}, "gradient_spans": {}, "limbs": (0,) * LIMBS, "digests": {}}
+    idle["renormalized_rows"] = (0,) * num_row_words
+    computed = {"losses": {0: 1.0}, "counts": {0: Count(8, 8.0)}, "gradient_spans": {0: [(0, LAYERS)]}}
+    ballots = [encode_ballot(Ballot(**idle | part), size) for part in (computed, *parts)]
+    return count_ballots(torch.stack(ballots).sum(0), size, TARGETS)
+
+
+def test_all_learn_of_damage_that_any_member_has_found() -> None:
+    vote = vote_of({"damaged_weights": 2}, {"damaged_weights": 1, "damaged_copies": 5})
+    assert (vote.damaged_weights, vote.damaged_copies) == (3, 5)
+
+
+@pytest.mark.parametrize("writing", [False, True])
+def test_the_report_of_a_commit_arrives_as_it_was_sent(writing: bool) -> None:
+    report = CommitReport(digest=(1 << 64) - 2, writing=writing, spoiled=not writing, mhz=900, units=(1 << 63, 4))
+    assert CommitReport.from_row(torch.tensor(report.to_row()).tolist()) == report
+
+
+def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, ...] = (0, 1)) -> Any:
+    """Two embeddings of 5 and 2 rows, a unit each; every row has the norm 5, and the limit is 1."""
+    weights = {index: torch.tensor([[3.0, 4.0]] * num_rows) for index, num_rows in enumerate((5, 2))}
+    parameters = [
+        SimpleNamespace(unit=0, shape=(5, 2), start=0, stop=10),
+        SimpleNamespace(unit=1, shape=(2, 2), start=10, stop=14),
+    ]
+    limits = dict.fromkeys(weights, NormLimit(1.0, 2.0))
+    changed = {index: torch.tensor(rows, dtype=torch.bool) for index, rows in changed_rows.items()}
+    held_weights = {index: weights[index] for index in held}
+    return SimpleNamespace(
+        layers=SimpleNamespace(limits=limits, table=SimpleNamespace(parameters=parameters)),
+        gradients=SimpleNamespace(renormalized_rows=changed),
+        weights=SimpleNamespace(parameter=held_weights.__getitem__, buckets=SimpleNamespace(units=held)),
+    )
+
+
+@pytest.mark.parametrize(("held", "expected_rows"), [((0, 1), [0, 4, 6]), ((0,), [0, 4])])
+def test_a_row_that_any_member_has_renormalised_is_renormalised_once_in_the_shard(held, expected_rows) -> None:
+    changes = [{0: [1, 0, 0, 0, 1]}, {0: [0, 0, 0, 0, 1], 1: [0, 1]}]
+    words = [encode_renormalized_rows(stage_with_embeddings(changed)) for changed in changes]
+    vote = vote_of(*({"renormalized_rows": rows} for rows in words), num_row_words=len(words[0]))
+    num_rows = 7 if 1 in held else 5
+    master = torch.tensor([3.0, 4.0] * num_rows)
+    holding: Any = SimpleNamespace(
+        index=0,
+        layout=SimpleNamespace(ranges=lambda index: [(0, 2 * num_rows)]),
+        optimizer=SimpleNamespace(state=lambda: SimpleNamespace(tensors={MASTER: master})),
+    )
+    stage = stage_with_embeddings({}, held)
+    shard = renormalized_shard(stage, holding, vote)
+    assert shard is not None
+    norms = [1.0 if row in expected_rows else 5.0 for row in range(num_rows)]
+    assert shard.view(-1, 2).norm(dim=1).tolist() == pytest.approx(norms)
+    assert master.tolist() == [3.0, 4.0] * num_rows, "the step may still be given up"
+    assert renormalized_shard(stage, holding, vote_of(num_row_words=2)) is None

@@ -3,7 +3,7 @@
 import pytest
 
 from elaswave.config import Elasticity
-from elaswave.core.liveness import NAMED_MAX, Liveness, patience_s
+from elaswave.core.liveness import NAMED_MAX, REMEMBERED, Liveness, patience_s
 from elaswave.errors import LaunchError
 from elaswave.run.events import Phase, StepPart
 
@@ -75,8 +75,8 @@ class Heard:
     def waiting(self, waits):
         self.said.append(("waiting", waits))
 
-    def awaits(self, worker_id, why, waited_s):
-        self.said.append(("awaits", worker_id, why))
+    def awaits(self, worker_id, why, waited_s, *, is_guess=False):
+        self.said.append(("guesses" if is_guess else "awaits", worker_id, why))
 
 
 def test_long_waits_are_told_with_those_that_are_waited_for():
@@ -110,3 +110,38 @@ def test_other_layers_may_take_another_time():
     liveness.forget_step_times()
     liveness.note_point(4, StepPart.FORWARD)
     assert [said[3] for said in heard.said] == [8, 300]
+
+
+def test_with_one_try_the_first_loss_ends_the_job_and_without_a_limit_none_does():
+    with pytest.raises(LaunchError):
+        Liveness(Elasticity(tries=1), Heard()).count_loss(4)
+    liveness = Liveness(Elasticity(tries=0), Heard())
+    for _ in range(100):
+        liveness.count_loss(4)
+
+
+def test_a_long_step_is_forgotten_after_some_short_ones():
+    heard = Heard()
+    liveness = Liveness(SETTINGS, heard)
+    for seconds in [20.0, *[0.1] * REMEMBERED]:
+        liveness.note_step(seconds)
+    liveness.note_point(4, StepPart.FORWARD)
+    assert limits(heard) == [SETTINGS.hang_s]
+
+
+def test_every_wait_is_told_anew():
+    heard = Heard()
+    liveness = Liveness(SETTINGS, heard)
+    liveness.note_loading(4)
+    for _ in range(2):
+        liveness.waits(["a"], "group world", 4.0)
+        liveness.goes_on()
+    wait = [("waiting", True), ("awaits", "a", "loading of step 5 (group world)"), ("waiting", False)]
+    assert heard.said[1:] == 2 * wait
+
+
+@pytest.mark.parametrize(("hang_factor", "stalled_s", "is_named"), [(10, 3.9, False), (10, 4.0, True), (0, 4.0, False)])
+def test_a_device_that_stands_still_for_long_only_guesses_whom_it_waits_for(hang_factor, stalled_s, is_named):
+    heard = Heard()
+    Liveness(Elasticity(hang_factor=hang_factor, hang_s=8), heard).stalls("a", "all_reduce", stalled_s)
+    assert [said[:2] for said in heard.said] == [("waiting", False)] + [("guesses", "a")] * is_named

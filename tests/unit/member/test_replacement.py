@@ -168,3 +168,23 @@ def test_the_wait_ends_when_the_member_that_has_waited_longest_is_past_the_limit
     monkeypatch.setattr(replacements, "gather_rows", gather_rows)
     assert wait_for_replacements(job, LOST, limit_s=2.0) is None
     assert [waited_us for _, waited_us in rows] == [0, 100_000, 200_000]
+
+
+def test_timings_of_another_length_are_refused():
+    with pytest.raises(ValueError, match="zip"):
+        merge_timings([Timings().row(1), Timings().row(1)[:-1]], 10)
+
+
+def test_what_was_measured_long_ago_is_forgotten():
+    watch: Any = Watch()
+    timings = Timings(watch)
+    whole, shrunk = view([0, 1], 1), view([0], 2)
+    timings.note_view(whole)
+    for seconds in [50.0] * 20 + [1.0] * replacements.REMEMBERED:
+        timings.note_view(shrunk)
+        timings.note_recovery(seconds, whole, shrunk)
+        watch.at += seconds
+        timings.note_view(whole)
+        timings.note_recovery(seconds, shrunk, whole)
+        timings.note_step(seconds)
+    assert merge_timings([timings.row(0)], 0) == MedianTimings(0, 1.0, 1.0, 1.0, 1.0)

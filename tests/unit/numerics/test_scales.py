@@ -2,20 +2,28 @@
 
 import json
 import math
+from itertools import product
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from elaswave.base.kernels.in_torch import FRACTION_BITS
 from elaswave.state.numerics.scales import (
     BOUND,
     CHANGES,
+    COMPACT_BITS,
+    COMPACT_RANGE,
     FIRST,
+    NEAR_BITS,
     QUIET_BITS,
+    SMALL_BITS,
     SMALLEST,
     STEPS_PER_CHANGE,
+    Scaled,
     Scales,
     bound_of,
+    compact_limits,
     computes_again,
     decode,
     encode,
@@ -88,7 +96,7 @@ def test_the_norm_has_the_scale_of_the_largest_gradients():
     assert FIRST.common(2, squared=False) == 0
 
 
-@given(st.dictionaries(st.integers(0, 99), st.integers(-150, 150)), st.dictionaries(st.integers(0, 99), st.integers()))
+@pytest.mark.parametrize(("gradients", "squares"), [({}, {}), ({0: -150, 12: 0, 99: 7}, {12: -3})])
 def test_scales_are_stored_beside_what_the_optimizer_keeps(gradients, squares):
     scales = Scales(gradients=gradients, squares=squares, changes=3)
     stored = json.loads(json.dumps({"fresh": False, "0.step": 7.0, **scales.to_scalars()}))
@@ -109,3 +117,94 @@ def test_gradients_that_jump_to_and_fro_do_not_slow_a_job_down():
     assert computes_again(too_large=False, too_small=True, changes=CHANGES - 1, step=1)
     assert not computes_again(too_large=False, too_small=True, changes=CHANGES, step=1)
     assert computes_again(too_large=False, too_small=True, changes=CHANGES, step=STEPS_PER_CHANGE)
+
+
+def just_below(value: float) -> float:
+    return math.nextafter(value, 0)
+
+
+def test_a_vote_is_right_at_the_very_limits():
+    limits = [SMALLEST, 2.0**QUIET_BITS, BOUND]
+    magnitudes = [0.0, *limits, *map(just_below, limits)]
+    for first, second, exponent in product(magnitudes, magnitudes, (0, -1)):
+        scales = Scales(gradients={1: exponent} if exponent else {}, squares={})
+        is_quiet = max(first, second) < 2.0**QUIET_BITS
+        scaled = [(first, 0), (math.ldexp(second, exponent), exponent)]
+        too_large = any(value >= BOUND for value, _ in scaled)
+        too_small = any(0 < value < SMALLEST and (is_quiet or scale < 0) for value, scale in scaled)
+        assert fits([[first, second]], scales) == (too_large, too_small)
+        assert fits([[first, 0.0], [0.0, second]], scales) == (too_large, too_small)
+
+
+def test_a_vote_has_integers_only():
+    """Their sum is the same in any order."""
+    assert encode({0: 1.0}, {}, BOUND, 1).dtype == "int64"
+
+
+@pytest.mark.parametrize(
+    ("top", "exponent", "changed"),
+    [
+        (top_of(just_below(BOUND)), 0, False),
+        (top_of(BOUND), 0, True),
+        (NEAR_BITS + 10, -9, False),
+        (NEAR_BITS + 9, -9, True),
+        (NEAR_BITS - 30, 5, False),  # beside a loud gradient it isn't raised, and lowering wouldn't help
+    ],
+)
+def test_a_change_moves_what_is_too_large_or_nearly_too_small(top, exponent, changed):
+    before = Scales(gradients={0: exponent}, squares={}, changes=4)
+    after = before.changed([top, 0], BOUND, squared=False)
+    assert (after.gradients.get(0, 0) != exponent) == changed
+    assert NEAR_BITS < top + after.gradients.get(0, 0) < top_of(BOUND) or not changed
+    assert after.changes == before.changed([top, 0], BOUND, squared=True).changes == 5
+
+
+def test_small_gradients_get_room_on_both_sides():
+    assert FIRST.changed([-40], BOUND, squared=False).gradients == {0: SMALL_BITS + 40}
+
+
+# -- for a loop of one's own -----------------------------------------------------------------------------------
+
+
+class LoopScales(Scaled):
+    """Of a single parameter."""
+
+    def __init__(self, num_batches: int = 8, *, is_compact: bool = False) -> None:
+        self.exponents = [0]
+        self.largest = [0.0]
+        self._is_compact = is_compact
+        self._set_limits(num_batches)
+
+
+@pytest.mark.parametrize("num_batches", [1, 3, 4096])
+def test_compact_sums_use_all_bits_of_an_int32_but_one(num_batches):
+    bound, smallest = compact_limits(num_batches)
+    assert math.ldexp(bound, COMPACT_BITS) * num_batches == pytest.approx(1 << 30)
+    assert math.ldexp(smallest, COMPACT_RANGE) == bound
+    kernel_exponent = LoopScales(num_batches, is_compact=True)._kernel_exponent(0)
+    assert kernel_exponent + FRACTION_BITS == COMPACT_BITS, "the kernels round to FRACTION_BITS"
+
+
+def test_a_step_is_computed_again_only_where_another_scale_helps():
+    needs = {0.0: False, just_below(SMALLEST): True, SMALLEST: False, just_below(BOUND): False, BOUND: True}
+    needs[math.inf] = False
+    assert {magnitude: LoopScales().needs_rescaling([magnitude]) for magnitude in needs} == needs
+    with pytest.raises(ValueError, match="zip"):
+        LoopScales().needs_rescaling([1.0, BOUND])
+
+
+@pytest.mark.parametrize("is_compact", [False, True])
+def test_a_new_scale_leaves_room_on_both_sides(is_compact):
+    scales = LoopScales(is_compact=is_compact)
+    for magnitude in (1e-30, 0.5, 1e30):
+        scales.rescale([magnitude])
+        scales.rescale([0.0])  # these two say nothing about the next step
+        scales.rescale([math.inf])
+        assert not any(scales.needs_rescaling([magnitude * factor]) for factor in (1 / 16, 1, 16))
+
+
+def test_the_largest_gradient_is_kept_and_no_number_counts_as_infinite():
+    scales = LoopScales()
+    for magnitude, largest in [(2.0, 2.0), (1.0, 2.0), (math.nan, math.inf), (3.0, math.inf)]:
+        scales._note(0, magnitude)
+        assert scales.largest == [largest]

@@ -9,10 +9,16 @@ from hypothesis import strategies as st
 from support.planning import model_of
 
 from elaswave.core.cost_model import (
+    DRIFT,
+    FADING,
+    NEWS_FACTOR,
+    REPORTS_MIN,
     AgreedCosts,
     CostReport,
     SlownessRules,
     add_reports,
+    fix_for_plan,
+    have_slowdowns_changed,
     message_s,
     pass_times,
     slowdowns,
@@ -137,3 +143,89 @@ def test_one_slow_link_and_one_odd_message_are_not_what_messages_take():
 
 def test_who_is_slow_from_the_first_step_is_found_too():
     assert slowdowns(after(3, FRESH, random.Random(10), {"w2": 1.6})) == pytest.approx({"w2": 1.6}, rel=0.1)
+
+
+# -- exact times -----------------------------------------------------------------------------------------------
+
+AT_ONCE = SlownessRules(slow=1.5, cleared=1.25, steps=1)
+
+
+def timed(worker_id: str, *seconds: float, work: int = 1) -> CostReport:
+    """Every pass through the first layers has taken so many seconds per unit of work."""
+    times_ns = [round(layer_s * work * 10**9) for layer_s in seconds]
+    return CostReport(worker_id=worker_id, rows=tuple((layer, ns, ns, ns, work) for layer, ns in enumerate(times_ns)))
+
+
+def knowing(*steps: list[CostReport], num_layers: int = 1) -> AgreedCosts:
+    agreed = AgreedCosts(profile=model_of([1.0] * num_layers))
+    for number, reports in enumerate(steps, start=1):
+        agreed = add_reports(agreed, number, reports, AT_ONCE)
+    return agreed
+
+
+def beside_two_ordinary(*slowdowns_of_w2: float) -> AgreedCosts:
+    return knowing(*([timed("w0", 1), timed("w1", 1), timed("w2", times)] for times in slowdowns_of_w2))
+
+
+def test_a_member_is_slow_from_the_threshold_on_and_cleared_only_below_the_other():
+    assert slowdowns(beside_two_ordinary(AT_ONCE.slow)) == {"w2": AT_ONCE.slow}
+    assert slowdowns(beside_two_ordinary(AT_ONCE.slow, AT_ONCE.cleared)) == {"w2": AT_ONCE.cleared}
+
+
+def test_times_count_as_measured_until_they_reach_the_threshold():
+    for times, learned in [(1.25, 1.25), (AT_ONCE.slow, 1.0)]:
+        patient = replace(AT_ONCE, steps=3)
+        agreed = add_reports(FRESH, 1, [timed("w0", 1), timed("w1", times)], patient)
+        assert agreed.paces["F0"] == (1.0, learned)
+
+
+def test_a_member_with_more_work_on_other_layers_is_not_slow():
+    other_layer = CostReport(worker_id="w1", rows=((1, 8_000, 8_000, 8_000, 8),))
+    agreed = knowing([timed("w0", 1), other_layer], num_layers=2)
+    assert [suspicion.slowdown for suspicion in agreed.suspicions.values()] == pytest.approx([1.0, 1.0])
+
+
+def test_only_the_excess_of_a_slow_member_without_work_fades():
+    agreed = add_reports(beside_two_ordinary(3.0), 2, [timed("w0", 1), timed("w2")], AT_ONCE)
+    assert slowdowns(agreed) == pytest.approx({"w2": 1 + 2 * FADING})
+
+
+def test_a_pass_that_has_not_run_is_not_measured():
+    frozen_layer = CostReport(worker_id="w0", rows=((0, 10**9, 0, 0, 1), (1, 5, 5, 5, 0)))
+    assert pass_times(knowing([frozen_layer], num_layers=2)) == [[1.0, None, None], [None] * 3]
+
+
+def test_links_are_known_from_the_smallest_message_on_and_go_with_their_members():
+    measured = [CostReport(worker_id="w0", rows=(), messages=(2 * 10**9, 1))]
+    assert message_s(knowing(measured, [timed("w0")])) == 2.0
+    assert message_s(knowing(measured, [timed("w1")])) is None
+
+
+def test_members_whose_reports_have_ever_differed_can_tell():
+    last = [timed("w0", 1)]
+    assert knowing([timed("w0", 1)], last).token != knowing([timed("w0", 2)], last).token
+    first, second = (add_reports(FRESH, number, last, AT_ONCE) for number in (8, 9))
+    assert (first.step, second.step) == (8, 9)
+    assert first.token != second.token
+
+
+def test_measured_costs_are_used_from_enough_reports_on_if_they_differ_enough():
+    def costs_of_plan(last_layer_s: float, num_reports: int):
+        return fix_for_plan(knowing(*[[timed("w0", 1, 1, last_layer_s)]] * num_reports, num_layers=3)).costs
+
+    assert costs_of_plan(2.0, REPORTS_MIN - 1) is None
+    assert costs_of_plan(2.0, REPORTS_MIN) == (3.0, 3.0, 6.0)
+    assert costs_of_plan(DRIFT - 0.01, REPORTS_MIN) is None
+
+
+def test_a_plan_is_made_for_the_slowdowns_of_its_moment_and_stands_until_they_change_enough():
+    planned = fix_for_plan(beside_two_ordinary(2.0))
+    assert planned.slowdowns == {"w2": 2.0}
+    for factor, has_changed in [(NEWS_FACTOR, False), (NEWS_FACTOR + 0.05, True)]:
+        reports = [timed("w0", 1), timed("w1", 1), timed("w2", 2.0 * factor)]
+        assert have_slowdowns_changed(add_reports(planned, 2, reports, AT_ONCE)) == has_changed
+
+
+def test_a_report_with_other_kinds_of_passes_is_refused():
+    with pytest.raises(ValueError, match="zip"):
+        knowing([CostReport(worker_id="w0", rows=((0, 5, 5, 1),))])  # type: ignore[arg-type]

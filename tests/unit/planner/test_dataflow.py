@@ -99,3 +99,9 @@ def test_no_member_of_a_stage_has_more_than_one_micro_batch_more_than_another(
         for leg in task.legs:
             load[leg.member] += sum(costs[leg.start : leg.stop])
     assert all(load[a] <= load[b] + sum(costs) for members in stages for a in members for b in members)
+
+
+def test_micro_batches_on_the_same_way_share_their_legs() -> None:
+    """Thousands of micro-batches then need the time and the memory of a few."""
+    tasks = route([(0, 2, 4)] * 6, [(0,), (1,)], [1.0] * 4)
+    assert len({id(task.legs) for task in tasks}) == 1

@@ -59,3 +59,9 @@ def test_clocks_are_chosen_for_the_step_as_it_runs():
     assert [device.load_s for device in clocks.request.devices] == [24.0, 48.0]
     assert clocks.request.tolerance == 0.125
     assert clocks_of(plan, costs, parallel, Dvfs(), OFFER).before[0] == step_time(plan, parallel, costs, {})
+
+
+@pytest.mark.parametrize("slowdowns", [[1.0], [1.0] * 3])
+def test_slowdowns_of_another_view_are_refused(slowdowns):
+    with pytest.raises(ValueError, match="zip"):
+        clocks_of(plan_of(range(2), [1.0]), [1.0], Parallelism(), Dvfs(), OFFER, slowdowns=slowdowns)

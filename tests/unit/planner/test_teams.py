@@ -7,7 +7,7 @@ from itertools import combinations, product
 import pytest
 from support.planning import model_of, plan_of
 
-from elaswave.engines.layers.planner import dataflow
+from elaswave.engines.layers.planner import dataflow, scheduler
 from elaswave.engines.layers.planner.dataflow import CROWDING_MAX, lending_teams, replica_teams, retask, route
 from elaswave.engines.layers.planner.plan import (
     BYTES_PER_PARAMETER,
@@ -192,3 +192,11 @@ def test_what_is_missing_is_dealt_to_teams_by_all_the_work_that_it_needs():
     plan = plan_of(range(4), [1.0, 1.0], 4, stages=2, fluid=True)
     tasks = retask(plan, {0: [0, 1], 1: [1], 2: [1], 3: [1]}, [8.0, 1.0])
     assert [plan.team_of()[task.legs[0].member] for task in tasks] == [0, 1, 1, 1]
+
+
+def test_workers_are_lent_also_in_steps_too_large_to_simulate_all_of_them_as_one_team(monkeypatch):
+    """Of six workers in four stages, only two teams of three are an alternative to one team."""
+    arguments = (range(6), [1.0] * 12, 8)
+    assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]
+    monkeypatch.setattr(scheduler, "LEGS_SIMULATED_MAX", 0)
+    assert [len(team) for team in plan_of(*arguments, stages=4, fluid=True).teams] == [3, 3]

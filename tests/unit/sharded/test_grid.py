@@ -1,5 +1,7 @@
 """How workers share a model."""
 
+import pytest
+
 from elaswave.engines.sharded.grid import ALL, ALONG, Grid, complete, fitted
 
 
@@ -12,6 +14,17 @@ def test_a_dimension_of_a_mesh_tells_what_it_stands_for():
     assert grid.along("replicas shards", 7) == (1, 3, 5, 7, 9, 11)
     assert grid.along(ALL, 7) == tuple(range(12))
     assert [grid.part(rank) for rank in grid.along("replicas", 7)] == [1, 1]
+
+
+@pytest.mark.parametrize("grid", [Grid(2, 3, 4), Grid(2, 1, 3), Grid(1, 2, 3), Grid(3, 2, 1)])
+def test_a_stride_describes_the_ranks_along_its_axes(grid):
+    for axes in ALONG:
+        size, distance = grid.stride(axes)
+        assert tuple(range(0, size * distance, distance)) == grid.along(axes, 0)
+
+
+def test_a_dimension_of_one_worker_has_the_stride_that_torch_gives_it():
+    assert Grid(replicas=2, shards=3, partners=1).stride("partners") == (1, 1)
 
 
 def test_all_remaining_workers_compute_and_none_has_a_larger_part_if_possible():

@@ -151,3 +151,8 @@ def test_positions_are_whole_numbers_however_large():
         assert {type(position) for ranges in layout.shards for position in ranges[0]} == {int}
         assert layout.size(0) + layout.size(1) == 2**55 + 3
         assert abs(layout.size(0) - layout.size(1)) == 1
+
+
+@pytest.mark.parametrize("kind", ["interleaved", "contiguous"])
+def test_a_bucket_without_units_changes_no_shard(kind):
+    assert cut([8], 2, kind, 4, buckets=[((), (0,)), ((0,), (0, 1))]).shards == (((0, 4),), ((4, 8),))

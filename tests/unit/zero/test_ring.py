@@ -306,3 +306,9 @@ def test_both_neighbours_keep_the_copies_in_a_large_job_too():
 
 def test_of_states_that_lack_equally_much_the_newest_version_is_named():
     assert choose({"a": [holding(0, 5, epoch=2), holding(0, 6, epoch=1)]}).version == 6
+
+
+def test_in_large_domains_a_copy_goes_to_the_nearest_member_of_another_domain_and_stage():
+    size = 3 * 128
+    held = holders([f"rack {member // 128}" for member in range(size)], 1, [member % 2 for member in range(size)])
+    assert {(holder - owner) % size for owner, (holder,) in enumerate(held)} == {129}

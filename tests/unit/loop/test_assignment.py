@@ -1,0 +1,75 @@
+"""Every batch of a pass is computed by exactly one worker, also after losses, and no worker has more than it must."""
+
+from types import SimpleNamespace
+from typing import Any
+
+from elaswave.script.loop.assignment import BatchAssignment
+
+
+def assignments(ids: str, num_batches: int) -> dict[str, BatchAssignment]:
+    by_worker = {}
+    for turn, worker_id in enumerate(ids):
+        workers: Any = SimpleNamespace(ids=list(ids), own_id=worker_id, turn_after_main=turn, agreements=0)
+        by_worker[worker_id] = BatchAssignment(workers)
+        assert by_worker[worker_id].missing() == [], "no pass has begun"
+        by_worker[worker_id].begin(num_batches)
+    return by_worker
+
+
+def compute(assignment: BatchAssignment) -> list[tuple[int, bool]]:
+    """The batches that a worker is given, each with whether it is the last."""
+    computed = []
+    for is_last in assignment.own_batches():
+        assert assignment.counts
+        assignment.done[assignment.current] = {}
+        computed.append((assignment.current, is_last))
+    return computed
+
+
+def test_workers_take_turns_and_know_their_last_batch():
+    assert [compute(assignment) for assignment in assignments("abc", 7).values()] == [
+        [(0, False), (3, False), (6, True)],
+        [(1, False), (4, True)],
+        [(2, False), (5, True)],
+    ]
+
+
+def test_what_nobody_has_goes_to_those_that_have_least():
+    survivors = assignments("abc", 9)
+    reports = {"a": [0, 4, 8], "b": [1], "c": None}
+    for assignment in survivors.values():
+        assignment.redistribute(reports)
+    assert [assignment.missing() for assignment in survivors.values()] == [[], [3, 6], [2, 5, 7]]
+
+
+def test_if_nothing_is_kept_workers_take_turns_as_if_nothing_had_happened():
+    """These are the batches that they have loaded in advance."""
+    survivors = assignments("ba", 4)
+    for assignment in survivors.values():
+        assignment.redistribute({"a": [], "b": None})
+    assert [assignment.missing() for assignment in survivors.values()] == [[0, 2], [1, 3]]
+
+
+def test_a_distribution_holds_only_until_the_next_agreement():
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0)
+    assignment = BatchAssignment(workers)
+    assignment.begin(4)
+    assignment.redistribute({"a": None, "b": [0, 1, 2]})
+    assert assignment.missing() == [3]
+    workers.agreements += 1
+    assignment.begin(4)
+    assert assignment.missing() == [0, 2]
+
+
+def test_a_batch_of_another_worker_counts_as_nothing():
+    workers: Any = SimpleNamespace(ids=["a", "b"], own_id="a", turn_after_main=0, agreements=0)
+    assignment = BatchAssignment(workers)
+    assert assignment.counts, "as does all that a script computes outside of a pass"
+    assignment.begin(2)
+    assignment.repeat(1)
+    assert (assignment.current, assignment.counts) == (1, False)
+    assert compute(assignment) == [(0, True)]
+    assignment.repeat(1)
+    assignment.end()
+    assert assignment.counts
+    assert assignment.missing() == []
