@@ -141,7 +141,7 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
     table = tabulate([(ParameterUse("weight", (10, 20)),) for _ in range(4)], list("0123"))
     layout, key = cut(table.unit_sizes(), 2, chunk=1), (0, 1, 2, 3)
     weights = Weights(Buckets(table, [key]), torch.float32, partial(pinned, device=DEVICE))
-    weights.begin()
+    weights.begin_version()
     parameters = {number: [(nn.Parameter(torch.zeros(10, 20, device=DEVICE)), number)] for number in key}
     shown, new = DeviceWeights(), torch.arange(800.0)
     shown.hold(parameters, weights)

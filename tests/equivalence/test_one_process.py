@@ -55,7 +55,7 @@ class Trial:
         self.workers = [self._worker() for _ in range(num_stages)]
         layers = self.workers[0].layers
         self.table, self.num_layers = layers.table, layers.num_layers
-        self.master = torch.cat([layers.initial(unit) for unit in range(len(self.table.unit_bounds))])
+        self.master = torch.cat([layers.initial_values(unit) for unit in range(len(self.table.unit_bounds))])
         self.moments = {name: torch.zeros_like(self.master) for name in ("exp_avg", "exp_avg_sq")}
         self.norms: list[float] = []
 

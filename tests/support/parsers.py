@@ -154,10 +154,10 @@ def activations(data: bytes) -> None:
     """The header of a message between pipeline stages."""
     import torch
 
-    from elaswave.engines.layers.pipeline.executor import HEADER_WORDS, empty_like
+    from elaswave.engines.layers.pipeline.executor import HEADER_WORDS, allocate_for_header
 
     size = 8 * HEADER_WORDS
-    empty_like(torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.int64))
+    allocate_for_header(torch.frombuffer(bytearray(data[:size].ljust(size, b"\0")), dtype=torch.int64))
 
 
 # -- files and command lines -----------------------------------------------------------------------------------

@@ -108,7 +108,7 @@ def empty_stage(
         source or Rows(),
         streams,
         make_accumulator=Accumulator,
-        connect=lambda module: set_streams(module, streams if dropout else None),
+        set_streams=lambda module: set_streams(module, streams if dropout else None),
         dtype=dtype,
         targets_per_step=MICRO_BATCHES * 2 * SEQUENCE,
         checkpointing=checkpointing,
@@ -124,7 +124,7 @@ def hold(stage: Stage, held: Sequence[int], keys: Sequence[tuple[int, ...]] | No
     """Let a stage hold layers with their initial weights, as version 0; in one bucket by default."""
     stage.hold(held, (units_of(stage.layers, held),) if keys is None else keys, 0)
     for unit in stage.weights.buckets.units:
-        stage.weights.put(unit, stage.layers.initial(unit), 0)
+        stage.weights.put(unit, stage.layers.initial_values(unit), 0)
     stage.bind()
     return stage
 
@@ -174,7 +174,7 @@ def compute_weights(
         if any(low < stop and high > start for low, high in missing):
             members[member].backward_weight(micro_batch, start, stop)
         else:
-            members[member].finish(micro_batch, start)
+            members[member].end_pass(micro_batch, start)
 
 
 def compute(

@@ -21,7 +21,7 @@ from elaswave.engines.layers.data.dataset import Dataset, task_span_of
 from elaswave.engines.layers.data.microbatch import SampleIds, sample_ids
 from elaswave.engines.layers.data.torch_dataset import SeededLoading, SeedSample
 from elaswave.engines.layers.models.transformer import set_streams
-from elaswave.engines.layers.pipeline.counting import LossSum, numel
+from elaswave.engines.layers.pipeline.counting import LossSum, count_elements
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import ConfigError
@@ -72,7 +72,7 @@ class MicroBatches:
         probes = (
             getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset)))) if self._dataset_batch else [0]
         )
-        return max(1, *(numel(self._load([index])[1]) for index in probes))
+        return max(1, *(count_elements(self._load([index])[1]) for index in probes))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
         size = self._training.micro_batch_size
@@ -131,13 +131,13 @@ def build_stage(config: Config, model: object, dataset: Dataset, loss: LossSum |
         source,
         streams,
         make_accumulator=partial(Accumulator, numerics=train.numerics),
-        connect=lambda module: set_streams(module, streams),
+        set_streams=lambda module: set_streams(module, streams),
         dtype=DTYPES[train.precision],
         targets_per_step=train.train_batch_size * source.targets_per_sample,
         checkpointing=train.activation_checkpointing,
     )
     stage.loss.samples_per_step = train.train_batch_size
-    stage.loss.load = source.batch
+    stage.loss.load_batch = source.batch
     return stage
 
 

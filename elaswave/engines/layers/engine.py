@@ -74,7 +74,7 @@ class OpenStep:
         self._began_s = self._clock.monotonic()
         self.busy_s = 0.0
         self.computing = True
-        stage.meter.begin(whole=not self.resumed)
+        stage.meter.begin(is_whole_step=not self.resumed)
         if not self.resumed:
             stage.gradients.begin()
 
@@ -140,7 +140,7 @@ class LayersEngine(Engine):
 
     def begin(self) -> None:
         self.rechecks.referee.going_back.await_others()
-        self.stage.place(self.member.device)
+        self.stage.set_device(self.member.device)
         self.governor.open(location_of(self.member.rank, self.member.device))
 
     # -- used by the parts of a step ---------------------------------------------------------------------------

@@ -32,7 +32,7 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
         for number, key, group in buckets
         if group.size == len(pieces[number]) == 1 and master.dtype is weights.dtype
     }
-    weights.begin(complete_on_host)
+    weights.begin_version(complete_on_host)
     stage.bind()  # frees the old weights before the new ones are allocated
     work = partial(_gather_buckets, engine, state, version, set(complete_on_host))
     carrier = engine.member.carrier

@@ -91,7 +91,7 @@ class ModelHandle:
             raise ValueError(f"micro-batches {tuple(micro_batches)}: the attempt has {step.micro_batches}")
         self._check_weights()
         self.stage.drop_passes()
-        self.stage.gradients.exponents = step.scales.of(squared=self.stage.measures(member.step + 1))
+        self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
         engine.rechecks.before_step()
         executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.spent)
         executor.run(step.operations)
@@ -108,10 +108,10 @@ class ModelHandle:
             stage.layers.listed.forget_initial()
         if not stage.layers.listed.modules:
             return
-        if stage.mirror.has_other_frozen():
+        if stage.mirror.has_requires_grad_changed():
             why = "the script changed requires_grad of a parameter; do so before job.pipeline()"
             raise ConfigError("model", f"step {member.step}", why)
-        moved, written = stage.mirror.written()
+        moved, written = stage.mirror.script_changes()
         truth = engine.state.truth  # without digests it is unknown whether the script restored the old values
         if written and not (truth and not stage.weights.damaged_units(member.step, truth, Digests(member.mesh.read))):
             why = "the script wrote into weights that the job is training; load weights before job.attempts()"
@@ -119,7 +119,7 @@ class ModelHandle:
         if moved or collected:
             stage.bind_again()
         elif written:
-            stage.mirror.note()
+            stage.mirror.note_versions()
 
     def hand_back(self) -> None:
         """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
@@ -165,10 +165,10 @@ class ModelHandle:
         parameters = self.stage.layers.table.parameters
         if self._collected is not None and self._collected[0] == step:
             flat = self._collected[1]
-        elif stage.is_whole(step):
+        elif stage.has_all_weights(step):
             return lambda index: cast(torch.Tensor, stage.weights.parameter(index))
         elif not self._engine.state.entered:
-            flat = torch.cat([stage.layers.initial(unit) for unit in range(len(stage.layers.table.users))])
+            flat = torch.cat([stage.layers.initial_values(unit) for unit in range(len(stage.layers.table.users))])
         else:
             raise ConfigError("model", f"step {step}", ELSEWHERE)
         return lambda index: flat[parameters[index].start : parameters[index].stop].view(parameters[index].shape)
@@ -178,7 +178,7 @@ class ModelHandle:
         layers = self.stage.layers
         value = self._values()
         weights = {parameter.name: value(index).clone() for index, parameter in enumerate(layers.table.parameters)}
-        return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent().items()}
+        return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent_buffers().items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
         """Start from these weights, before `job.attempts()`; all workers start with those of the lowest rank."""
@@ -258,7 +258,7 @@ class OptimizerHandle:
         self.measures = getattr(tiny_optimizer(make, chosen), "measures", None)
         if self.measures is not None:
             check_squares(config)
-            model.stage.measure(self.measures, config.training.train_batch_size)
+            model.stage.enable_squares(self.measures, config.training.train_batch_size)
         self._settings = self._describe_settings()
         engine.optimizer = self
 
@@ -317,7 +317,7 @@ def groups_given(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups
     table = model.stage.layers.table
     index_of: dict[int, int] = {}
     for number in range(layers.num_layers):
-        given = dict(layers.given(number))
+        given = dict(layers.listed_parameters(number))
         index_of |= {id(given[name]): index for name, index in table.of_layer(number) if name in given}
     parameters = [
         (number, parameter) for number, group in enumerate(optimizer.param_groups) for parameter in group["params"]

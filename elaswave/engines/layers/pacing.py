@@ -87,7 +87,7 @@ class Pacing(Speeds):
     def plan(self, before: View | None, view: View) -> Plan:
         self._agreed = fix_for_plan(self.agreed)
         if self.agreed.costs is not None:
-            self.stage.layers.weigh(self.agreed.costs)
+            self.stage.layers.set_costs(self.agreed.costs)
         profile = self.profile()
         if self._config.planner.policy is not PolicyName.ELASWAVE:
             return POLICIES[self._config.planner.policy].make_plan(self._config, before, view, profile)
@@ -108,7 +108,7 @@ class Pacing(Speeds):
         self._memory = min(memories)
         changed = super().share_newest(member, [row[:-1] for row in rows]) or len(memories) > 1
         if self.agreed is not before:
-            self.stage.layers.weigh(self.agreed.costs or self.agreed.profile.costs)
+            self.stage.layers.set_costs(self.agreed.costs or self.agreed.profile.costs)
         return changed
 
     def better_plan(self, member: Member) -> Plan | None:

@@ -97,7 +97,7 @@ def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
 
 
 def _sums_squares(engine: "LayersEngine") -> bool:
-    return engine.stage.measures(engine.member.step + 1)
+    return engine.stage.sums_squares(engine.member.step + 1)
 
 
 def _exponents(engine: "LayersEngine") -> scales.Exponents:

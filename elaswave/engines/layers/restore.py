@@ -231,7 +231,7 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
     impressions = list[int]()
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
         wanted = intersect(ranges, [(start, stop)])
-        values = layers.initial(unit) if wanted else torch.empty(0, dtype=torch.float32)
+        values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
         pieces += [values[a - start : b - start] for a, b in wanted]
         impressions += impression(values)
     compare_impressions(layers, group, impressions)

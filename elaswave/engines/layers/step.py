@@ -70,7 +70,7 @@ class LayersStep:
             rescaling.rescale_and_compute_again(engine)
             gradient, vote = _reduce_and_vote(engine)
         clip_norm = member.config.training.clip_norm
-        is_measured = engine.stage.measures(step)
+        is_measured = engine.stage.sums_squares(step)
         norm, self._gradient_scale = _norm_and_scale(
             vote, clip_norm, rescaling.common_exponent(engine), measured=is_measured
         )
@@ -290,11 +290,11 @@ def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
     stage = engine.stage
     gradients = stage.gradients
     digests = Digests(member.mesh.read)
-    units = stage.weights.digest(member.step, digests) if member.config.snapshot.verify_weights else []
+    units = stage.weights.start_digests(member.step, digests) if member.config.snapshot.verify_weights else []
     squares = square_sums(gradient, holding.layout.ranges(holding.index))
     if gradients.arriving_losses:  # an attempt was interrupted before it read these losses
         member.await_device()
-        stage.take_losses(member.step + 1)
+        stage.read_arriving_losses(member.step + 1)
     pending = [*gradients.pending_reads(), *digests.pending_reads()]  # a single wait for the device
     (squares,) = finish_reads(pending, member.mesh.read, squares)
     return Ballot(

@@ -44,11 +44,13 @@ def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport])
     listed = layers.listed
     shapes = [parameter.shape for parameter in layers.table.parameters]
     if not members[0][2]:
-        listed.loaded = {}
-    elif not listed.loaded:
-        listed.loaded = {index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted()}
-    initial = [listed.initial(parameter) for parameter in listed.parameters()]
-    _broadcast_differing(group, [*initial, *listed.loaded.values()], 0)
+        listed.loaded_weights = {}
+    elif not listed.loaded_weights:
+        listed.loaded_weights = {
+            index: torch.zeros(shapes[index], dtype=torch.float32) for index in layers.unlisted_parameters()
+        }
+    initial = [listed.initial_values(parameter) for parameter in listed.parameters()]
+    _broadcast_differing(group, [*initial, *listed.loaded_weights.values()], 0)
 
 
 def align_buffers(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
@@ -191,7 +193,7 @@ def _values_to_compare(engine: "LayersEngine", layout: int) -> dict[str, object]
         **({} if denormals is Denormals.AUTO else {DENORMALS: denormals}),
         "the settings or the corpus": engine.member.settings_digest,
         "the number of the new layout": layout,
-        "the names and shapes of the model's buffers": stage.layers.listed.shapes(),
+        "the names and shapes of the model's buffers": stage.layers.listed.buffer_shapes_digest(),
         "who computes what": _short_digest(plan.tasks),
         "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
         f"the samples of step {step}": samples,
@@ -218,7 +220,7 @@ def _own_report(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> di
         "damaged": [
             f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(bad, key=describe_offer)
         ],
-        "given": (listed.are_buffers_frozen, listed.digest(), bool(listed.loaded)),
+        "given": (listed.are_buffers_frozen, listed.buffers_digest(), bool(listed.loaded_weights)),
         "offers": [asdict(offer) for offer in offers],
         "layouts": {str(holding.number): holding.layout.buckets for holding in engine.state.holdings()},
         "totals": {

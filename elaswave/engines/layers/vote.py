@@ -19,7 +19,7 @@ import torch
 
 from elaswave.base.ranges import Range
 from elaswave.core.carrier import signed, unsigned
-from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.errors import CorruptState
 from elaswave.state.max_norm import renormalize_in_shard
@@ -119,7 +119,7 @@ class Ballot:
     """
 
     losses: Mapping[int, float]
-    counts: Mapping[int, Count]
+    counts: Mapping[int, TargetCount]
     gradient_spans: Mapping[int, Collection[Range]]
     limbs: Sequence[int]
     digests: Mapping[int, int]
@@ -225,7 +225,7 @@ ROWS_PER_WORD = 4  # rows in one integer of a vote: 16 bits count the members th
 
 def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     """This member's part of the vote; empty for models without such embeddings."""
-    if not stage.layers.limits:
+    if not stage.layers.norm_limits:
         return ()
     bounds = _row_bounds(stage)
     num_rows = max(stop for _, stop in bounds.values())
@@ -248,12 +248,12 @@ def renormalized_shard(stage: Stage, holding: "Holding", vote: Vote) -> torch.Te
         weights = stage.weights.parameter(index) if parameter.unit in stage.weights.buckets.units else None
         if len(rows) and weights is not None:
             bounds = parameter.start, parameter.stop
-            renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.limits[index])
+            renormalize_in_shard(shard, ranges, bounds, weights, rows, stage.layers.norm_limits[index])
     return shard
 
 
 def _row_bounds(stage: Stage) -> dict[int, Range]:
     """By index of the parameter, where its rows are among those of all embeddings with a limit."""
-    indices = sorted(stage.layers.limits)
+    indices = sorted(stage.layers.norm_limits)
     sizes = [stage.layers.table.parameters[index].shape[0] for index in indices]
     return dict(zip(indices, pairwise(accumulate(sizes, initial=0)), strict=True))

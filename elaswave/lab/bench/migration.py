@@ -266,12 +266,12 @@ class _Training:
         engine = self.engine
         stage = self.model.stage
         number = self.job.step + 1
-        held = stage.held
+        held = stage.held_layers
         half = stage.layers.num_layers // STAGES
         # all layers cost the same, or as much as gives the second of two stages one more
-        stage.layers.weigh([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
+        stage.layers.set_costs([(half + 0.5) / (half - 1) if shifted else 1.0] * half + [1.0] * half)
         rearrange(engine.member, "other costs of layers")
-        if stage.held == held:
+        if stage.held_layers == held:
             raise BenchError("no layer has moved")
         resumed = time.monotonic()
         waited_s = engine.migration.waited_s

@@ -114,7 +114,7 @@ def _tries(
     own_buckets = [bucket for bucket in plan.buckets if me.rank in bucket.members]
     stage.hold(plan.layers[me.rank], [bucket.units for bucket in own_buckets], 0)
     for unit in stage.weights.buckets.units:
-        stage.weights.put(unit, stage.layers.initial(unit), 0)
+        stage.weights.put(unit, stage.layers.initial_values(unit), 0)
     stage.bind()
     operations = operations_of(plan, plan.tasks, me.rank, config.parallelism, profile.costs)
     sharers = {other for bucket in own_buckets for other in bucket.members}

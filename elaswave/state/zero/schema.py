@@ -63,7 +63,9 @@ def _hash_of(spans: Ranges) -> int:
 
 def by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
     """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
-    numbers = [int(len(parameter.shape) < 2 and not every) if parameter.trained else None for parameter in parameters]
+    numbers = [
+        int(len(parameter.shape) < 2 and not every) if parameter.is_trained else None for parameter in parameters
+    ]
     return grouped(parameters, numbers, (DECAYED, PLAIN), chosen=None in numbers)
 
 
@@ -71,7 +73,7 @@ def by_choice(parameters: "Sequence[Parameter]", choose: Choose) -> Groups:
     options: list[Mapping[str, Any]] = []
     numbers: list[int | None] = []
     for parameter in parameters:
-        answer = choose(parameter.name, parameter.shape) if parameter.trained else None
+        answer = choose(parameter.name, parameter.shape) if parameter.is_trained else None
         if answer is None:
             numbers.append(None)
             continue

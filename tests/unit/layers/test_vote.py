@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.core.carrier import signed
-from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.vote import (
     Ballot,
     CommitReport,
@@ -58,7 +58,7 @@ def test_any_sharing_gives_the_same_losses(losses: list[float], digests: list[in
         told = {shard: digests[shard] for shard in range(SHARDS) if owners_of_shards[shard] == me}
         if me % 2:
             told = {shard: signed(digest) for shard, digest in told.items()}
-        counts = {i: Count(i + 1, (i + 1) / 2) for i in own}
+        counts = {i: TargetCount(i + 1, (i + 1) / 2) for i in own}
         total = total + ballot(own, counts, parts, (1, 2, 3, 4), told, len(losses), SHARDS)
     targets = sum(range(1, len(losses) + 1))
     assert count(total, len(losses), SHARDS) == Vote(
@@ -71,9 +71,11 @@ def test_any_sharing_gives_the_same_losses(losses: list[float], digests: list[in
 
 
 def one(
-    losses: dict[int, float], contributions: dict[int, list[tuple[int, int]]], counts: dict[int, Count] | None = None
+    losses: dict[int, float],
+    contributions: dict[int, list[tuple[int, int]]],
+    counts: dict[int, TargetCount] | None = None,
 ) -> torch.Tensor:
-    return ballot(losses, counts or dict.fromkeys(losses, Count(4, 4.0)), contributions, (0,) * LIMBS, {}, 2, 1)
+    return ballot(losses, counts or dict.fromkeys(losses, TargetCount(4, 4.0)), contributions, (0,) * LIMBS, {}, 2, 1)
 
 
 WHOLE = {0: [(0, 3)], 1: [(0, 1), (1, 3)]}
@@ -88,7 +90,7 @@ def test_contributions_may_be_in_pieces_and_in_other_sums_than_the_loss() -> Non
     ("counts", "correction", "targets"), [((4, 4), 1.0, 8), ((1, 3), 2.0, 4), ((16, 0), 0.5, 16), ((0, 0), 0.0, 0)]
 )
 def test_a_step_is_corrected_by_what_counts_in_all_of_it(counts, correction, targets) -> None:
-    told = {micro_batch: Count(size, float(size)) for micro_batch, size in enumerate(counts)}
+    told = {micro_batch: TargetCount(size, float(size)) for micro_batch, size in enumerate(counts)}
     vote = count(one({0: 1.0, 1: 0.5}, WHOLE, told), 2)
     assert (vote.correction, vote.targets, vote.loss) == (correction, targets, 1.5 * correction)
 
@@ -123,12 +125,12 @@ def test_gradients_of_one_layer_in_place_of_another_are_found() -> None:
 
 
 def test_a_shard_of_which_nobody_tells_has_no_digest() -> None:
-    told = ballot({0: 1.0}, {0: Count(8, 8.0)}, {0: [(0, 3)]}, (0,) * LIMBS, {1: 7, 2: -1}, 1, 3)
+    told = ballot({0: 1.0}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0,) * LIMBS, {1: 7, 2: -1}, 1, 3)
     assert count(told, 1, 3).digests == (0, 7, (1 << 64) - 1)
 
 
 def test_a_gradient_is_weighed_over_all_shards() -> None:
-    whole = ballot({0: 0.5}, {0: Count(8, 8.0)}, {0: [(0, 3)]}, (0, 3, 1 << 50, 5), {0: 1}, 1, 2)
+    whole = ballot({0: 0.5}, {0: TargetCount(8, 8.0)}, {0: [(0, 3)]}, (0, 3, 1 << 50, 5), {0: 1}, 1, 2)
     rest = ballot({}, {}, {}, (1, 2, 1 << 50, 1), {1: 2}, 1, 2)
     vote = count(whole + rest, 1, 2)
     assert vote == Vote(losses=(0.5,), correction=1.0, targets=8, limbs=(1, 5, 1 << 51, 6), digests=(1, 2))
@@ -138,14 +140,14 @@ def test_how_gradients_fit_is_added_up_beside_the_rest() -> None:
     parts = [({0: 0.5}, {0: [(0, 3)]}, {0: 1}, (2, 5, 0)), ({}, {}, {1: 9}, (0, 1, 7))]
     total = torch.zeros(1, dtype=torch.int64)
     for losses, contributions, digests, fit in parts:
-        counts = dict.fromkeys(losses, Count(8, 8.0))
+        counts = dict.fromkeys(losses, TargetCount(8, 8.0))
         total = total + ballot(losses, counts, contributions, (0,) * LIMBS, digests, 1, 2, fit=fit)
     vote = count(total, 1, 2, 3)
     assert (vote.fit, vote.digests) == ((2, 6, 7), (1, 9))
 
 
 def test_whole_numbers_are_losses_and_weights_too() -> None:
-    vote = count(one({0: 1, 1: 2}, WHOLE, dict.fromkeys((0, 1), Count(2, 2))), 2)
+    vote = count(one({0: 1, 1: 2}, WHOLE, dict.fromkeys((0, 1), TargetCount(2, 2))), 2)
     assert (vote.losses, vote.correction) == ((1.0, 2.0), TARGETS / 4)
 
 
@@ -154,7 +156,7 @@ def vote_of(*parts: dict[str, Any], num_row_words: int = 0) -> Vote:
     size = VoteSize(1, LAYERS, 1, num_row_words=num_row_words)
     idle = {"losses": {}, "counts": {}, "gradient_spans": {}, "limbs": (0,) * LIMBS, "digests": {}}
     idle["renormalized_rows"] = (0,) * num_row_words
-    computed = {"losses": {0: 1.0}, "counts": {0: Count(8, 8.0)}, "gradient_spans": {0: [(0, LAYERS)]}}
+    computed = {"losses": {0: 1.0}, "counts": {0: TargetCount(8, 8.0)}, "gradient_spans": {0: [(0, LAYERS)]}}
     ballots = [encode_ballot(Ballot(**idle | part), size) for part in (computed, *parts)]
     return count_ballots(torch.stack(ballots).sum(0), size, TARGETS)
 

@@ -9,7 +9,7 @@ from torch.nn import utils
 from torch.nn.utils import prune
 
 from elaswave.engines.layers.models.transformer import KeyedDropout
-from elaswave.engines.layers.pipeline.copies import check_layer, refuse
+from elaswave.engines.layers.pipeline.copies import check_layer, model_error
 from elaswave.errors import ConfigError
 
 
@@ -112,5 +112,5 @@ def test_the_first_problem_is_told():
 
 
 def test_an_error_names_the_kind_of_the_model():
-    error = refuse(Net(), "because")
+    error = model_error(Net(), "because")
     assert (error.key, error.value, error.remedy) == ("model", "Net", "because")

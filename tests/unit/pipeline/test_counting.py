@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from elaswave.engines.layers.pipeline.counting import Count, Loss, is_mean, measure_of
+from elaswave.engines.layers.pipeline.counting import Loss, TargetCount, is_mean, sum_and_count_of
 from elaswave.errors import ConfigError
 
 
@@ -55,7 +55,7 @@ WEIGHT = torch.tensor([0.5, 2.0, 0.25])
 )
 @pytest.mark.filterwarnings("ignore::UserWarning")
 def test_a_loss_of_torch_is_counted_as_its_mean_counts(loss, output, targets):
-    measure, known = measure_of(loss)
+    measure, known = sum_and_count_of(loss)
     total, count = measure(output, targets)
     assert known
     torch.testing.assert_close(total / count.weight, loss(output, targets), rtol=1e-6, atol=1e-7)
@@ -63,20 +63,20 @@ def test_a_loss_of_torch_is_counted_as_its_mean_counts(loss, output, targets):
 
 def test_a_sum_of_torch_is_called_as_it_is():
     for loss in (nn.CrossEntropyLoss(reduction="sum"), partial(F.cross_entropy, reduction="sum")):
-        total, count = measure_of(loss)[0](LOGITS, CLASSES)
+        total, count = sum_and_count_of(loss)[0](LOGITS, CLASSES)
         assert torch.equal(total, loss(LOGITS, CLASSES))
-        assert count == Count(5, 5.0)
+        assert count == TargetCount(5, 5.0)
 
 
 def test_a_function_of_ones_own_counts_all_targets_but_those_of_minus_100_or_says_what_counts():
-    measure, known = measure_of(lambda output, targets: output.sum())
+    measure, known = sum_and_count_of(lambda output, targets: output.sum())
     assert not known
-    assert measure(LOGITS, CLASSES)[1] == Count(5, 5.0)
-    assert measure(LOGITS, torch.full((6,), -100.0))[1] == Count(6, 6.0)
-    assert measure(LOGITS, {"boxes": ROWS, "classes": CLASSES})[1] == Count(23, 23.0)
-    assert measure(LOGITS, torch.empty(6, 0))[1] == Count(0, 0.0)
-    told = measure_of(lambda output, targets: (output.sum(), (targets > 0).sum()))[0](LOGITS, CLASSES)
-    assert told == (LOGITS.sum(), Count(3, 3.0))
+    assert measure(LOGITS, CLASSES)[1] == TargetCount(5, 5.0)
+    assert measure(LOGITS, torch.full((6,), -100.0))[1] == TargetCount(6, 6.0)
+    assert measure(LOGITS, {"boxes": ROWS, "classes": CLASSES})[1] == TargetCount(23, 23.0)
+    assert measure(LOGITS, torch.empty(6, 0))[1] == TargetCount(0, 0.0)
+    told = sum_and_count_of(lambda output, targets: (output.sum(), (targets > 0).sum()))[0](LOGITS, CLASSES)
+    assert told == (LOGITS.sum(), TargetCount(3, 3.0))
 
 
 class Focal(nn.CrossEntropyLoss):
@@ -122,7 +122,7 @@ def test_what_is_no_sum_is_refused(loss, why):
 def test_a_loss_whose_mean_has_no_count_is_refused_unless_it_sums():
     with pytest.raises(ConfigError, match="reduction='sum'"):
         Loss(nn.CTCLoss(), 1)
-    assert not measure_of(nn.CTCLoss(reduction="sum"))[1]
+    assert not sum_and_count_of(nn.CTCLoss(reduction="sum"))[1]
 
 
 def test_a_sample_that_is_measured_alone_is_divided_by_what_counts_in_it():

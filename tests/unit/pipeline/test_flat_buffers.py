@@ -93,7 +93,7 @@ def weights_of(mine: list[BucketKey], dtype: torch.dtype = torch.float32, versio
 
 def advance(weights: Weights, version: int, factor: float) -> None:
     """Write the next version over the last one, as a step does."""
-    weights.begin()
+    weights.begin_version()
     for key in weights.buckets.keys:
         weights.flat(key).copy_(torch.cat([of_unit(unit, factor) for unit in key]))
         weights.mark_filled(key, version)
@@ -120,7 +120,7 @@ def test_a_bucket_may_lie_in_memory_of_others_from_one_version_to_the_next():
     for version, factor in ((1, 2.0), (2, 3.0)):
         made = torch.cat([of_unit(unit, factor) for unit in (0, 1)])
         weights.has_new_memory = False
-        weights.begin({(0, 1): made})
+        weights.begin_version({(0, 1): made})
         assert weights.has_new_memory, "parameters must be bound anew"
         weights.flat((2,)).copy_(of_unit(2, factor))
         for key in weights.buckets.keys:
@@ -161,7 +161,7 @@ def test_a_put_is_rounded():
 
 def test_what_is_about_to_be_overwritten_has_no_version():
     weights = weights_of([(0, 1), (3,)])
-    weights.begin()
+    weights.begin_version()
     assert weights.missing_units(0) == [0, 1, 3]
     weights.mark_filled((3,), 1)
     assert weights.versions == {3: 1}

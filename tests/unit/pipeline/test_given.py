@@ -22,28 +22,31 @@ def layers_of(*modules: nn.Module) -> Layers:
 
 def test_buffers_are_told_apart_by_their_values_and_shapes() -> None:
     one, same, other = (layers_of(Noisy(noise), nn.Tanh()).listed for noise in (1.0, 1.0, 2.0))
-    assert one.digest() == same.digest() != other.digest()
-    assert one.shapes() == other.shapes() != ""
-    assert (layers_of(nn.Linear(2, 2)).listed.digest(), layers_of(nn.Linear(2, 2)).listed.shapes()) == ("", "")
+    assert one.buffers_digest() == same.buffers_digest() != other.buffers_digest()
+    assert one.buffer_shapes_digest() == other.buffer_shapes_digest() != ""
+    assert (
+        layers_of(nn.Linear(2, 2)).listed.buffers_digest(),
+        layers_of(nn.Linear(2, 2)).listed.buffer_shapes_digest(),
+    ) == ("", "")
     assert one.buffers().keys() == {"0.noise", "0.cache"}
-    assert one.persistent().keys() == {"0.noise"}
+    assert one.persistent_buffers().keys() == {"0.noise"}
 
 
 def test_buffers_that_the_script_changes_while_the_job_trains_are_refused() -> None:
     layers = layers_of(Noisy(1.0), Noisy(2.0))
     layers.listed.freeze_buffers()
     layers.listed.modules[0].noise += 1
-    layers.build_computing(1, torch.float32)
+    layers.build_for_computation(1, torch.float32)
     with pytest.raises(ConfigError, match=r"changed buffers of layer 0 .*; they must stay constant"):
-        layers.build_computing(0, torch.float32)
+        layers.build_for_computation(0, torch.float32)
 
 
 def test_the_job_begins_with_the_values_of_the_script_until_a_step_is_committed() -> None:
     module = Noisy(1.0)
     layers, wanted = layers_of(module), module.line.weight.detach().clone()
-    computing = layers.build_computing(0, torch.float32)
+    computing = layers.build_for_computation(0, torch.float32)
     assert computing.line.weight is module.line.weight
     computing.line.weight.data = torch.zeros(2, 2)
-    assert torch.equal(layers.initial(0)[:4].view(2, 2), wanted)
+    assert torch.equal(layers.initial_values(0)[:4].view(2, 2), wanted)
     layers.listed.forget_initial()
-    assert not layers.initial(0)[:4].any()
+    assert not layers.initial_values(0)[:4].any()

@@ -99,7 +99,7 @@ def test_every_seed_and_layer_draws_apart(seed):
 
 def test_flat_initial_values_are_those_of_the_built_layers():
     layers = Layers(Tied(), seed=3)
-    flat = torch.cat([layers.initial(unit) for unit in range(len(layers.table.users))])
+    flat = torch.cat([layers.initial_values(unit) for unit in range(len(layers.table.users))])
     assert flat.dtype == torch.float32
     assert flat.numel() == layers.table.num_elements
     for number, wanted in REFERENCE.items():
@@ -152,8 +152,8 @@ def test_listed_modules_are_copied_with_their_values_and_stay_as_they_are():
     with torch.no_grad():
         built.weight.zero_()
     assert torch.equal(layers.build(0).weight, net[0].weight)
-    assert torch.equal(layers.initial(0), torch.cat([p.detach().flatten() for p in net[0].parameters()]))
-    assert layers.initial(1).shape == (0,)
+    assert torch.equal(layers.initial_values(0), torch.cat([p.detach().flatten() for p in net[0].parameters()]))
+    assert layers.initial_values(1).shape == (0,)
     assert layers.names == ("0", "1", "2")
 
 
@@ -318,7 +318,7 @@ def test_what_cannot_be_trained_layer_by_layer_is_refused(model, reason):
 def test_tables_that_layers_look_up_alike_may_be_limited():
     first, second = nn.Embedding(4, 2, max_norm=1.0), nn.Embedding(4, 2, max_norm=1.0)
     second.weight = first.weight
-    assert Layers(With(first, second), seed=1).limits == {0: NormLimit(1.0, 2.0)}
+    assert Layers(With(first, second), seed=1).norm_limits == {0: NormLimit(1.0, 2.0)}
     second.max_norm = 2.0
     with pytest.raises(ConfigError, match="has a max_norm, and layers 0 and 1 also use it in other ways"):
         Layers(With(first, second), seed=1)

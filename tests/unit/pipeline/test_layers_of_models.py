@@ -9,7 +9,7 @@ from elaswave.engines.layers.data.dataset import build_dataset
 from elaswave.engines.layers.models.build import build_model
 from elaswave.engines.layers.models.transformer import KeyedDropout, set_streams
 from elaswave.engines.layers.pipeline.layers import Layers
-from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
+from elaswave.engines.layers.pipeline.modules import DeferredProducts, backward, split_linears
 from elaswave.lab.bench.workload import WholeModel
 from elaswave.state.rng import Streams
 
@@ -103,7 +103,7 @@ def _pipelined(layers, modules, inputs, targets):
         passes.append((module, ins, parts))
     logits = parts[0].detach().requires_grad_()
     (gradient,) = torch.autograd.grad(layers.loss_sum(logits, targets), logits)
-    deferred, found = Deferred(), {}
+    deferred, found = DeferredProducts(), {}
     for module, ins, outs in reversed(passes):
         movable, parameters = [part for part in ins if part.requires_grad], list(module.parameters())
         gradients = backward(outs[0], gradient, [*movable, *parameters], deferred)

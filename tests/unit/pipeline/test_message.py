@@ -12,9 +12,9 @@ from elaswave.engines.layers.pipeline.executor import (
     HEADER_WORDS,
     PAYLOAD_BYTES_MAX,
     TENSORS_MAX,
+    allocate_for_header,
     allocate_payload,
-    describe,
-    empty_like,
+    encode_header,
     pack,
     shapes_of,
 )
@@ -50,9 +50,9 @@ def header_of(*rows: tuple[int, int, tuple[int, ...]], count: int | None = None)
 
 @given(messages)
 def test_what_is_packed_arrives_with_its_kinds_shapes_and_flags(sent):
-    header = describe(sent)
+    header = encode_header(sent)
     assert (header.dtype, header.shape) == (torch.int64, (HEADER_WORDS,))
-    payload, views, flags = empty_like(header)
+    payload, views, flags = allocate_for_header(header)
     message = pack(sent)
     assert (message.dtype, message.shape) == (payload.dtype, payload.shape)
     payload.copy_(message)
@@ -81,7 +81,7 @@ def test_a_single_tensor_is_sent_from_where_it_lies():
 
 def test_as_many_tensors_and_dims_as_there_may_be():
     sent = [torch.ones([1] * DIMS_MAX)] * TENSORS_MAX
-    payload, views, _ = empty_like(describe(sent))
+    payload, views, _ = allocate_for_header(encode_header(sent))
     payload.copy_(pack(sent))
     assert all(torch.equal(view, x) for view, x in zip(views, sent, strict=True))
 
@@ -96,7 +96,7 @@ def test_as_many_tensors_and_dims_as_there_may_be():
 )
 def test_what_cannot_travel_is_refused_where_it_is_made(tensors, reason):
     with pytest.raises(ConfigError, match=reason):
-        describe(tensors)
+        encode_header(tensors)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +118,7 @@ def test_what_cannot_travel_is_refused_where_it_is_made(tensors, reason):
 )
 def test_a_header_that_is_none_is_refused(header, reason):
     with pytest.raises(ProtocolError, match=reason):
-        empty_like(header)
+        allocate_for_header(header)
 
 
 word = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(-2, 12)
@@ -128,14 +128,14 @@ word = st.integers(-(1 << 63), (1 << 63) - 1) | st.integers(-2, 12)
 @given(messages, st.dictionaries(st.integers(0, 3 * WORDS), word, max_size=6))
 def test_any_header_is_refused_or_described(sent, changes):
     """Whatever comes in: a refusal, or room for just what is announced."""
-    words = describe(sent).tolist()
+    words = encode_header(sent).tolist()
     for place, value in changes.items():
         words[place] = value
     announced = words[1 : 1 + max(0, words[0]) * WORDS]
     if any(size > 1 << 16 and size <= PAYLOAD_BYTES_MAX for size in announced):
         return  # within bounds, but more memory than a test needs
     try:
-        payload, views, flags = empty_like(torch.tensor(words, dtype=torch.int64))
+        payload, views, flags = allocate_for_header(torch.tensor(words, dtype=torch.int64))
     except ProtocolError:
         return
     assert payload.numel() <= PAYLOAD_BYTES_MAX

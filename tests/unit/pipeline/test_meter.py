@@ -28,20 +28,20 @@ def clock() -> Hands:
 @pytest.fixture
 def meter(clock: Hands) -> Meter:
     found = Meter(4, clock)
-    found.begin(whole=True)
+    found.begin(is_whole_step=True)
     return found
 
 
 def forward(meter: Meter, clock: Hands, seconds: dict[int, float], loss: float = 0.0, work: float = 2) -> torch.Tensor:
     """A pass through layers that take so long; returns what came out of the first of them."""
-    began, looks = meter.now(), meter.times_layers(min(seconds))
+    began, looks = meter.now(), meter.should_time_layers(min(seconds))
     first = torch.ones(3, requires_grad=True) * 2
     for layer, each in seconds.items():
         clock.at += each
         if looks:
             meter.note_layer(layer, first if layer == min(seconds) else None)
     clock.at += loss
-    meter.add(FORWARD, min(seconds), max(seconds) + 1, began, work)
+    meter.note_pass(FORWARD, min(seconds), max(seconds) + 1, began, work)
     return first
 
 
@@ -68,7 +68,7 @@ def test_the_gradient_that_arrives_between_two_layers_tells_them_apart(meter: Me
     tail.register_hook(lambda gradient: setattr(clock, "at", clock.at + 3.0))  # layer 1 goes back
     tail.sum().backward()
     clock.at += 1.0  # and layer 0
-    meter.add(INPUT, 0, 2, began, 2)
+    meter.note_pass(INPUT, 0, 2, began, 2)
     meter.commit()
     assert [row[INPUT] for row in told(meter, (0, 1))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
@@ -77,27 +77,27 @@ def test_layers_that_were_not_told_apart_are_shared_by_what_they_are_estimated_t
     forward(meter, clock, {2: 1.0, 3: 1.0})
     began = meter.now()
     clock.at += 4.0
-    meter.add(WEIGHTS, 2, 4, began, 2)
+    meter.note_pass(WEIGHTS, 2, 4, began, 2)
     meter.commit()
     assert [row[WEIGHTS] for row in told(meter, (2, 3))] == [1_000_000_000, 3_000_000_000, 0, 0]
 
 
 def test_what_an_interrupted_attempt_took_does_not_count(meter: Meter, clock: Hands):
     forward(meter, clock, {0: 1.0})
-    meter.begin(whole=False)
+    meter.begin(is_whole_step=False)
     forward(meter, clock, {0: 1.0})
     meter.commit()
     assert told(meter, (0,)) == [[0] * LAYER_WORDS] * 4
-    meter.begin(whole=True)
+    meter.begin(is_whole_step=True)
     forward(meter, clock, {0: 2.0}, work=7)
     meter.commit()
     assert told(meter, (0,))[0] == [2_000_000_000, 0, 0, 7]
 
 
 def test_only_the_first_pass_of_a_leg_is_looked_at(meter: Meter, clock: Hands):
-    assert meter.times_layers(0)
+    assert meter.should_time_layers(0)
     forward(meter, clock, {0: 1.0})
-    assert not meter.times_layers(0)
-    assert meter.times_layers(2)
-    meter.begin(whole=True)
-    assert meter.times_layers(0)
+    assert not meter.should_time_layers(0)
+    assert meter.should_time_layers(2)
+    meter.begin(is_whole_step=True)
+    assert meter.should_time_layers(0)

@@ -7,7 +7,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.engines.layers.pipeline.modules import Deferred, backward, split_linears
+from elaswave.engines.layers.pipeline.modules import DeferredProducts, backward, split_linears
 
 
 class Net(nn.Module):
@@ -35,7 +35,7 @@ def gradients(model: nn.Module, *, put_off: bool, autocast: bool) -> dict[str, t
     if not put_off:
         first, *rest = torch.autograd.grad(loss, wanted)
         return {"input": first} | dict(zip(parameters, rest, strict=True))
-    deferred = Deferred()
+    deferred = DeferredProducts()
     first, *found = backward(loss, None, wanted, deferred)
     assert len(deferred) == 5
     later = Found()
@@ -76,7 +76,7 @@ def test_what_is_not_put_off_is_the_same(model: Net, autocast: bool):
     wanted, found = [p for p in model.parameters() if p.requires_grad], Found()
     with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
         loss = model(x).float().square().sum()
-    deferred = Deferred(found)
+    deferred = DeferredProducts(found)
     for parameter, gradient in zip(wanted, backward(loss, None, wanted, deferred), strict=True):
         if gradient is not None:
             found[parameter] = gradient + found[parameter] if parameter in found else gradient
@@ -142,7 +142,7 @@ def test_a_weight_that_is_also_used_otherwise_has_both_parts():
     loss = model(tokens).square().sum()
     wanted = torch.autograd.grad(loss, list(model.parameters()))
     split_linears(model)
-    deferred = Deferred()
+    deferred = DeferredProducts()
     weight, bias = backward(model(tokens).square().sum(), None, list(model.parameters()), deferred)
     later = Found()
     deferred.compute(later)
@@ -157,7 +157,7 @@ def test_parameters_that_move_between_buffers_keep_their_gradients_apart(model: 
     split_linears(model)
     before = gradients(model, put_off=True, autocast=False)
     x = torch.randn(3, 7, 12, generator=torch.Generator().manual_seed(2)).requires_grad_()
-    deferred = Deferred()
+    deferred = DeferredProducts()
     backward(model(x).square().sum(), None, [p for p in model.parameters() if p.requires_grad], deferred)
     for parameter in model.parameters():
         parameter.data = torch.zeros_like(parameter)

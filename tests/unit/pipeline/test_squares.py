@@ -69,7 +69,7 @@ class Singles:
 def stage(held=range(DEPTH), layers=None, **options):
     made = empty_stage(layers or layers_of(Chain()), source=Singles(), **options)
     made.loss.targets_per_step = MICRO_BATCHES * TARGETS
-    made.measure(lambda step: step == MEASURED, MICRO_BATCHES)
+    made.enable_squares(lambda step: step == MEASURED, MICRO_BATCHES)
     return hold(made, held)
 
 
@@ -86,7 +86,7 @@ def test_sums_are_mean_squares_of_single_samples():
     expected = {unit: torch.zeros_like(part, dtype=torch.float64) for unit, part in sums_of([alone]).items()}
     for micro_batch in range(MICRO_BATCHES):
         probe = stage()
-        probe.measure(lambda step: False, MICRO_BATCHES)
+        probe.enable_squares(lambda step: False, MICRO_BATCHES)
         compute([probe], [(0, 0, DEPTH)], micro_batch, step=MEASURED)
         for unit, part in sums_of([probe]).items():
             sample = part.double() * 2.0**-44 * MICRO_BATCHES  # of the sample's mean loss
@@ -134,11 +134,11 @@ def test_what_is_to_be_added_at_once_waits_for_its_other_parts():
 
 def test_a_square_that_is_infinite_is_named():
     alone = stage(units_of(layers_of(Chain()), range(DEPTH)))
-    alone.measure(lambda step: True, 10**80)
+    alone.enable_squares(lambda step: True, 10**80)
     with pytest.raises(NumericsError, match="micro-batch 0 has a gradient of inf"):
         compute([alone], [(0, 0, DEPTH)], 0, step=MEASURED)
 
 
 def test_weights_that_layers_share_are_refused():
     with pytest.raises(ConfigError, match=r"model.tied.*don't support shared weights"):
-        whole_stage().measure(lambda step: True, 8)
+        whole_stage().enable_squares(lambda step: True, 8)

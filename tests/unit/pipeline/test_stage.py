@@ -185,14 +185,14 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
     before, buffer = stage.weights.unit(2), stage.gradients.sums[2,].buffer
     expected: Sums = sums_of([stage])
     stage.hold([1, 2, 3], [(1,), (2,), (3,)], 0)
-    assert stage.held == (1, 2, 3)
+    assert stage.held_layers == (1, 2, 3)
     assert stage.weights.unit(2) is before
     assert stage.gradients.sums[2,].buffer.data_ptr() == buffer.data_ptr()
-    assert torch.equal(stage.weights.unit(1), stage.layers.initial(1))
+    assert torch.equal(stage.weights.unit(1), stage.layers.initial_values(1))
     assert stage.weights.versions.keys() == {1, 2}
     assert stage.gradients.set_aside.keys() == {0, 1, 5}
     assert same_sums({unit: part for unit, part in sums_of([stage]).items() if unit != 3}, expected)
-    stage.weights.put(3, stage.layers.initial(3), 0)
+    stage.weights.put(3, stage.layers.initial_values(3), 0)
     stage.bind()
     compute([whole_stage(), stage], [(0, 0, 1), (1, 1, 4), (0, 4, LAYERS)], 1)
     assert stage.gradients.layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
@@ -220,7 +220,7 @@ def test_the_next_version_of_the_weights_is_computed_with_wherever_it_lies():
     initial = torch.cat([stage.weights.unit(unit) for unit in key])
     before = compute([stage], way, 0)
     for version, factor in enumerate((1.5, 1.0), start=1):
-        stage.weights.begin()
+        stage.weights.begin_version()
         stage.weights.flat(key).copy_(initial * factor)
         stage.weights.mark_filled(key, version)
         stage.bind()

@@ -129,7 +129,7 @@ def test_all_but_the_parameters_has_the_same_bits(kind):
 def test_what_depends_on_values_is_noticed(kind, sound):
     with SkipInit() as unfilled:
         kind()
-    assert unfilled.sound is sound
+    assert unfilled.is_safe is sound
 
 
 def test_nothing_is_written_into_parameters():
@@ -146,7 +146,7 @@ def test_nothing_is_written_into_parameters():
 
     with SkipInit() as unfilled:
         build()
-    assert unfilled.sound
+    assert unfilled.is_safe
     assert torch.equal(memory, torch.full((6, 6), 7.0))
     build()
     assert torch.equal(memory, torch.eye(6))

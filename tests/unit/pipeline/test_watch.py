@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, ChangeWatch, unchanged
+from elaswave.engines.layers.pipeline.copies import SMALL_BYTES, ChangeWatch, refusing_changes
 from elaswave.errors import ConfigError
 
 Write = Callable[[nn.Module], None]
@@ -55,7 +55,7 @@ def passes(layer: nn.Module, number: int) -> int:
     watch = ChangeWatch("1", layer)
     for done in range(number):
         try:
-            with unchanged([watch]):
+            with refusing_changes([watch]):
                 layer(torch.ones(1))
         except ConfigError as error:
             if "keep nothing from one micro-batch to the next" not in str(error):

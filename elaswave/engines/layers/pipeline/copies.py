@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from itertools import accumulate
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 import torch
 from torch import nn
@@ -30,10 +30,10 @@ ABSENT = "_elaswave_absent"
 """Attribute of a listed module if this worker lacks some of its weights; a copy for computation doesn't have it."""
 
 
-def copy_of(module: nn.Module, parameter: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
-    """A copy of a module that shares its hooks, including those registered later; `parameter` replaces parameters."""
+def copy_of(module: nn.Module, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+    """A copy of a module that shares its hooks, including those registered later; `replace` gives its parameters."""
     inside = {id(submodule) for submodule in module.modules()}
-    memo: dict[int, Any] = {id(original): parameter(original) for original in module.parameters()}
+    memo: dict[int, Any] = {id(original): replace(original) for original in module.parameters()}
     for submodule in module.modules():
         for name in HOOKS:
             hooks = vars(submodule).get(name)
@@ -80,7 +80,7 @@ def _bound_to(hook: object) -> set[int]:
 
 _METHODS = "dim is_complex is_contiguous is_floating_point numel size"
 _PROPERTIES = "device dtype grad_fn is_cuda is_leaf is_meta ndim requires_grad shape"
-_HARMLESS = frozenset(
+_METADATA_OPERATIONS = frozenset(
     {
         *(getattr(torch.Tensor, name) for name in _METHODS.split()),
         *(getattr(torch.Tensor, name).__get__ for name in _PROPERTIES.split()),
@@ -93,36 +93,37 @@ _HARMLESS = frozenset(
 class SkipInit(TorchFunctionMode):
     """In this context nothing is written into parameters, as fetching weights from others is faster.
 
-    It is `sound` if no operation read a parameter, and random numbers were only drawn for parameters: then everything
-    else has the bits that it would have had.
+    Attributes:
+        is_safe: no operation has read a parameter, and random numbers were only drawn for parameters. Then everything
+            else has the bits that it would have had without this context.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self.sound = True
-        self._random = torch.empty(0)
+        self.is_safe = True
+        self._rng_state = torch.empty(0)
         self._skipped_memory: set[int] = set()  # memory of parameters whose initialisation was skipped
 
     def __enter__(self) -> Self:
-        self._random = torch.get_rng_state()
+        self._rng_state = torch.get_rng_state()
         return super().__enter__()
 
     def __exit__(
         self, exc_type: type[BaseException] | None, exc_val: BaseException | None, exc_tb: TracebackType | None
     ) -> None:
         super().__exit__(exc_type, exc_val, exc_tb)
-        self.sound = self.sound and torch.equal(self._random, torch.get_rng_state())
+        self.is_safe = self.is_safe and torch.equal(self._rng_state, torch.get_rng_state())
 
     def __torch_function__(
         self, func: Any, types: Any, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         named = kwargs or {}
         first = args[0] if args else named.get("tensor")  # `nn.init` names what it fills
-        if self.sound and isinstance(first, nn.Parameter) and _fills(func):
+        if self.is_safe and isinstance(first, nn.Parameter) and _is_in_place(func):
             self._skipped_memory.add(first.untyped_storage().data_ptr())
             return first
-        if func not in _HARMLESS and self._reads_parameter((args, named)):
-            self.sound = False
+        if func not in _METADATA_OPERATIONS and self._reads_parameter((args, named)):
+            self.is_safe = False
         return func(*args, **named)
 
     def _reads_parameter(self, value: Any) -> bool:
@@ -135,23 +136,26 @@ class SkipInit(TorchFunctionMode):
         return isinstance(value, torch.Tensor) and value.untyped_storage().data_ptr() in self._skipped_memory
 
 
-def _fills(func: Any) -> bool:
+def _is_in_place(func: Any) -> bool:
     name = func.__name__
-    return name.endswith("_") and not name.endswith("__") and func not in _HARMLESS
+    return name.endswith("_") and not name.endswith("__") and func not in _METADATA_OPERATIONS
 
 
 class ListedModules:
-    """The modules of a script, by number of the layer; those of other workers may have other values at first.
+    """The layers that the script has listed as modules, not as LayerSpecs, by number.
 
-    The script's initial values are kept until the job has committed a step, as a fault may require them again. `loaded`
-    has those for layers without a module, by index of the parameter.
+    The script's initial values, which may differ between workers at first, are kept until the job has committed a step,
+    as a fault may require them again.
+
+    Attributes:
+        loaded_weights: from `load_state_dict`, for layers without a module; by index of the parameter.
     """
 
     def __init__(self, modules: Mapping[int, nn.Module], names: Sequence[str]) -> None:
         self.modules = modules
         self._names = names
         self._frozen_digests: dict[int, str] | None = None
-        self.loaded: dict[int, torch.Tensor] = {}
+        self.loaded_weights: dict[int, torch.Tensor] = {}
         self._initial: dict[int, torch.Tensor] = {}
         self._has_begun = False
 
@@ -165,10 +169,10 @@ class ListedModules:
 
     def forget_initial(self) -> None:
         self._initial = {}
-        self.loaded = {}
+        self.loaded_weights = {}
         self._has_begun = True
 
-    def initial(self, parameter: nn.Parameter) -> torch.Tensor:
+    def initial_values(self, parameter: nn.Parameter) -> torch.Tensor:
         """The script's initial values of a parameter; writing into them changes what the job starts with."""
         return self._initial.get(id(parameter), parameter.data)
 
@@ -180,7 +184,7 @@ class ListedModules:
             if buffer.numel()
         }
 
-    def persistent(self) -> dict[str, torch.Tensor]:
+    def persistent_buffers(self) -> dict[str, torch.Tensor]:
         kept = {
             f"{self._names[number]}.{path + '.' if path else ''}{name}"
             for number, module in self.modules.items()
@@ -189,7 +193,7 @@ class ListedModules:
         }
         return {name: buffer for name, buffer in self.buffers().items() if name in kept}
 
-    def shapes(self) -> str:
+    def buffer_shapes_digest(self) -> str:
         """Digest of the buffers' names, dtypes and shapes, which must be equal on all members; may be empty."""
         shapes = [(name, str(buffer.dtype), tuple(buffer.shape)) for name, buffer in self.buffers().items()]
         return digest_of_text(repr(shapes)) if shapes else ""
@@ -200,20 +204,20 @@ class ListedModules:
 
     def freeze_buffers(self) -> None:
         """Declare that all members have these buffers; from now on they are constants."""
-        self._frozen_digests = self._digests()
+        self._frozen_digests = self._digests_by_layer()
 
-    def digest(self) -> str:
+    def buffers_digest(self) -> str:
         """Digest of the values of all buffers; empty without buffers."""
-        digests = self._frozen_digests or self._digests()
+        digests = self._frozen_digests or self._digests_by_layer()
         return digest_of_text(repr(digests)) if digests else ""
 
-    def changed(self, number: int) -> bool:
+    def has_changed_buffers(self, number: int) -> bool:
         """Whether the script has changed buffers of a layer since `freeze_buffers`."""
-        return self._frozen_digests is not None and self._frozen_digests.get(number) != self._digests(number).get(
-            number
-        )
+        if self._frozen_digests is None:
+            return False
+        return self._frozen_digests.get(number) != self._digests_by_layer(number).get(number)
 
-    def _digests(self, *numbers: int) -> dict[int, str]:
+    def _digests_by_layer(self, *numbers: int) -> dict[int, str]:
         by_layer = {number: list(self.modules[number].buffers()) for number in numbers or self.modules}
         return {
             n: digest_of_text("".join(map(digest_of_tensor, buffers))) for n, buffers in by_layer.items() if buffers
@@ -241,54 +245,61 @@ SMALL_BYTES = 1 << 12  # comparing this many bytes takes no longer than the call
 ALIGNMENT = 64
 
 
+class _WatchedBuffer(NamedTuple):
+    owner_buffers: Mapping[str, torch.Tensor | None]  # in which a forward may put another tensor under `key`
+    key: str
+    tensor: torch.Tensor
+    path: str
+
+
 class ChangeWatch:
     """Watches the buffers and parameters of one layer, which must share its buffers with no other module."""
 
     def __init__(self, name: str, module: nn.Module) -> None:
         self._name = name
-        self._passes = 0
+        self._num_passes = 0
         self._parameters = list(module.named_parameters())
         self._buffers = [
-            (owner._buffers, key, buffer, f"{path}.{key}" if path else key)
+            _WatchedBuffer(owner._buffers, key, buffer, f"{path}.{key}" if path else key)
             for path, owner in module.named_modules()
             for key, buffer in owner._buffers.items()
             if buffer is not None
         ]
-        by_id = {id(buffer): buffer for *_, buffer, _ in self._buffers}
+        by_id = {id(buffer.tensor): buffer.tensor for buffer in self._buffers}
         small = [buffer for buffer in by_id.values() if buffer.nbytes <= SMALL_BYTES]
         self._small = _pack_together(small)
         self._small_at_start = self._small.clone()
-        self._large = [(buffer, path) for *_, buffer, path in self._buffers if buffer.nbytes > SMALL_BYTES]
-        self._versions = [buffer._version for *_, buffer, _ in self._buffers]
-        self._before: list[torch.Tensor] = []
-        self._written: list[int] = []
+        self._large = [(buffer.tensor, buffer.path) for buffer in self._buffers if buffer.tensor.nbytes > SMALL_BYTES]
+        self._buffer_versions = [buffer.tensor._version for buffer in self._buffers]
+        self._large_before: list[torch.Tensor] = []
+        self._parameter_versions: list[int] = []
 
     def begin(self) -> None:
-        self._passes += 1
+        self._num_passes += 1
         if self._checks_fully():
-            self._before = [as_bytes(buffer).clone() for buffer, _ in self._large]
-            self._written = [parameter._version for _, parameter in self._parameters]
+            self._large_before = [as_bytes(buffer).clone() for buffer, _ in self._large]
+            self._parameter_versions = [parameter._version for _, parameter in self._parameters]
 
     def end(self) -> None:
-        for (buffers, key, buffer, path), version in zip(self._buffers, self._versions, strict=True):
-            if buffers.get(key) is not buffer or buffer._version != version:
-                raise self._change_error(f"buffer {path}")
-        looks = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
-        if self._buffers and looks and not torch.equal(self._small, self._small_at_start):
+        for buffer, version in zip(self._buffers, self._buffer_versions, strict=True):
+            if buffer.owner_buffers.get(buffer.key) is not buffer.tensor or buffer.tensor._version != version:
+                raise self._change_error(f"buffer {buffer.path}")
+        compares_small = self._checks_fully() or self._small.is_cpu  # on a device, a comparison would block the host
+        if self._buffers and compares_small and not torch.equal(self._small, self._small_at_start):
             raise self._change_error("buffers")
         if not self._checks_fully():
             return
-        for (buffer, path), before in zip(self._large, self._before, strict=True):
+        for (buffer, path), before in zip(self._large, self._large_before, strict=True):
             if not torch.equal(as_bytes(buffer), before):
                 raise self._change_error(f"buffer {path}")
-        for (path, parameter), version in zip(self._parameters, self._written, strict=True):
+        for (path, parameter), version in zip(self._parameters, self._parameter_versions, strict=True):
             if parameter._version != version:
                 raise self._change_error(f"parameter {path}", "; to shorten its rows, use nn.Embedding(max_norm=...)")
-        self._before = []
+        self._large_before = []
 
     def _checks_fully(self) -> bool:
         """Whether this is pass 1, 2, 4, 8 and so on."""
-        return self._passes & (self._passes - 1) == 0
+        return self._num_passes & (self._num_passes - 1) == 0
 
     def _change_error(self, subject: str, more: str = "") -> ConfigError:
         why = f"changes its {subject} in forward; keep nothing from one micro-batch to the next{more}"
@@ -307,7 +318,7 @@ def _pack_together(buffers: Sequence[torch.Tensor]) -> torch.Tensor:
 
 
 @contextmanager
-def unchanged(watches: Sequence[ChangeWatch]) -> Iterator[None]:
+def refusing_changes(watches: Sequence[ChangeWatch]) -> Iterator[None]:
     for watch in watches:
         watch.begin()
     yield
@@ -315,16 +326,16 @@ def unchanged(watches: Sequence[ChangeWatch]) -> Iterator[None]:
         watch.end()
 
 
-def refuse(model: object, why: str) -> ConfigError:
+def model_error(model: object, why: str) -> ConfigError:
     return ConfigError("model", type(model).__name__, why)
 
 
 def check_layer(model: object, name: str, layer: nn.Module) -> None:
-    for problem in (*_of_parameters(layer), *_of_modules(layer)):
-        raise refuse(model, f"{name}{problem}")
+    for problem in (*_parameter_problems(layer), *_module_problems(layer)):
+        raise model_error(model, f"{name}{problem}")
 
 
-def _of_parameters(layer: nn.Module) -> Iterator[str]:
+def _parameter_problems(layer: nn.Module) -> Iterator[str]:
     for name, parameter in layer.named_parameters():
         if is_lazy(parameter):
             yield f".{name} has no shape yet; give its sizes"
@@ -335,7 +346,7 @@ def _of_parameters(layer: nn.Module) -> Iterator[str]:
             yield f".{name} {why}; use register_hook, which sees the gradient of each micro-batch"
 
 
-def _of_modules(layer: nn.Module) -> Iterator[str]:
+def _module_problems(layer: nn.Module) -> Iterator[str]:
     for name, module in layer.named_modules():
         path = f".{name}" if name else ""
         if isinstance(module, _BatchNorm):

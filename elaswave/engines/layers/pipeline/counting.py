@@ -40,33 +40,33 @@ MODULES: Mapping[type[nn.Module], str] = {
 TORCH_LOSSES = frozenset({*MODULES.values(), "gaussian_nll_loss"})
 
 
-class Count(NamedTuple):
+class TargetCount(NamedTuple):
     """The targets of a micro-batch that count, and the divisor of their losses: a number, or class weights."""
 
     targets: int
     weight: float
 
 
-Measure = Callable[[Any, Any], tuple[torch.Tensor, Count]]
+SumAndCount = Callable[[Any, Any], tuple[torch.Tensor, TargetCount]]
 """Output of the last layer and targets -> the sum of the losses, and the targets that count in it."""
 
 
-def measure_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[Measure, bool]:
+def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tuple[SumAndCount, bool]:
     """How to sum and count a loss, and whether it is one of torch's."""
     name, settings = _torch_loss_of(loss)
     if name not in TORCH_LOSSES:
         if name and settings.get("reduction", "mean") != "sum":
             why = "its mean is not one over targets; use reduction='sum', or return (sum, count)"
             raise ConfigError("loss", name, why)
-        return partial(_measure_custom, loss, device), False
+        return partial(_sum_and_count_custom, loss, device), False
     on_device = _on_device(loss, device)
     summed = on_device if settings.get("reduction") == "sum" else _summed(on_device, _torch_loss_of(on_device)[1])
-    count = partial(_count, name, settings)
+    count = partial(_count_targets, name, settings)
 
-    def measure(output: Any, targets: Any) -> tuple[torch.Tensor, Count]:
+    def sum_and_count(output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
         return summed(output, bring(targets, device)), count(output, targets)
 
-    return measure, True
+    return sum_and_count, True
 
 
 def _on_device(loss: Any, device: torch.device) -> Any:
@@ -104,7 +104,7 @@ def _summed(loss: Any, settings: Mapping[str, Any]) -> Callable[[Any, Any], torc
     return partial(function, **{**others, "reduction": "sum"})
 
 
-def _count(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets: torch.Tensor) -> Count:
+def _count_targets(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets: torch.Tensor) -> TargetCount:
     """Count targets as the divisor of torch's mean does."""
     weight = settings.get("weight")
     if settings.get("reduction") == "batchmean":
@@ -114,15 +114,15 @@ def _count(name: str, settings: Mapping[str, Any], output: torch.Tensor, targets
     elif name not in BY_CLASS:
         size = math.prod(torch.broadcast_shapes(output.shape, targets.shape))
         if weight is not None and name in ("huber_loss", "l1_loss", "mse_loss"):
-            return Count(size, weight.double().sum().item())
+            return TargetCount(size, weight.double().sum().item())
     elif targets.is_floating_point():  # class probabilities
         size = output.numel() // output.shape[min(1, output.dim() - 1)]
     else:
         ignored = settings.get("ignore_index", IGNORED)
         size = _count_except(ignored, targets)
         if weight is not None:
-            return Count(size, weight[targets[targets != ignored]].double().sum().item())
-    return Count(size, float(size))
+            return TargetCount(size, weight[targets[targets != ignored]].double().sum().item())
+    return TargetCount(size, float(size))
 
 
 def _count_except(ignored: int, targets: torch.Tensor) -> int:
@@ -132,9 +132,9 @@ def _count_except(ignored: int, targets: torch.Tensor) -> int:
     return size - int((targets == ignored).sum())
 
 
-def _measure_custom(
+def _sum_and_count_custom(
     loss: Callable[..., Any], device: torch.device, output: Any, targets: Any
-) -> tuple[torch.Tensor, Count]:
+) -> tuple[torch.Tensor, TargetCount]:
     result = loss(output, bring(targets, device))
     total, weight = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
     if not isinstance(total, torch.Tensor) or total.numel() != 1:
@@ -144,12 +144,13 @@ def _measure_custom(
         weight = float(weight)
         if not 0 <= weight < math.inf:
             raise ConfigError("loss", name_of(loss), f"gives {weight} as the count; return how many targets count")
-        return total, Count(round(weight), weight)
-    size = numel(targets, IGNORED)
-    return total, Count(size, float(size))
+        return total, TargetCount(round(weight), weight)
+    size = count_elements(targets, IGNORED)
+    return total, TargetCount(size, float(size))
 
 
-def numel(targets: Any, ignored: int | None = None) -> int:
+def count_elements(targets: Any, ignored: int | None = None) -> int:
+    """The number of elements in all tensors of `targets`, without integers that equal `ignored`."""
     parts = (targets,) if isinstance(targets, torch.Tensor) else tree_leaves(targets)
     tensors = [part for part in parts if isinstance(part, torch.Tensor)]
     return sum(
@@ -161,7 +162,7 @@ def numel(targets: Any, ignored: int | None = None) -> int:
 def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
     """Whether two copies of a sample have the same loss as one; None if unknown, for instance when it is zero."""
 
-    def of(copies: int) -> float:
+    def loss_of_copies(copies: int) -> float:
         rows = [0] * copies
         repeated_output, repeated_targets = tree_map_only(torch.Tensor, lambda x: x.detach()[rows], (output, targets))
         result = loss(repeated_output, repeated_targets)
@@ -169,8 +170,8 @@ def is_mean(loss: Callable[..., Any], output: Any, targets: Any) -> bool | None:
 
     with torch.no_grad():
         try:
-            once = of(1)
-            twice = of(2)
+            once = loss_of_copies(1)
+            twice = loss_of_copies(2)
         except Exception:  # the function may not accept another number of rows
             return None
     if once == 0 or not math.isfinite(once) or not math.isfinite(twice):
@@ -185,7 +186,7 @@ def name_of(loss: object) -> str:
 NAMED_MAX = 8
 
 
-def cause_of(ids: Sequence[int], inputs: Any, targets: Any, output: Any) -> str:
+def explain_not_finite(ids: Sequence[int], inputs: Any, targets: Any, output: Any) -> str:
     """Find out where a loss that is not finite comes from, and name a remedy."""
     for is_bad in (torch.isnan, torch.isinf):  # infinite inputs may be intended, as in masks
         for name, values in (("inputs", inputs), ("targets", targets)):
@@ -193,18 +194,18 @@ def cause_of(ids: Sequence[int], inputs: Any, targets: Any, output: Any) -> str:
                 samples, kind = culprits
                 return f"{name} of {samples} are {kind}; correct such samples in the data set, or leave them out"
     if output is None:
-        text = f"inputs and targets of {_named(ids)} are finite; lower optimizer.lr"
+        text = f"inputs and targets of {_describe_samples(ids)} are finite; lower optimizer.lr"
         return f"{text}, or check where the model or the loss divides or takes a root or logarithm"
     for is_bad in (torch.isnan, torch.isinf):
         if culprits := _bad_samples(is_bad, output, ids):
             samples, kind = culprits
             text = f"inputs and targets are finite, but the model gives {kind} values for {samples}"
             return f"{text}; lower optimizer.lr, or check where the model divides or takes a root or logarithm"
-    return f"inputs, targets and the model's output of {_named(ids)} are finite; check the loss function"
+    return f"inputs, targets and the model's output of {_describe_samples(ids)} are finite; check the loss function"
 
 
-def samples_of(ids: Sequence[int]) -> str:
-    return f"The micro-batch has {_named(ids)}."
+def describe_micro_batch(ids: Sequence[int]) -> str:
+    return f"The micro-batch has {_describe_samples(ids)}."
 
 
 def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str] | None:
@@ -218,10 +219,10 @@ def _bad_samples(is_bad: Any, values: Any, ids: Sequence[int]) -> tuple[str, str
             bad |= {ids[row] for row in bad_values.reshape(len(ids), -1).any(1).nonzero()[:, 0]}
         elif bad_values.any():
             bad |= set(ids)
-    return (_named(sorted(bad)), "nan" if is_bad is torch.isnan else "infinite") if bad else None
+    return (_describe_samples(sorted(bad)), "nan" if is_bad is torch.isnan else "infinite") if bad else None
 
 
-def _named(ids: Sequence[int]) -> str:
+def _describe_samples(ids: Sequence[int]) -> str:
     more = f" and {len(ids) - NAMED_MAX} more" if len(ids) > NAMED_MAX else ""
     return f"sample{'s' if len(ids) > 1 else ''} {', '.join(map(str, ids[:NAMED_MAX]))}{more}"
 
@@ -229,45 +230,46 @@ def _named(ids: Sequence[int]) -> str:
 LossSum = Callable[[Any, Any], Any]
 """Output of the last layer and targets -> the sum over all targets except -100, or (sum, number that count)."""
 Number = TypeVar("Number", float, torch.Tensor)
-TRIES = 8  # maximum number of micro-batches in which to test whether a loss is a mean; zero losses don't tell
+MEAN_CHECKS_MAX = 8  # maximum number of micro-batches in which to test whether a loss is a mean; zero losses don't tell
 
 
 class Loss:
     """The loss of a step, micro-batch by micro-batch.
 
-    Each is divided by the nominal `targets_per_step`, the same on every worker. The vote gives the factor that corrects
-    this for the targets that really count.
+    The loss of each micro-batch is divided by the nominal `targets_per_step`, the same on every worker. The vote gives
+    the factor that corrects this for the targets that really count.
 
     Attributes:
-        single: every micro-batch is one sample; divide it by its own targets that count, as squared gradients can't be
-            corrected later.
-        load: samples -> inputs and targets, to explain a loss that is not finite.
+        has_single_samples: every micro-batch is one sample, and is divided by the number of its own targets that count,
+            as squared gradients can't be corrected later.
+        count: the targets of the last micro-batch.
+        load_batch: ids of samples -> their inputs and targets, to explain a loss that is not finite.
     """
 
     def __init__(self, loss_sum: LossSum, targets_per_step: int) -> None:
         self._loss_sum = loss_sum
         self.targets_per_step = targets_per_step
-        self._measure, is_of_torch = measure_of(loss_sum)
-        self._tries = 0 if is_of_torch else TRIES
+        self._sum_and_count, is_of_torch = sum_and_count_of(loss_sum)
+        self._mean_checks_left = 0 if is_of_torch else MEAN_CHECKS_MAX
         self.samples_per_step = 1
         self.has_single_samples = False
-        self.count = Count(0, 0.0)
+        self.count = TargetCount(0, 0.0)
         self._divisor = float(targets_per_step)
-        self.load: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
+        self.load_batch: Callable[[Sequence[int]], tuple[Any, Any]] = lambda ids: ((), ())
         self._output: Any = None
 
-    def place(self, device: torch.device) -> None:
+    def set_device(self, device: torch.device) -> None:
         """Set the device of outputs; targets are on the host."""
-        self._measure, _ = measure_of(self._loss_sum, device)
+        self._sum_and_count, _ = sum_and_count_of(self._loss_sum, device)
 
     def part(self, output: Any, targets: Any) -> torch.Tensor:
         """A micro-batch's part of the mean loss of the step, divided by the nominal number of targets."""
-        if self._tries:
+        if self._mean_checks_left:
             self._check_not_mean(output, targets)
-        total, self.count = self._measure(output, targets)
+        total, self.count = self._sum_and_count(output, targets)
         self._output = output
-        alone = self.has_single_samples and self.count.weight > 0
-        self._divisor = self.count.weight * self.samples_per_step if alone else self.targets_per_step
+        is_divided_by_own_count = self.has_single_samples and self.count.weight > 0
+        self._divisor = self.count.weight * self.samples_per_step if is_divided_by_own_count else self.targets_per_step
         return total / self._divisor
 
     def to_nominal(self, part: Number) -> Number:
@@ -275,14 +277,14 @@ class Loss:
         self._output = None
         return part * (self._divisor / self.targets_per_step)
 
-    def refuse(self, part: float, micro_batch: int, ids: Sequence[int]) -> NumericsError:
-        why = cause_of(ids, *self.load(ids), fetch(self._output))
+    def not_finite_error(self, part: float, micro_batch: int, ids: Sequence[int]) -> NumericsError:
+        why = explain_not_finite(ids, *self.load_batch(ids), fetch(self._output))
         return NumericsError(f"micro-batch {micro_batch} has a loss of {part}: {why}")
 
     def _check_not_mean(self, output: Any, targets: Any) -> None:
         """Refuse a function that averages, as the step would be divided twice."""
         averages = is_mean(self._loss_sum, fetch(output), targets)
-        self._tries = self._tries - 1 if averages is None else 0
+        self._mean_checks_left = self._mean_checks_left - 1 if averages is None else 0
         if averages:
             why = "averages over the samples, but the job divides; return the sum (reduction='sum'), or (sum, count)"
             raise ConfigError("loss", name_of(self._loss_sum), why)

@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.device import CPU, begin_to_fetch, record_event
 from elaswave.base.ranges import Ranges, ranges_of, within
-from elaswave.engines.layers.pipeline.counting import Count, samples_of
+from elaswave.engines.layers.pipeline.counting import TargetCount, describe_micro_batch
 from elaswave.engines.layers.pipeline.stage import Stage, Tensors
 from elaswave.engines.layers.planner.plan import FORWARD, INPUT, PASSES, WEIGHTS, Task
 from elaswave.engines.layers.planner.timetable import Op, OpKind
@@ -45,12 +45,15 @@ class Operation:
         return self.previous_member is not None and self.missing[0][0] < self.start
 
     def tag(self, edge: int, *, back: bool) -> int:
-        """Of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt."""
+        """The tag of a message between the legs `edge` and `edge` + 1: equal at both ends, and unique in the attempt.
+
+        It is even; an activation's header has this tag, and its payload the next one.
+        """
         return TAG_BASE + ((self.micro_batch * LEGS_MAX + edge) * 2 + back) * 2
 
 
 def operations(tasks: Sequence[Task], order: Sequence[Op]) -> tuple[Operation, ...]:
-    """Add to a worker's part of the timetable what the other members have to do with it."""
+    """A worker's part of the timetable as operations, which also name the members that they exchange messages with."""
     by_id = {task.micro_batch: task for task in tasks}
     result = list[Operation]()
     for op, next_op in zip_longest(order, order[1:]):
@@ -125,7 +128,7 @@ Received = tuple[torch.Tensor, ...]
 Shapes = Sequence[tuple[torch.dtype, tuple[int, ...]]]
 
 
-def describe(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
+def encode_header(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     """The header, (HEADER_WORDS,) int64: count, then per tensor dtype, whether it takes a gradient, dims and shape."""
     if len(tensors) > TENSORS_MAX:
         raise ConfigError("model", f"{len(tensors)} tensors", f"a layer may pass at most {TENSORS_MAX} to the next")
@@ -140,11 +143,13 @@ def describe(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.tensor(words, dtype=torch.int64)
 
 
-def empty_like(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
+def allocate_for_header(
+    header: torch.Tensor, *, pinned: bool = False
+) -> tuple[torch.Tensor, Received, tuple[bool, ...]]:
     """A payload for what a header describes, (bytes,) uint8; views of it as tensors; and which take a gradient."""
     words = header.tolist()
     layout = []
-    flags = []
+    takes_gradient = []
     if not 0 <= words[0] <= TENSORS_MAX:
         raise ProtocolError(f"a message of {words[0]} tensors")
     for number in range(words[0]):
@@ -154,9 +159,9 @@ def empty_like(header: torch.Tensor, *, pinned: bool = False) -> tuple[torch.Ten
         if not 0 <= flag <= DTYPES[kind].is_floating_point:
             raise ProtocolError(f"a message with a tensor of {DTYPES[kind]} that takes a gradient: {flag}")
         layout.append((DTYPES[kind], tuple(shape[:dims])))
-        flags.append(bool(flag))
+        takes_gradient.append(bool(flag))
     payload, views = allocate_payload(layout, pinned=pinned)
-    return payload, views, tuple(flags)
+    return payload, views, tuple(takes_gradient)
 
 
 def shapes_of(tensors: Sequence[torch.Tensor]) -> Shapes:
@@ -195,7 +200,7 @@ def pack(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
 LegKey = tuple[int, int]  # micro-batch, and the first layer of a leg
 
 
-Span = Callable[..., AbstractContextManager[None]]
+MarkPart = Callable[..., AbstractContextManager[None]]
 """Marks a part of a step; see `core.member.Member.part`."""
 
 
@@ -203,22 +208,28 @@ class Executor:
     """One worker's computation in one attempt; `poll` raises PeerLost when a member was lost."""
 
     def __init__(
-        self, stage: Stage, group: Group, step: int, span: Span, poll: Callable[[], None], spent: Passes | None = None
+        self,
+        stage: Stage,
+        group: Group,
+        step: int,
+        mark_part: MarkPart,
+        poll: Callable[[], None],
+        spent: Passes | None = None,
     ) -> None:
         self._stage = stage
         self._group = group
         self._step = step
-        self._span = span
+        self._mark_part = mark_part
         self._poll = poll
-        self._spent = Passes() if spent is None else spent
+        self._computed_passes = Passes() if spent is None else spent
         self._is_interrupted = False
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []
-        self._sent: dict[LegKey, Shapes] = {}
-        self._losses: dict[int, tuple[float | torch.Tensor, Count]] = {}
+        self._gradient_shapes: dict[LegKey, Shapes] = {}  # of what comes back for the activations sent
+        self._losses: dict[int, tuple[float | torch.Tensor, TargetCount]] = {}
         self._losses_arrived: torch.Event | None = None  # all losses have reached the host
-        stage.loss.has_single_samples = stage.measures(step)
-        self._works: dict[int, float] = {}
+        stage.loss.has_single_samples = stage.sums_squares(step)
+        self._work_by_micro_batch: dict[int, float] = {}
         self._postponed: deque[Operation] = deque()
 
     def run(self, operations: Sequence[Operation]) -> None:
@@ -233,7 +244,7 @@ class Executor:
             self._group.wait(self._sends)
             if self._losses_arrived is not None:  # the device is still computing the last backward pass
                 self._group.mesh.await_device(self._losses_arrived)
-                self._stage.take_losses(self._step)
+                self._stage.read_arriving_losses(self._step)
         except PeerLost:
             self._finish_local_work(operations[done : done + 2])
             raise
@@ -255,39 +266,45 @@ class Executor:
 
     def _forward(self, op: Operation) -> None:
         stage = self._stage
-        received, flags = ((), ()) if op.previous_member is None else self._receive_activation(op, op.previous_member)
+        received: Received = ()
+        takes_gradient: tuple[bool, ...] = ()
+        if op.previous_member is not None:
+            received, takes_gradient = self._receive_activation(op, op.previous_member)
         began = stage.meter.now()
-        with self._span(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
-            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, flags, op.missing)
-        self._measure(FORWARD, op, began)
+        with self._mark_part(StepPart.FORWARD, micro_batch=op.micro_batch, layer=op.start):
+            outputs = stage.forward(self._step, op.micro_batch, op.start, op.stop, received, takes_gradient, op.missing)
+        self._note_time(FORWARD, op, began)
         if op.next_member is None:
             if stage.device == CPU:
-                stage.check_loss(loss := outputs[0].item(), self._step, op.micro_batch)
+                loss = outputs[0].item()
+                stage.check_loss(loss, self._step, op.micro_batch)
                 self._losses[op.micro_batch] = stage.loss.to_nominal(loss), stage.loss.count
             else:
                 on_device = stage.loss.to_nominal(outputs[0].detach().double())
                 self._losses[op.micro_batch] = begin_to_fetch(on_device), stage.loss.count
                 self._losses_arrived = record_event(stage.device)
-        self._count(FORWARD, op, range(op.start, op.stop))
+        self._note_computed(FORWARD, op, range(op.start, op.stop))
         self._between_operations()
         if op.next_member is not None:
-            self._send_tensors(outputs, op.next_member, op.tag(op.leg, back=False) + 1, describe(outputs))
-            self._sent[op.micro_batch, op.start] = shapes_of([tensor for tensor in outputs if tensor.requires_grad])
+            self._send_tensors(outputs, op.next_member, op.tag(op.leg, back=False) + 1, encode_header(outputs))
+            self._gradient_shapes[op.micro_batch, op.start] = shapes_of(
+                [tensor for tensor in outputs if tensor.requires_grad]
+            )
 
     def _backward_input(self, op: Operation) -> None:
         gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)
         began = self._stage.meter.now()
-        with self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
-            at_once = op.weights_follow and not op.sends_gradient  # so they need not be postponed
+        with self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start), self._naming_samples(op):
+            at_once = op.weights_follow and not op.sends_gradient  # nobody waits, so nothing is postponed
             input_gradients = self._stage.backward_input(
                 self._step, op.micro_batch, op.start, op.stop, gradients, at_once=at_once
             )
-        self._measure(INPUT, op, began)
+        self._note_time(INPUT, op, began)
         if within(op.missing, op.start, op.stop):
             self._postponed.append(op)
         else:
-            self._stage.finish(op.micro_batch, op.start)
-        self._count(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
+            self._stage.end_pass(op.micro_batch, op.start)
+        self._note_computed(INPUT, op, range(max(op.start, op.missing[0][0]), op.stop))
         self._between_operations()
         if op.previous_member is not None and op.sends_gradient:
             self._send_tensors(input_gradients, op.previous_member, op.tag(op.leg - 1, back=True))
@@ -303,11 +320,11 @@ class Executor:
         op = self._postponed.popleft()
         began = self._stage.meter.now()
         with (
-            self._span(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1),
+            self._mark_part(StepPart.BACKWARD, micro_batch=op.micro_batch, layer=op.start, weights=1),
             self._naming_samples(op),
         ):
             self._stage.backward_weight(op.micro_batch, op.start, op.stop)
-        self._measure(WEIGHTS, op, began)
+        self._note_time(WEIGHTS, op, began)
         num_layers = self._stage.layers.num_layers
         if op.stop == num_layers and op.missing[-1][1] == num_layers:
             loss, count = self._losses.pop(op.micro_batch)
@@ -317,7 +334,7 @@ class Executor:
             else:
                 gradients.losses[op.micro_batch] = loss
                 gradients.counts[op.micro_batch] = count
-        self._count(WEIGHTS, op, within(op.missing, op.start, op.stop))
+        self._note_computed(WEIGHTS, op, within(op.missing, op.start, op.stop))
         self._between_operations()
 
     @contextmanager
@@ -326,19 +343,19 @@ class Executor:
         try:
             yield
         except NumericsError as error:
-            samples = samples_of(self._stage.samples(self._step, op.micro_batch))
+            samples = describe_micro_batch(self._stage.samples(self._step, op.micro_batch))
             raise NumericsError(f"{error}. {samples}") from error
 
-    def _measure(self, kind: int, op: Operation, began: float) -> None:
-        self._stage.meter.add(kind, op.start, op.stop, began, self._work(op.micro_batch))
+    def _note_time(self, kind: int, op: Operation, began: float) -> None:
+        self._stage.meter.note_pass(kind, op.start, op.stop, began, self._work(op.micro_batch))
 
     def _work(self, micro_batch: int) -> float:
-        if micro_batch not in self._works:
-            self._works[micro_batch] = self._stage.work(self._step, micro_batch)
-        return self._works[micro_batch]
+        if micro_batch not in self._work_by_micro_batch:
+            self._work_by_micro_batch[micro_batch] = self._stage.work(self._step, micro_batch)
+        return self._work_by_micro_batch[micro_batch]
 
-    def _count(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
-        self._spent.update((kind, op.micro_batch, layer) for layer in layers)
+    def _note_computed(self, kind: int, op: Operation, layers: Iterable[int]) -> None:
+        self._computed_passes.update((kind, op.micro_batch, layer) for layer in layers)
 
     def _between_operations(self) -> None:
         """Called between operations: make progress on messages, and detect lost members."""
@@ -352,16 +369,16 @@ class Executor:
     def _receive_activation(self, op: Operation, peer: int) -> tuple[Received, tuple[bool, ...]]:
         header = torch.empty(HEADER_WORDS, dtype=torch.int64)
         tag = op.tag(op.leg - 1, back=False)
-        idle = self._wait(self._group.irecv(header, peer, tag))
-        payload, views, flags = empty_like(header, pinned=self._stage.host_copies is not None)
+        was_idle = self._wait(self._group.irecv(header, peer, tag))
+        payload, views, takes_gradient = allocate_for_header(header, pinned=self._stage.host_copies is not None)
         self._wait(self._group.irecv(payload, peer, tag + 1))
-        if idle:
+        if was_idle:
             self._stage.meter.note_message(int(header[SENT_AT]), self._work(op.micro_batch))
-        return views, flags
+        return views, takes_gradient
 
     def _receive_gradient(self, op: Operation, peer: int) -> Received:
         payload, views = allocate_payload(
-            self._sent.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
+            self._gradient_shapes.pop((op.micro_batch, op.start)), pinned=self._stage.host_copies is not None
         )
         self._wait(self._group.irecv(payload, peer, op.tag(op.leg, back=True)))
         return views
@@ -394,9 +411,9 @@ class Executor:
     def _wait(self, handle: PendingMessage) -> bool:
         """Wait for a message, computing postponed work in its order; returns whether the worker was idle by then."""
         self._poll()
-        idle = not (handle.done or self._postponed)
+        was_idle = not (handle.done or self._postponed)
         while self._postponed and not handle.done:
             self._compute_postponed()
         self._send_arrived(wait=True)
         self._group.wait(handle)
-        return idle
+        return was_idle

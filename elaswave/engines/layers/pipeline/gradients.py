@@ -13,7 +13,7 @@ import torch
 
 from elaswave.base.device import PendingRead
 from elaswave.base.ranges import Range, ranges_of
-from elaswave.engines.layers.pipeline.counting import Count
+from elaswave.engines.layers.pipeline.counting import TargetCount
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets, BucketSpan
 from elaswave.errors import NumericsError
 from elaswave.state.numerics.flat_sums import Accumulator, MagnitudeReader
@@ -36,8 +36,8 @@ class StageGradients:
     def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
         self._make = make
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
-        self.counts: dict[int, Count] = {}
-        self.arriving_losses: dict[int, tuple[torch.Tensor, Count]] = {}  # still on their way from a device
+        self.counts: dict[int, TargetCount] = {}
+        self.arriving_losses: dict[int, tuple[torch.Tensor, TargetCount]] = {}  # still on their way from a device
         self.layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
         self.set_aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
         self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing

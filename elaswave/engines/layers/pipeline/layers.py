@@ -16,7 +16,7 @@ from elaswave.engines.layers.pipeline.copies import (
     SkipInit,
     check_layer,
     copy_of,
-    refuse,
+    model_error,
     with_same_hooks,
 )
 from elaswave.engines.layers.pipeline.counting import LossSum
@@ -26,7 +26,7 @@ from elaswave.errors import ConfigError
 
 
 class Layers:
-    """The layers of a model; `limits` has the `max_norm` of embeddings, by index of the parameter.
+    """The layers of a model; `norm_limits` has the `max_norm` of embeddings, by index of the parameter.
 
     Args:
         model: an object with `layers()`, which lists modules or LayerSpecs, and `loss_sum(output, targets)`; or the
@@ -38,45 +38,45 @@ class Layers:
     def __init__(self, model: object, *, seed: int, loss: LossSum | None = None) -> None:
         self._model = model
         self.seed = seed
-        self._entries = _listed(model)
+        self._entries = _entries_of(model)
         self.loss_sum = loss or _loss_of(model)
         self.num_layers = len(self._entries)
         given = [entry.name if isinstance(entry, LayerSpec) else "" for entry in self._entries]
         self.names = tuple(name or str(number) for number, name in enumerate(given))
         if twice := sorted({name for name in self.names if self.names.count(name) > 1}):
-            raise refuse(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
+            raise model_error(model, f"layers have the same name {twice[0]!r}; give each a name of its own")
         modules = {number: entry for number, entry in enumerate(self._entries) if isinstance(entry, nn.Module)}
         self.listed = ListedModules(modules, self.names)
         skeletons = [self._skeleton(number) for number in range(self.num_layers)]
-        self._products = tuple(_elements_multiplied(skeleton) for skeleton in skeletons)
-        slots = [self._slots(number, skeleton) for number, skeleton in enumerate(skeletons)]
-        self._measured: tuple[float, ...] | None = None
-        self._always_filled: set[int] = set()
+        self._matrix_elements = tuple(_elements_multiplied(skeleton) for skeleton in skeletons)
+        uses = [self._parameter_uses(number, skeleton) for number, skeleton in enumerate(skeletons)]
+        self._measured_costs: tuple[float, ...] | None = None
+        self._needing_init: set[int] = set()  # layers that can't be built under `SkipInit`
         _check_owned(model, skeletons)
         try:
-            self.table: Table = tabulate(slots, self.names)
-            self.limits = limits_of(skeletons, self.names, self.table)
+            self.table: Table = tabulate(uses, self.names)
+            self.norm_limits = limits_of(skeletons, self.names, self.table)
         except ValueError as error:
-            raise refuse(model, str(error)) from error
+            raise model_error(model, str(error)) from error
 
     def build(self, number: int) -> nn.Module:
         """A new layer `number` with its initial values; each use of a shared weight has a parameter of its own."""
-        module = self._make(number)
+        module = self._build_untied(number)
         parameters = dict(module.named_parameters())
         for name, index in self.table.of_layer(number):
-            if index in self.listed.loaded:
-                parameters[name].data.copy_(self.listed.loaded[index])
+            if index in self.listed.loaded_weights:
+                parameters[name].data.copy_(self.listed.loaded_weights[index])
         for first, pairs in self._defined_elsewhere(number).items():
-            source = dict(self._make(first).named_parameters())
+            source = dict(self._build_untied(first).named_parameters())
             for name, first_name in pairs:
                 parameters[name].data.copy_(source[first_name].data)
         return module
 
-    def given(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
+    def listed_parameters(self, number: int) -> Iterator[tuple[str, nn.Parameter]]:
         module = self.listed.modules.get(number)
         return iter(()) if module is None else module.named_parameters()
 
-    def unlisted(self) -> list[int]:
+    def unlisted_parameters(self) -> list[int]:
         """Indices of the parameters that no listed module defines."""
         return [
             i for i, parameter in enumerate(self.table.parameters) if parameter.uses[0][0] not in self.listed.modules
@@ -84,48 +84,51 @@ class Layers:
 
     def load(self, state: Mapping[str, torch.Tensor], *, strict: bool) -> None:
         """Start with these values of parameters, and of buffers of listed modules."""
-        buffers = self.listed.persistent()
+        buffers = self.listed.persistent_buffers()
         parameters = self.table.parameters
         shapes = self.table.shapes() | {name: tuple(buffer.shape) for name, buffer in buffers.items()}
         if strict and (different := sorted(shapes.keys() ^ state.keys())):
             problem = "the state lacks" if different[0] in shapes else "the model has no"
-            raise refuse(self._model, f"load_state_dict: {problem} {different[0]}")
+            raise model_error(self._model, f"load_state_dict: {problem} {different[0]}")
         for name in shapes.keys() & state.keys():
             if tuple(state[name].shape) != shapes[name]:
                 why = f"load_state_dict: {name} is {tuple(state[name].shape)}, in the model it is {shapes[name]}"
-                raise refuse(self._model, why)
+                raise model_error(self._model, why)
         for name in buffers.keys() & state.keys():
             buffers[name].detach().copy_(state[name])
         for parameter in parameters:
             number, inside = parameter.uses[0]
             values = state.get(parameter.name)
             if values is not None and number in self.listed.modules:
-                self.listed.initial(self.listed.modules[number].get_parameter(inside)).copy_(values)
-        unlisted = self.unlisted()
+                self.listed.initial_values(self.listed.modules[number].get_parameter(inside)).copy_(values)
+        unlisted = self.unlisted_parameters()
         if any(parameters[index].name in state for index in unlisted):
-            self.listed.loaded = {index: self._loaded(index, state) for index in unlisted}
+            self.listed.loaded_weights = {index: self._values_to_load(index, state) for index in unlisted}
 
     def build_uninitialised(self, number: int) -> nn.Module:
         """Layer `number` in training mode, with arbitrary parameter values, which must be overwritten."""
         entry = self._entries[number]
-        if isinstance(entry, LayerSpec) and number not in self._always_filled:
+        if isinstance(entry, LayerSpec) and number not in self._needing_init:
             # real errors are raised again when the layer is built with its values
             with contextlib.suppress(Exception), _seeded(self.seed, number):
-                with SkipInit() as skipped:
-                    module = self._built(number, entry)
-                if skipped.sound:
+                with SkipInit() as skip_init:
+                    module = self._call_build(number, entry)
+                if skip_init.is_safe:
                     return self._checked(number, module)
-            self._always_filled.add(number)
+            self._needing_init.add(number)
         return self.build(number)
 
-    def build_computing(self, number: int, dtype: torch.dtype) -> nn.Module:
-        """Layer `number` for training; in float32 a listed one has the script's parameters, but for later uses."""
+    def build_for_computation(self, number: int, dtype: torch.dtype) -> nn.Module:
+        """Layer `number` to compute with; its weights must be filled afterwards.
+
+        In float32, a listed layer has the script's own parameters, but for shared ones that an earlier layer defines.
+        """
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
             return self.build_uninitialised(number).to(dtype)
-        if self.listed.changed(number):
+        if self.listed.has_changed_buffers(number):
             why = f"the script changed buffers of layer {self.names[number]} while the job trains"
-            raise refuse(self._model, f"{why}; they must stay constant")
+            raise model_error(self._model, f"{why}; they must stay constant")
         self.listed.keep_initial()
         first = {self.table.parameters[index].uses[0] for _, index in self.table.of_layer(number)}
         shared = {
@@ -133,7 +136,7 @@ class Layers:
             for name, parameter in entry.named_parameters()
             if (number, name) in first and dtype is parameter.dtype
         }
-        copied = self._copied(
+        copied = self._copy_listed(
             number,
             lambda parameter: (
                 parameter if id(parameter) in shared else with_same_hooks(parameter, torch.empty_like(parameter.data))
@@ -141,42 +144,48 @@ class Layers:
         )
         return self._checked(number, copied).to(dtype)
 
-    def initial(self, unit: int) -> torch.Tensor:
+    def initial_values(self, unit: int) -> torch.Tensor:
         """Initial values of a unit, flat float32; builds the layer that defines it, unless the script has listed it."""
         parameters = self.table.of_unit(unit)
         if not parameters:
             return torch.empty(0, dtype=torch.float32)
         number = parameters[0].uses[0][0]
         if (given := self.listed.modules.get(number)) is not None:
-            values = {name: self.listed.initial(parameter) for name, parameter in given.named_parameters()}
-        elif self.listed.loaded:
-            values = {name: self.listed.loaded[i] for name, i in self.table.of_layer(number) if i in self.listed.loaded}
+            values = {name: self.listed.initial_values(parameter) for name, parameter in given.named_parameters()}
+        elif self.listed.loaded_weights:
+            values = {
+                name: self.listed.loaded_weights[i]
+                for name, i in self.table.of_layer(number)
+                if i in self.listed.loaded_weights
+            }
         else:
-            values = {name: parameter.detach() for name, parameter in self._make(number).named_parameters()}
+            values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
         return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
 
-    def weigh(self, costs: Sequence[float]) -> None:
+    def set_costs(self, costs: Sequence[float]) -> None:
         """Use these costs of the layers' forwards from now on, such as measured ones; the same on every worker."""
         if len(costs) != self.num_layers:
             raise ValueError(f"{len(costs)} costs for {self.num_layers} layers")
-        self._measured = tuple(costs)
+        self._measured_costs = tuple(costs)
 
     def profile(self) -> Profile:
         """A layer's estimated cost is the number of elements in matrices that it multiplies with, and a small share."""
-        small = SMALL_SHARE * max(self._products) or 1.0
+        small = SMALL_SHARE * max(self._matrix_elements) or 1.0
         given = [entry.cost if isinstance(entry, LayerSpec) else None for entry in self._entries]
-        costs = self._measured or tuple(
+        costs = self._measured_costs or tuple(
             elements + small if cost is None else float(cost)
-            for elements, cost in zip(self._products, given, strict=True)
+            for elements, cost in zip(self._matrix_elements, given, strict=True)
         )
         return Profile(costs=costs, unit_elements=self.table.unit_sizes(), users=self.table.users)
 
-    def _loaded(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
+    def _values_to_load(self, index: int, state: Mapping[str, torch.Tensor]) -> torch.Tensor:
         parameter = self.table.parameters[index]
         if (values := state.get(parameter.name)) is not None:
             return values.detach().float().clone()
         start = self.table.unit_bounds[parameter.unit][0]
-        return self.initial(parameter.unit)[parameter.start - start : parameter.stop - start].view(parameter.shape)
+        return self.initial_values(parameter.unit)[parameter.start - start : parameter.stop - start].view(
+            parameter.shape
+        )
 
     def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
         """Shared weights that an earlier layer defines: that layer -> (name in this layer, name in that one)."""
@@ -187,67 +196,69 @@ class Layers:
                 by_layer.setdefault(first, []).append((name, first_name))
         return by_layer
 
-    def _make(self, number: int) -> nn.Module:
+    def _build_untied(self, number: int) -> nn.Module:
         """Layer `number` with its initial values, as if it shared no weights."""
-        return self._checked(number, self._real(number))
+        return self._checked(number, self._build_unchecked(number))
 
     def _checked(self, number: int, module: nn.Module) -> nn.Module:
         shapes = tuple((name, tuple(parameter.shape)) for name, parameter in module.named_parameters())
         expected = tuple((name, self.table.parameters[index].shape) for name, index in self.table.of_layer(number))
         if shapes != expected:
-            raise refuse(self._model, f"layer {self.names[number]} was built with other parameters than before")
+            raise model_error(self._model, f"layer {self.names[number]} was built with other parameters than before")
         return module.train()
 
-    def _real(self, number: int) -> nn.Module:
+    def _build_unchecked(self, number: int) -> nn.Module:
         entry = self._entries[number]
         if isinstance(entry, LayerSpec):
             with _seeded(self.seed, number):
-                module = self._built(number, entry)
+                module = self._call_build(number, entry)
             if any(parameter.is_meta for parameter in module.parameters()):
-                raise self._not_anew(number)
+                raise self._reused_layer_error(number)
             return module
-        return self._copied(
-            number, lambda parameter: with_same_hooks(parameter, self.listed.initial(parameter).clone())
+        return self._copy_listed(
+            number, lambda parameter: with_same_hooks(parameter, self.listed.initial_values(parameter).clone())
         )
 
-    def _copied(self, number: int, parameter: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
+    def _copy_listed(self, number: int, replace: Callable[[nn.Parameter], nn.Parameter]) -> nn.Module:
         try:
-            return copy_of(self.listed.modules[number], parameter).cpu()
+            return copy_of(self.listed.modules[number], replace).cpu()
         except (RuntimeError, TypeError) as error:
             why = f"layer {self.names[number]} cannot be copied: {error}; list a LayerSpec that makes it"
-            raise refuse(self._model, why) from error
+            raise model_error(self._model, why) from error
 
     def _skeleton(self, number: int) -> nn.Module:
         """Layer `number` with its shapes, if possible without allocated memory."""
         entry = self._entries[number]
-        module = entry if isinstance(entry, nn.Module) else self._shapes_of(number, entry)
+        module = entry if isinstance(entry, nn.Module) else self._build_without_values(number, entry)
         check_layer(self._model, self.names[number], module)
         return module
 
-    def _shapes_of(self, number: int, spec: LayerSpec) -> nn.Module:
+    def _build_without_values(self, number: int, spec: LayerSpec) -> nn.Module:
         try:
             # SkipInit: otherwise torch would import its compiler for random numbers on the meta device
             with _seeded(self.seed, number), torch.device("meta"), SkipInit():
-                module = self._built(number, spec)
+                module = self._call_build(number, spec)
         except Exception:  # some layers can't be built without values
-            module = self._real(number)
+            module = self._build_unchecked(number)
         if any(not parameter.is_meta for parameter in module.parameters()):
             before = set(map(id, module.parameters()))
-            if before & set(map(id, self._real(number).parameters())):
-                raise self._not_anew(number)
+            if before & set(map(id, self._build_unchecked(number).parameters())):
+                raise self._reused_layer_error(number)
         return module
 
-    def _not_anew(self, number: int) -> ConfigError:
+    def _reused_layer_error(self, number: int) -> ConfigError:
         why = "LayerSpec.build must make a new layer at each call; list the module itself to have it copied"
-        return refuse(self._model, f"layer {self.names[number]}: {why}")
+        return model_error(self._model, f"layer {self.names[number]}: {why}")
 
-    def _built(self, number: int, spec: LayerSpec) -> nn.Module:
+    def _call_build(self, number: int, spec: LayerSpec) -> nn.Module:
         module = spec.build()
         if not isinstance(module, nn.Module):
-            raise refuse(self._model, f"layer {self.names[number]}: build made {type(module).__name__}, not a module")
+            raise model_error(
+                self._model, f"layer {self.names[number]}: build made {type(module).__name__}, not a module"
+            )
         return module
 
-    def _slots(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
+    def _parameter_uses(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:
         entry = self._entries[number]
         ties = self._ties(number, skeleton, entry.ties) if isinstance(entry, LayerSpec) else None
         return tuple(
@@ -267,13 +278,13 @@ class Layers:
         keys: dict[int, Hashable] = {}
         for name, key in ties.items():
             if name not in named:
-                raise refuse(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
+                raise model_error(self._model, f"{layer} ties {name!r}, which it lacks; it has {', '.join(named)}")
             if key in keys.values() or id(named[name]) in keys:
                 why = f"{layer} uses {key!r} twice; let both names in it hold one Parameter object"
-                raise refuse(self._model, why)
+                raise model_error(self._model, why)
             if named[name]._backward_hooks:
                 why = f"{layer}: a hook on {name!r} would see the gradient of this use alone, as other layers share it"
-                raise refuse(self._model, f"{why}; list modules that hold one Parameter object")
+                raise model_error(self._model, f"{why}; list modules that hold one Parameter object")
             keys[id(named[name])] = key
         return keys
 
@@ -287,25 +298,25 @@ def _seeded(seed: int, number: int) -> Iterator[None]:
         yield
 
 
-def _listed(model: object) -> tuple[nn.Module | LayerSpec, ...]:
+def _entries_of(model: object) -> tuple[nn.Module | LayerSpec, ...]:
     if isinstance(model, Sequence | nn.Sequential | nn.ModuleList) and not hasattr(model, "layers"):
         entries = list(model)
     elif callable(list_layers := getattr(model, "layers", None)) and not isinstance(list_layers, nn.Module):
         entries = list(list_layers())
     else:
-        raise refuse(model, "give it a method layers() that lists its layers, or pass the list")
+        raise model_error(model, "give it a method layers() that lists its layers, or pass the list")
     if not entries:
-        raise refuse(model, "it has no layers; list at least one")
+        raise model_error(model, "it has no layers; list at least one")
     for number, entry in enumerate(entries):
         if not isinstance(entry, nn.Module | LayerSpec):
-            raise refuse(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
+            raise model_error(model, f"layer {number} is a {type(entry).__name__}; list modules or LayerSpecs")
     return tuple(entries)
 
 
 def _loss_of(model: object) -> LossSum:
     loss_sum = getattr(model, "loss_sum", None)
     if loss_sum is None:
-        raise refuse(model, "give it a method loss_sum(output, targets), or pass loss=")
+        raise model_error(model, "give it a method loss_sum(output, targets), or pass loss=")
     return loss_sum
 
 
@@ -314,7 +325,7 @@ def _check_owned(model: object, layers: Sequence[nn.Module]) -> None:
         return
     owned = {id(parameter) for layer in layers for parameter in layer.parameters()}
     if missing := [name for name, parameter in model.named_parameters() if id(parameter) not in owned]:
-        raise refuse(model, f"parameters {missing} belong to no layer of layers()")
+        raise model_error(model, f"parameters {missing} belong to no layer of layers()")
 
 
 def _elements_multiplied(layer: nn.Module) -> int:

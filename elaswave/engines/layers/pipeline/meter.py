@@ -6,6 +6,7 @@ sending: if a host's clock is ahead, messages from it seem faster, and those to 
 
 from collections.abc import Sequence
 from functools import partial
+from typing import NamedTuple
 
 import torch
 
@@ -14,7 +15,7 @@ from elaswave.engines.layers.planner.plan import FORWARD, PASSES
 
 LAYER_WORDS = PASSES + 1  # integers reported per layer: nanoseconds by kind of pass, and the work
 
-Leg = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
+PassKey = tuple[int, int, int]  # kind of pass, first layer, last layer + 1
 
 
 class Meter:
@@ -23,31 +24,32 @@ class Meter:
     def __init__(self, num_layers: int, clock: Clock = SYSTEM) -> None:
         self._now = clock.monotonic
         self._wall = clock.wall
-        self._new_passes: list[tuple[Leg, float, float]] = []
-        self._sums: dict[Leg, list[float]] = {}
-        self._shares = [[0.0] * num_layers for _ in range(PASSES)]
-        self._stamps: list[tuple[int, float]] = []
-        self._sampled: set[int] = set()
+        self._new_passes: list[tuple[PassKey, float, float]] = []  # of the open step, with seconds and work
+        self._sums: dict[PassKey, list[float]] = {}  # seconds and work of committed steps
+        self._layer_seconds = [[0.0] * num_layers for _ in range(PASSES)]
+        self._stamps: list[tuple[int, float]] = []  # layer, and the time at which the present pass finished it
+        self._timed_legs: set[int] = set()  # by first layer, those whose layers were timed singly in this step
         self._is_on = False
         self._new_messages: list[tuple[int, float]] = []
-        self._messages = [0.0, 0.0]
+        self._messages_ns = 0.0
+        self._messages_work = 0.0
 
     # -- while computing ---------------------------------------------------------------------------------------
 
-    def begin(self, *, whole: bool) -> None:
+    def begin(self, *, is_whole_step: bool) -> None:
         """Start an attempt: discard measurements of an interrupted one, and measure only a whole step."""
         self._new_passes.clear()
         self._new_messages.clear()
         self._stamps.clear()
-        self._sampled.clear()
-        self._is_on = whole
+        self._timed_legs.clear()
+        self._is_on = is_whole_step
 
     def now(self) -> float:
         return self._now()
 
-    def times_layers(self, start: int) -> bool:
+    def should_time_layers(self, start: int) -> bool:
         """Whether to measure layers singly in this pass: in one micro-batch per step, so that others need no hooks."""
-        return self._is_on and start not in self._sampled
+        return self._is_on and start not in self._timed_legs
 
     def note_layer(self, layer: int, output: torch.Tensor | None) -> None:
         self._stamps.append((layer, self._now()))
@@ -57,15 +59,15 @@ class Meter:
     def _note_gradient(self, layer: int, gradient: torch.Tensor) -> None:
         self._stamps.append((layer + 1, self._now()))
 
-    def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+    def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         if not self._is_on:
             return
         ended = self._now()
         self._new_passes.append(((kind, start, stop), ended - began, work))
         if self._stamps:
-            self._share(kind, start, stop, began, ended)
+            self._split_by_layer(kind, start, stop, began, ended)
         if kind == FORWARD:
-            self._sampled.add(start)
+            self._timed_legs.add(start)
 
     def wall_ns(self) -> int:
         return round(1e9 * self._wall())
@@ -75,51 +77,62 @@ class Meter:
         if self._is_on:
             self._new_messages.append((self.wall_ns() - sent_ns, work))
 
-    def _share(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
+    def _split_by_layer(self, kind: int, start: int, stop: int, began: float, ended: float) -> None:
         """Assign the time between two stamps to the layer of the later one; the rest to the last layer of the pass."""
         stamps = [(layer, at) for layer, at in self._stamps if start <= layer < stop and at >= began]
         self._stamps.clear()
         before = began
         for layer, at in stamps:
-            self._shares[kind][layer] += at - before
+            self._layer_seconds[kind][layer] += at - before
             before = at
-        self._shares[kind][stop - 1 if kind == FORWARD else start] += ended - before
+        self._layer_seconds[kind][stop - 1 if kind == FORWARD else start] += ended - before
 
     # -- between steps -----------------------------------------------------------------------------------------
 
     def commit(self) -> None:
-        for leg, seconds, work in self._new_passes:
-            sums = self._sums.setdefault(leg, [0.0, 0.0])
+        for key, seconds, work in self._new_passes:
+            sums = self._sums.setdefault(key, [0.0, 0.0])
             sums[0] += seconds
             sums[1] += work
         self._new_passes.clear()
         for took_ns, work in self._new_messages:
-            self._messages[0] += took_ns
-            self._messages[1] += work
+            self._messages_ns += took_ns
+            self._messages_work += work
         self._new_messages.clear()
 
     def report_messages(self) -> list[int]:
         """Nanoseconds that messages took since the last report, and the work of their micro-batches."""
-        took_ns, work = self._messages
-        self._messages = [0.0, 0.0]
-        return [max(0, round(took_ns)), round(work)]
+        report = [max(0, round(self._messages_ns)), round(self._messages_work)]
+        self._messages_ns = 0.0
+        self._messages_work = 0.0
+        return report
 
     def report_layers(
-        self, held: Sequence[int], weights: Sequence[float], width: int, slower: float = 1.0
+        self, held_layers: Sequence[int], weights: Sequence[float], num_rows: int, slowdown: float = 1.0
     ) -> list[int]:
         """`LAYER_WORDS` integers per layer since the last report; `weights` split times not measured by layer."""
-        position = {layer: number for number, layer in enumerate(held)}
-        table = [[0.0] * LAYER_WORDS for _ in range(width)]
+        position = {layer: number for number, layer in enumerate(held_layers)}
+        table = [[0.0] * LAYER_WORDS for _ in range(num_rows)]
         for (kind, start, stop), (seconds, work) in self._sums.items():
-            shares = self._shares[kind][start:stop]
+            shares = self._layer_seconds[kind][start:stop]
             if not all(share > 0 for share in shares):
                 shares = list(weights[start:stop])
             for layer, share in zip(range(start, stop), shares, strict=True):
                 if layer in position:
-                    table[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slower
+                    table[position[layer]][kind] += seconds * share / sum(shares) * 1e9 / slowdown
                     table[position[layer]][PASSES] += work if kind == FORWARD else 0
         self._sums.clear()
         return [round(value) for row in table for value in row]
+
+
+class _MarkedPass(NamedTuple):
+    """A pass on a device; its times are indices of events."""
+
+    key: PassKey
+    began: int
+    ended: int
+    work: float
+    stamps: list[tuple[int, float]]
 
 
 class DeviceMeter(Meter):
@@ -130,7 +143,7 @@ class DeviceMeter(Meter):
         self._device = device
         self._now = self._mark
         self._marks: list[torch.Event] = []
-        self._passes: list[tuple[int, int, int, int, int, float, list[tuple[int, float]]]] = []
+        self._passes: list[_MarkedPass] = []
 
     def _mark(self) -> float:
         if not self._is_on:
@@ -139,27 +152,29 @@ class DeviceMeter(Meter):
         self._marks[-1].record()
         return float(len(self._marks) - 1)
 
-    def begin(self, *, whole: bool) -> None:
-        super().begin(whole=whole)
+    def begin(self, *, is_whole_step: bool) -> None:
+        super().begin(is_whole_step=is_whole_step)
         self._marks = []
         self._passes = []
 
-    def add(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
+    def note_pass(self, kind: int, start: int, stop: int, began: float, work: float) -> None:
         if not self._is_on:
             return
-        self._passes.append((kind, start, stop, int(began), int(self._now()), work, self._stamps.copy()))
+        self._passes.append(_MarkedPass((kind, start, stop), int(began), int(self._now()), work, self._stamps.copy()))
         self._stamps.clear()
         if kind == FORWARD:
-            self._sampled.add(start)
+            self._timed_legs.add(start)
 
     def commit(self) -> None:
         """The device must have finished the step."""
-        at = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
-        for kind, start, stop, began, ended, work, stamps in self._passes:
-            self._new_passes.append(((kind, start, stop), at[ended] - at[began], work))
-            if stamps:
-                self._stamps = [(layer, at[int(mark)]) for layer, mark in stamps]
-                self._share(kind, start, stop, at[began], at[ended])
+        times = [self._marks[0].elapsed_time(mark) / 1e3 for mark in self._marks]
+        for marked in self._passes:
+            began = times[marked.began]
+            ended = times[marked.ended]
+            self._new_passes.append((marked.key, ended - began, marked.work))
+            if marked.stamps:
+                self._stamps = [(layer, times[int(mark)]) for layer, mark in marked.stamps]
+                self._split_by_layer(*marked.key, began, ended)
         self._marks = []
         self._passes = []
         super().commit()

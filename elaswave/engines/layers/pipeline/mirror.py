@@ -35,12 +35,12 @@ class Mirror:
             for number, module in listed.modules.items()
             for parameter, (_, index) in zip(module.parameters(), table.of_layer(number), strict=True)
         }
-        self._trained = [parameter.requires_grad for parameter, _ in self._parameters.values()]
+        self._requires_grad = [parameter.requires_grad for parameter, _ in self._parameters.values()]
         self._shared: list[nn.Parameter] = []
         self._separate: list[tuple[nn.Parameter, nn.Parameter]] = []
-        self._noted: list[tuple[int, int]] = []
+        self._noted_versions: list[tuple[int, int]] = []
         self._handles: list[RemovableHandle] = []
-        self._calls: dict[int, RemovableHandle] = {}
+        self._refusal_hooks: dict[int, RemovableHandle] = {}
 
     def __contains__(self, parameter: nn.Parameter) -> bool:
         return id(parameter) in self._parameters
@@ -52,7 +52,7 @@ class Mirror:
                 protect_listed_module(module)
                 self._handles += [
                     module.register_state_dict_pre_hook(_refuse_if_absent),
-                    module.register_state_dict_post_hook(_save_apart),
+                    module.register_state_dict_post_hook(_clone_saved_weights),
                 ]
         pairs = [
             (listed, parameter)
@@ -66,8 +66,10 @@ class Mirror:
             if id(parameter) not in shared_ids:
                 parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
         for number, module in self._listed.modules.items():
-            self._mark(number, module, absent=any(id(parameter) not in shared_ids for parameter in module.parameters()))
-        self.note()
+            self._mark_missing(
+                number, module, absent=any(id(parameter) not in shared_ids for parameter in module.parameters())
+            )
+        self.note_versions()
 
     def dismiss(self) -> None:
         """Mark all weights as missing, as this worker has not trained and will not."""
@@ -75,30 +77,33 @@ class Mirror:
         for module in self._listed.modules.values():
             vars(module)[ABSENT] = TOO_LATE
 
-    def note(self) -> None:
-        """Store versions and addresses of the weights, so that `written` can detect changes."""
-        self._noted = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
+    def note_versions(self) -> None:
+        """Store versions and addresses of the weights, so that `script_changes` can detect changes."""
+        self._noted_versions = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
 
-    def written(self) -> tuple[bool, bool]:
-        """Whether the script has replaced memory of a shared parameter, and written into one; adopts new hooks."""
+    def script_changes(self) -> tuple[bool, bool]:
+        """Whether the script has replaced the memory of a shared parameter, and whether it has written into one.
+
+        Also passes hooks that the script has registered since on to the parameters of the computation.
+        """
         for listed, parameter in self._separate:
             share_hooks(listed, parameter)
         present = [(parameter.data_ptr(), parameter._version) for parameter in self._shared]
-        if present == self._noted:
+        if present == self._noted_versions:
             return False, False
         addresses, versions = zip(*present, strict=True)
-        old_addresses, old_versions = zip(*self._noted, strict=True)
+        old_addresses, old_versions = zip(*self._noted_versions, strict=True)
         return addresses != old_addresses, versions != old_versions
 
-    def has_other_frozen(self) -> bool:
-        return self._trained != [parameter.requires_grad for parameter, _ in self._parameters.values()]
+    def has_requires_grad_changed(self) -> bool:
+        return self._requires_grad != [parameter.requires_grad for parameter, _ in self._parameters.values()]
 
     def fill(self, values: Callable[[int], torch.Tensor]) -> None:
         """Give every parameter of the script its own memory."""
         for parameter, index in self._parameters.values():
             parameter.data = values(index).clone()
         for number, module in self._listed.modules.items():
-            self._mark(number, module, absent=False)
+            self._mark_missing(number, module, absent=False)
 
     def release(self) -> None:
         for handle in self._handles:
@@ -108,15 +113,15 @@ class Mirror:
         self._handles = []
         self._shared = []
         self._separate = []
-        self._noted = []
+        self._noted_versions = []
 
-    def _mark(self, number: int, module: nn.Module, *, absent: bool) -> None:
-        if absent and number not in self._calls:
+    def _mark_missing(self, number: int, module: nn.Module, *, absent: bool) -> None:
+        if absent and number not in self._refusal_hooks:
             vars(module)[ABSENT] = ELSEWHERE
-            self._calls[number] = module.register_forward_pre_hook(_refuse_if_absent)
-        elif not absent and number in self._calls:
+            self._refusal_hooks[number] = module.register_forward_pre_hook(_refuse_if_absent)
+        elif not absent and number in self._refusal_hooks:
             del vars(module)[ABSENT]
-            self._calls.pop(number).remove()
+            self._refusal_hooks.pop(number).remove()
 
 
 # Hooks are functions without state, so that modules can still be copied and pickled.
@@ -127,7 +132,7 @@ def _refuse_if_absent(module: nn.Module, *_: object) -> None:
         raise Dismissed(why) if why == TOO_LATE else ConfigError("model", type(module).__name__, why)
 
 
-def _save_apart(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
+def _clone_saved_weights(module: nn.Module, state: dict[str, Any], prefix: str, metadata: object) -> None:
     """Copy weights that are saved, as later steps write into their memory, which also contains other data."""
     for name, _ in module.named_parameters(prefix.removesuffix("."), remove_duplicate=False):
         if name in state and not state[name].requires_grad:
@@ -137,21 +142,23 @@ def _save_apart(module: nn.Module, state: dict[str, Any], prefix: str, metadata:
 class Replica:
     """The layers in evaluation mode, with their own buffers. Parameters of listed modules are the script's."""
 
-    def __init__(self, layers: Layers, is_given: Callable[[nn.Parameter], bool]) -> None:
-        self._modules = [layers.build_computing(number, torch.float32).eval() for number in range(layers.num_layers)]
+    def __init__(self, layers: Layers, is_listed: Callable[[nn.Parameter], bool]) -> None:
+        self._modules = [
+            layers.build_for_computation(number, torch.float32).eval() for number in range(layers.num_layers)
+        ]
         for module in self._modules:
             protect_layer(module)
         self.parameters: dict[int, nn.Parameter] = {}
-        self._others: list[tuple[nn.Parameter, int]] = []
+        self._unlisted_parameters: list[tuple[nn.Parameter, int]] = []
         for number, module in enumerate(self._modules):
             named = dict(module.named_parameters())
             for name, index in layers.table.of_layer(number):
                 self.parameters.setdefault(index, named[name])
-                if not is_given(named[name]):
-                    self._others.append((named[name], index))
+                if not is_listed(named[name]):
+                    self._unlisted_parameters.append((named[name], index))
 
     def bind(self, values: Callable[[int], torch.Tensor]) -> None:
-        for parameter, index in self._others:
+        for parameter, index in self._unlisted_parameters:
             parameter.data = values(index)
 
     def __call__(self, x: Any) -> Any:

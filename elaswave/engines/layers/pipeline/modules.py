@@ -87,8 +87,11 @@ def cast(inputs: Any, dtype: torch.dtype) -> Any:
 def tensors_in(inputs: Any) -> list[torch.Tensor]:
     if isinstance(inputs, torch.Tensor):
         return [inputs]
-    parts = inputs.values() if isinstance(inputs, Mapping) else inputs if isinstance(inputs, tuple | list) else ()
-    return [tensor for part in parts for tensor in tensors_in(part)]
+    if isinstance(inputs, Mapping):
+        inputs = list(inputs.values())
+    if not isinstance(inputs, tuple | list):
+        return []
+    return [tensor for part in inputs for tensor in tensors_in(part)]
 
 
 # Backward in two halves: gradients of inputs at once, and those of linear weights when there is time, as in zero-bubble
@@ -106,7 +109,7 @@ class GradientSink(Protocol):
     def add_product(self, parameter: torch.Tensor, rows: torch.Tensor, columns: torch.Tensor) -> None: ...
 
 
-class Deferred:
+class DeferredProducts:
     """Postponed products, with their inputs; a sink receives each at once, while its inputs are in the cache."""
 
     def __init__(self, sink: GradientSink | None = None) -> None:
@@ -117,7 +120,7 @@ class Deferred:
         if self._sink is None:
             self._products.append(product)
         else:
-            _compute(*product, self._sink)
+            _compute_product(*product, self._sink)
 
     def __len__(self) -> int:
         return len(self._products)
@@ -125,10 +128,10 @@ class Deferred:
     @torch.no_grad()
     def compute(self, sink: GradientSink) -> None:
         while self._products:
-            _compute(*self._products.pop(0), sink)
+            _compute_product(*self._products.pop(0), sink)
 
 
-_active: Deferred | None = None
+_active_deferred: DeferredProducts | None = None
 """Receives the weight gradients of the current backward, which on a CPU runs in the calling thread."""
 
 
@@ -136,7 +139,7 @@ def split_linears(model: nn.Module) -> int:
     """Let the backward of every plain `nn.Linear` be split, except for weights with hooks; returns their number."""
     layers = [module for module in model.modules() if type(module) is nn.Linear and "forward" not in vars(module)]
     for layer in layers:
-        layer.forward = partial(_forward, layer)
+        layer.forward = partial(_splittable_forward, layer)
     return len(layers)
 
 
@@ -144,27 +147,28 @@ def backward(
     outputs: Sequence[torch.Tensor] | Sequence[GradientEdge],
     gradients: Sequence[torch.Tensor | None] | None,
     wanted: Sequence[torch.Tensor],
-    deferred: Deferred,
+    deferred: DeferredProducts,
 ) -> list[torch.Tensor | None]:
     """The first half: gradients of `wanted` tensors; None for one that has only postponed products."""
-    global _active
-    before = _active
-    _active = deferred
+    global _active_deferred
+    before = _active_deferred
+    _active_deferred = deferred
     try:
         if gradients is None or any(gradient is None for gradient in gradients):
             return list(torch.autograd.grad(outputs, wanted, gradients, allow_unused=True))
         # `torch.autograd.grad` would import sympy first, to compare shapes: for half a second, in which other stages
         # wait for this worker
-        keeps_graph = creates_graph = False
+        keeps_graph = False
+        creates_graph = False
         results = _engine_run_backward(
             tuple(outputs), tuple(gradients), keeps_graph, creates_graph, tuple(wanted), True, accumulate_grad=False
         )
         return list(results)
     finally:
-        _active = before
+        _active_deferred = before
 
 
-def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
+def _splittable_forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
     parameters = layer._parameters
     weight = parameters.get("weight")
     bias = parameters.get("bias")
@@ -175,7 +179,7 @@ def _forward(layer: nn.Linear, inputs: torch.Tensor) -> torch.Tensor:
     return _apply(inputs, weight, bias)
 
 
-def _compute(
+def _compute_product(
     weight: torch.Tensor, bias: torch.Tensor | None, inputs: torch.Tensor, gradient: torch.Tensor, sink: GradientSink
 ) -> None:
     rows = _rows(gradient)
@@ -216,15 +220,15 @@ class _Linear(torch.autograd.Function):
         (gradient,) = gradients
         inputs, weight = ctx.saved_tensors
         wants_inputs, wants_weight, _ = ctx.needs_input_grad
-        towards = _cast(gradient @ weight, ctx.inputs_dtype) if wants_inputs else None
+        inputs_gradient = _cast(gradient @ weight, ctx.inputs_dtype) if wants_inputs else None
         if not wants_weight:
-            return towards, None, None
-        if _active is not None:
-            _active.put((ctx.weight, ctx.bias, inputs, gradient))
-            return towards, None, None
+            return inputs_gradient, None, None
+        if _active_deferred is not None:
+            _active_deferred.put((ctx.weight, ctx.bias, inputs, gradient))
+            return inputs_gradient, None, None
         rows = _rows(gradient)
         bias = None if ctx.bias is None else rows.sum(0).to(ctx.bias.dtype)
-        return towards, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
+        return inputs_gradient, (rows.t() @ _rows(inputs)).to(ctx.weight.dtype), bias
 
 
 _apply: Callable[..., torch.Tensor] = super(torch.autograd.Function, _Linear).apply  # type: ignore[misc]

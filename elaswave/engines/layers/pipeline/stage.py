@@ -15,14 +15,21 @@ from torch.utils.checkpoint import checkpoint
 from elaswave.base.device import CPU, HostCopies, bring, generators, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
-from elaswave.engines.layers.pipeline.copies import ChangeWatch, unchanged
+from elaswave.engines.layers.pipeline.copies import ChangeWatch, refusing_changes
 from elaswave.engines.layers.pipeline.counting import Loss
 from elaswave.engines.layers.pipeline.embeddings import protect_layer
 from elaswave.engines.layers.pipeline.gradients import SquaringSink, StageGradients, SummingSink, SumTarget
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.meter import DeviceMeter, Meter
 from elaswave.engines.layers.pipeline.mirror import Mirror
-from elaswave.engines.layers.pipeline.modules import Deferred, SeededLayers, StepAndSamples, Tensors, as_argument, cast
+from elaswave.engines.layers.pipeline.modules import (
+    DeferredProducts,
+    SeededLayers,
+    StepAndSamples,
+    Tensors,
+    as_argument,
+    cast,
+)
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
 from elaswave.engines.layers.pipeline.weights import DeviceWeights, Weights, move_to_device
 from elaswave.errors import ConfigError
@@ -32,6 +39,8 @@ if TYPE_CHECKING:
     from elaswave.engines.layers.build import MicroBatches
     from elaswave.state.rng import Streams
 
+IndexedParameters = list[tuple[nn.Parameter, int]]  # of a layer, each with its index in the table
+
 
 @dataclass(slots=True, kw_only=True)
 class Pass:
@@ -40,9 +49,9 @@ class Pass:
     inputs: Tensors  # received activations, detached; those that take a gradient require one
     ends: tuple[GradientEdge, ...]  # of the graph, for outputs that take a gradient
     missing: tuple[Range, ...]
-    squared: bool = False  # sum the squares of gradients instead
+    sums_squares: bool = False  # sum the squares of gradients instead
     gradients: dict[torch.Tensor, torch.Tensor] = field(default_factory=dict)
-    deferred: Deferred = field(default_factory=Deferred)
+    deferred: DeferredProducts = field(default_factory=DeferredProducts)
 
 
 class Stage:
@@ -55,7 +64,7 @@ class Stage:
         streams: "Streams",
         *,
         make_accumulator: Callable[..., Accumulator],
-        connect: Callable[[nn.Module], None],
+        set_streams: Callable[[nn.Module], None],
         dtype: torch.dtype,
         targets_per_step: int,
         checkpointing: bool = False,
@@ -64,15 +73,15 @@ class Stage:
         self.layers = layers
         self._source = source
         self._streams = streams
-        self._connect = connect
+        self._set_streams = set_streams
         self._dtype = dtype
-        self._checkpointing = checkpointing
+        self._uses_checkpointing = checkpointing
         self.device = CPU
         self.loss = Loss(layers.loss_sum, targets_per_step)
-        self.measures: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
+        self.sums_squares: Callable[[int], bool] = lambda step: False  # whether a step sums squared gradients
         self._square_scale = 1.0
         empty = Buckets(layers.table, ())
-        self.held: tuple[int, ...] = ()
+        self.held_layers: tuple[int, ...] = ()
         self.meter = Meter(layers.num_layers)
         self.weights = Weights(empty, dtype)
         self.gradients = StageGradients(empty, make_accumulator)
@@ -81,24 +90,22 @@ class Stage:
         self._device_weights: DeviceWeights | None = None
         self.host_copies: HostCopies | None = None  # copies activations to the host; None if they are there
         self.mirror = Mirror(layers.listed, layers.table)
-        self._mirrored: tuple[int, ...] | None = None
+        self._mirrored_layers: tuple[int, ...] | None = None
         self._modules: dict[int, nn.Module] = {}
-        self._parameters: dict[int, list[tuple[nn.Parameter, int]]] = {}  # used in computation
-        self._host_parameters: dict[
-            int, list[tuple[nn.Parameter, int]]
-        ] = {}  # of the host; the same ones if the host computes
+        self._parameters: dict[int, IndexedParameters] = {}  # by layer, those that are computed with
+        self._host_parameters: dict[int, IndexedParameters] = {}  # the same ones, unless a device computes
         self._watches: dict[int, ChangeWatch] = {}
         self._passes: dict[tuple[int, int], Pass] = {}
-        self._targets = lru_cache(maxsize=256)(self._targets_of)
+        self._sum_targets = lru_cache(maxsize=256)(self._find_sum_targets)
 
-    def place(self, device: torch.device) -> None:
+    def set_device(self, device: torch.device) -> None:
         """Compute on a device, before any layer is held; messages and the optimizer's weights stay on the host."""
         if device == CPU:
             return
         self.device = device
         self._device_weights = DeviceWeights()
         self.host_copies = HostCopies(device)
-        self.loss.place(device)
+        self.loss.set_device(device)
         self.meter = DeviceMeter(self.layers.num_layers, device)
         self._seeded_layers = SeededLayers(self.layers.seed, generators(device))
         self.weights = Weights(self.weights.buckets, self._dtype, partial(pinned, device=device))
@@ -110,7 +117,7 @@ class Stage:
     def hold(self, held: Sequence[int], keys: Sequence[BucketKey], version: int) -> None:
         """Hold these layers from now on, with the weights of this version that are here; `bind` puts them to use."""
         self._passes = {}
-        if self.held == tuple(held) and self.weights.buckets.keys == tuple(keys):
+        if self.held_layers == tuple(held) and self.weights.buckets.keys == tuple(keys):
             return
         buckets = Buckets(self.layers.table, keys)
         self.weights = Weights.carried_over(self.weights, buckets, version)
@@ -119,31 +126,33 @@ class Stage:
             del self._modules[number], self._parameters[number], self._host_parameters[number], self._watches[number]
         for number in held:
             if number not in self._modules:
-                self._add(number)
-        self.held = tuple(held)
-        self._targets.cache_clear()
+                self._add_layer(number)
+        self.held_layers = tuple(held)
+        self._sum_targets.cache_clear()
         if self._device_weights is not None:
             self._device_weights.hold(self._parameters, self.weights)
 
-    def _add(self, number: int) -> None:
-        module = self.layers.build_computing(number, self._dtype)
+    def _add_layer(self, number: int) -> None:
+        module = self.layers.build_for_computation(number, self._dtype)
         modules.split_linears(module)
-        self._connect(module)
-        self._parameters[number] = self._host_parameters[number] = self._indexed_parameters(number, module)
+        self._set_streams(module)
+        self._host_parameters[number] = self._indexed_parameters(number, module)
+        self._parameters[number] = self._host_parameters[number]
         if self._device_weights is not None:
             move_to_device(module, self.device)
             self._parameters[number] = self._indexed_parameters(number, module)
-        if self.layers.limits:
+        if self.layers.norm_limits:
             indices = dict(self._parameters[number])
             protect_layer(module, lambda parameter, rows: self.gradients.note_renormalized(indices[parameter], rows))
         self._watches[number] = ChangeWatch(self.layers.names[number], module)
         self._modules[number] = module
 
-    def _indexed_parameters(self, number: int, module: nn.Module) -> list[tuple[nn.Parameter, int]]:
+    def _indexed_parameters(self, number: int, module: nn.Module) -> IndexedParameters:
         named = dict(module.named_parameters())
         return [(named[name], index) for name, index in self.layers.table.of_layer(number)]
 
     def bind(self) -> None:
+        """Point the layers' parameters, and those of the script's modules, to the memory of the weights."""
         if not self.weights.has_new_memory:
             return
         if self._device_weights is not None:
@@ -155,11 +164,11 @@ class Stage:
         self.weights.has_new_memory = False
         if not self.layers.listed.modules:
             return
-        if self._mirrored is self.held:
-            self.mirror.note()
+        if self._mirrored_layers is self.held_layers:
+            self.mirror.note_versions()
         else:
             self.mirror.follow(self._host_parameters)
-            self._mirrored = self.held
+            self._mirrored_layers = self.held_layers
 
     def refresh_device_weights(self) -> None:
         if self._device_weights is not None:
@@ -180,7 +189,7 @@ class Stage:
     def bind_again(self) -> None:
         """As `bind`, after the script's modules got other memory."""
         self.weights.has_new_memory = True
-        self._mirrored = None
+        self._mirrored_layers = None
         self.bind()
 
     def hand_back(self, values: Callable[[int], torch.Tensor]) -> None:
@@ -188,10 +197,10 @@ class Stage:
         self.mirror.fill(values)
         self.mirror.release()
         self.weights.has_new_memory = True
-        self._mirrored = None
+        self._mirrored_layers = None
 
-    def is_whole(self, version: int) -> bool:
-        held_all = len(self.held) == self.layers.num_layers and self._dtype is torch.float32
+    def has_all_weights(self, version: int) -> bool:
+        held_all = len(self.held_layers) == self.layers.num_layers and self._dtype is torch.float32
         return held_all and not self.weights.missing_units(version)
 
     def drop_passes(self) -> None:
@@ -202,26 +211,27 @@ class Stage:
 
     def check_loss(self, loss: float, step: int, micro_batch: int) -> None:
         if not math.isfinite(loss):
-            raise self.loss.refuse(loss, micro_batch, self.samples(step, micro_batch))
+            raise self.loss.not_finite_error(loss, micro_batch, self.samples(step, micro_batch))
 
-    def take_losses(self, step: int) -> None:
+    def read_arriving_losses(self, step: int) -> None:
         gradients = self.gradients
         arriving = gradients.arriving_losses
         gradients.arriving_losses = {}
         for micro_batch, (on_device, count) in arriving.items():
-            self.check_loss(loss := on_device.item(), step, micro_batch)
+            loss = on_device.item()
+            self.check_loss(loss, step, micro_batch)
             gradients.losses[micro_batch] = loss
             gradients.counts[micro_batch] = count
 
     def work(self, step: int, micro_batch: int) -> float:
         return self._source.work(self._source.ids(step, micro_batch))
 
-    def measure(self, measures: Callable[[int], bool], samples_per_step: int) -> None:
-        """In steps that `measures` names, the same on every worker, sum squared gradients of single samples."""
+    def enable_squares(self, sums_squares: Callable[[int], bool], samples_per_step: int) -> None:
+        """In the steps for which `sums_squares` is true on all workers, sum squared gradients of single samples."""
         if len(self.layers.table.users) > self.layers.num_layers:
             why = "squared gradients per sample don't support shared weights; use false"
             raise ConfigError("model.tied", True, why)
-        self.measures = measures
+        self.sums_squares = sums_squares
         self._square_scale = samples_per_step**0.5
 
     # -- forward -----------------------------------------------------------------------------------------------
@@ -243,11 +253,11 @@ class Stage:
         self.refresh_device_weights()
         ids = self._source.ids(step, micro_batch)
         self._streams.at(step, ids)
-        wanted = any(low < stop for low, _ in missing)
-        last = stop == self.layers.num_layers
-        inputs, targets = self._source.batch(ids) if start == 0 or last else ((), torch.empty(0))
+        needs_gradients = any(low < stop for low, _ in missing)
+        is_last_leg = stop == self.layers.num_layers
+        inputs, targets = self._source.batch(ids) if start == 0 or is_last_leg else ((), torch.empty(0))
         if start:
-            flags = [flag and wanted for flag in takes_gradient]
+            flags = [flag and needs_gradients for flag in takes_gradient]
             received = bring(received, self.device)
             incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
             x = as_argument(incoming)
@@ -257,28 +267,28 @@ class Stage:
 
         def compute() -> Tensors:
             output = self._compute((step, ids), start, stop, x)
-            if not last:
+            if not is_last_leg:
                 return modules.as_tuple(output)
             output = output if isinstance(output, Mapping) else as_argument(modules.as_tuple(output))
             return (self.loss.part(output, targets),)
 
         watches = [self._watches[number] for number in range(start, stop)]
-        with unchanged(watches), torch.set_grad_enabled(wanted):
+        with refusing_changes(watches), torch.set_grad_enabled(needs_gradients):
             outputs = self._seeded_layers.compute_seeded(range(start, stop), modules.tensors_in(x), compute)
-        if wanted:
+        if needs_gradients:
             self._passes[micro_batch, start] = Pass(
                 inputs=incoming,
                 ends=tuple(get_gradient_edge(x) for x in outputs if x.requires_grad),
                 missing=missing,
-                squared=self.measures(step),
+                sums_squares=self.sums_squares(step),
             )
         return outputs
 
     def _compute(self, position: StepAndSamples, start: int, stop: int, x: Any) -> Any:
-        times_layers = self.meter.times_layers(start)
+        times_layers = self.meter.should_time_layers(start)
         for number in range(start, stop):
             layer = partial(self._seeded_layers.call, number, position, self._modules[number])
-            if self._checkpointing and torch.is_grad_enabled():
+            if self._uses_checkpointing and torch.is_grad_enabled():
                 x = checkpoint(layer, x, use_reentrant=False, preserve_rng_state=False)
             else:
                 x = layer(x)
@@ -298,11 +308,14 @@ class Stage:
         *,
         at_once: bool = False,
     ) -> Tensors:
-        """The first half, for the previous leg; `at_once` postpones nothing, but `backward_weight` must follow."""
+        """The first half of the backward: returns the gradients of the inputs, for the previous leg.
+
+        With `at_once`, no product is postponed; `backward_weight` must follow all the same.
+        """
         leg = self._passes[micro_batch, start]
-        if self._checkpointing:
+        if self._uses_checkpointing:
             self._streams.at(step, self._source.ids(step, micro_batch))
-        last = stop == self.layers.num_layers
+        is_last_leg = stop == self.layers.num_layers
         inputs = [x for x in leg.inputs if x.requires_grad]
         layers = within(leg.missing, start, stop)
         parameters = [
@@ -310,22 +323,23 @@ class Stage:
         ]
         if not leg.ends or not (inputs or parameters):
             return tuple(torch.zeros_like(x) for x in inputs)
-        if at_once and not leg.squared:
-            leg.deferred = Deferred(self._sums(micro_batch, start, stop, leg.missing))
-        output_gradients = None if last else bring(gradients, self.device)
+        if at_once and not leg.sums_squares:
+            leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
+        output_gradients = None if is_last_leg else bring(gradients, self.device)
         results = modules.backward(leg.ends, output_gradients, [*inputs, *parameters], leg.deferred)
         for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
             if gradient is not None:
                 leg.gradients[parameter] = gradient
-        leg.inputs = leg.ends = ()
+        leg.inputs = ()  # frees the graph
+        leg.ends = ()
         pairs = zip(inputs, results, strict=False)
         return tuple(torch.zeros_like(x) if gradient is None else gradient for x, gradient in pairs)
 
     def backward_weight(self, micro_batch: int, start: int, stop: int) -> None:
         """The second half: add the gradients of the weights to the sums."""
         leg = self._passes.pop((micro_batch, start))
-        sums = self._sums(micro_batch, start, stop, leg.missing)
-        sink = SquaringSink(sums, self._square_scale) if leg.squared else sums
+        sums = self._summing_sink(micro_batch, start, stop, leg.missing)
+        sink = SquaringSink(sums, self._square_scale) if leg.sums_squares else sums
         leg.deferred.compute(sink)
         for parameter, gradient in leg.gradients.items():
             sink.add(parameter, gradient)
@@ -333,10 +347,10 @@ class Stage:
             sink.close()
         self.gradients.record(micro_batch, within(leg.missing, start, stop))
 
-    def _sums(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:
-        return SummingSink(self.gradients, self._targets(start, stop, missing), micro_batch)
+    def _summing_sink(self, micro_batch: int, start: int, stop: int, missing: tuple[Range, ...]) -> SummingSink:
+        return SummingSink(self.gradients, self._sum_targets(start, stop, missing), micro_batch)
 
-    def _targets_of(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
+    def _find_sum_targets(self, start: int, stop: int, missing: tuple[Range, ...]) -> dict[torch.Tensor, SumTarget]:
         table = self.layers.table
         buckets = self.weights.buckets
         return {
@@ -345,6 +359,6 @@ class Stage:
             for parameter, index in self._parameters[number]
         }
 
-    def finish(self, micro_batch: int, start: int) -> None:
+    def end_pass(self, micro_batch: int, start: int) -> None:
         """End a pass that needs no gradients of weights."""
         self._passes.pop((micro_batch, start), None)

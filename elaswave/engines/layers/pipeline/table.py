@@ -18,7 +18,7 @@ class ParameterUse:
     name: str
     shape: tuple[int, ...]
     tie: Hashable | None = None
-    trained: bool = True
+    is_trained: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,7 +32,7 @@ class Parameter:
     decayed: bool
     unit: int
     uses: tuple[tuple[int, str], ...]
-    trained: bool = True
+    is_trained: bool = True
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -79,13 +79,13 @@ class Table:
 
 def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> Table:
     ties: dict[Hashable, list[tuple[int, ParameterUse]]] = {}
-    for number, slots in enumerate(layers):
-        for slot in slots:
-            if slot.tie is not None:
-                ties.setdefault(slot.tie, []).append((number, slot))
+    for number, layer in enumerate(layers):
+        for use in layer:
+            if use.tie is not None:
+                ties.setdefault(use.tie, []).append((number, use))
     shared = {tie: uses for tie, uses in ties.items() if len(uses) > 1}
     weights: list[tuple[int, list[tuple[int, ParameterUse]]]] = [
-        (number, [(number, slot)]) for number, slots in enumerate(layers) for slot in slots if slot.tie not in shared
+        (number, [(number, use)]) for number, layer in enumerate(layers) for use in layer if use.tie not in shared
     ]
     weights += [(len(layers) + index, uses) for index, uses in enumerate(shared.values())]
     parameters: list[Parameter] = []
@@ -104,27 +104,27 @@ def tabulate(layers: Sequence[Sequence[ParameterUse]], names: Sequence[str]) -> 
             *(tuple(number for number, _ in uses) for uses in shared.values()),
         ),
         layers=tuple(
-            tuple((slot.name, index_of_use[number, slot.name]) for slot in slots) for number, slots in enumerate(layers)
+            tuple((use.name, index_of_use[number, use.name]) for use in layer) for number, layer in enumerate(layers)
         ),
     )
 
 
 def _parameter(uses: Sequence[tuple[int, ParameterUse]], names: Sequence[str], unit: int, start: int) -> Parameter:
-    first, slot = uses[0]
-    name = f"{names[first]}.{slot.name}"
+    first, first_use = uses[0]
+    name = f"{names[first]}.{first_use.name}"
     for number, other in uses[1:]:
-        if other.shape != slot.shape:
+        if other.shape != first_use.shape:
             other_use = f"{names[number]}.{other.name} is {other.shape}"
-            raise ValueError(f"a shared weight must have one shape, but {name} is {slot.shape} and {other_use}")
+            raise ValueError(f"a shared weight must have one shape, but {name} is {first_use.shape} and {other_use}")
     return Parameter(
         name=name,
-        shape=slot.shape,
+        shape=first_use.shape,
         start=start,
-        stop=start + prod(slot.shape),
-        decayed=len(slot.shape) >= 2,
+        stop=start + prod(first_use.shape),
+        decayed=len(first_use.shape) >= 2,
         unit=unit,
         uses=tuple((number, use.name) for number, use in uses),
-        trained=any(use.trained for _, use in uses),
+        is_trained=any(use.is_trained for _, use in uses),
     )
 
 

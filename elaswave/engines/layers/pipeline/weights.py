@@ -16,7 +16,7 @@ from elaswave.state.numerics.digests import Digests
 
 Parts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
 
-SPARE = 4  # a new bucket gets 1 / SPARE of its size as free memory for units that join it; unused pages cost nothing
+SPARE_DIVISOR = 4  # a new bucket gets a quarter more memory, for units that join it; unused pages cost nothing
 WEIGHTS = "master"  # name of the weights in digests, the same as that of the master weights they are made from
 
 
@@ -48,7 +48,7 @@ class Weights:
         return new
 
     def flat(self, key: BucketKey) -> torch.Tensor:
-        """All weights of a bucket, concatenated; only valid after `begin`."""
+        """All weights of a bucket, concatenated; only valid after `begin_version`."""
         return self._memory[key][: self.buckets.size(key)]
 
     def unit(self, unit: int) -> torch.Tensor | None:
@@ -78,11 +78,11 @@ class Weights:
         self.has_new_memory = True
         self.versions[unit] = version
 
-    def begin(self, elsewhere: Mapping[BucketKey, torch.Tensor] | None = None) -> None:
-        """Invalidate all weights, and prepare memory for the next version; buckets `elsewhere` have it already."""
+    def begin_version(self, provided: Mapping[BucketKey, torch.Tensor] | None = None) -> None:
+        """Invalidate all weights, and prepare memory for the next version, unless that of a bucket is `provided`."""
         self.await_arrival()
         self.versions = {}
-        provided = elsewhere or {}
+        provided = provided or {}
         own_keys = [key for key in self.buckets.keys if key not in provided]
         unused = [self._memory.pop(key) for key in list(self._memory) if key not in own_keys]
         for key in self.buckets.keys:
@@ -100,15 +100,16 @@ class Weights:
         fitting = [index for index, memory in enumerate(unused) if memory.numel() >= num_elements]
         if fitting:
             return unused.pop(min(fitting, key=lambda index: unused[index].numel()))
-        return self._allocate(num_elements, self.dtype, spare=num_elements // SPARE)
+        return self._allocate(num_elements, self.dtype, spare=num_elements // SPARE_DIVISOR)
 
     def mark_filled(self, units: Iterable[int], version: int) -> None:
         self.versions.update((unit, version) for unit in units)
 
-    def damaged_units(self, version: int, truth: Sequence[int], digests: Digests) -> list[int]:
-        return self.differing_units(self.digest(version, digests), truth, digests)
+    def damaged_units(self, version: int, expected: Sequence[int], digests: Digests) -> list[int]:
+        """The units of this version whose digest is not the `expected` one."""
+        return self.differing_units(self.start_digests(version, digests), expected, digests)
 
-    def digest(self, version: int, digests: Digests) -> list[int]:
+    def start_digests(self, version: int, digests: Digests) -> list[int]:
         """Start to compute a digest of each unit that has this version; returns these units."""
         bounds = self.buckets.table.unit_bounds
         units = [unit for unit, unit_version in self.versions.items() if unit_version == version]
@@ -122,9 +123,9 @@ class Weights:
         return units
 
     @staticmethod
-    def differing_units(units: Iterable[int], truth: Sequence[int], digests: Digests) -> list[int]:
+    def differing_units(units: Iterable[int], expected: Sequence[int], digests: Digests) -> list[int]:
         results = digests.results()
-        return [unit for unit in units if results.get(unit, 0) != truth[unit]]
+        return [unit for unit in units if results.get(unit, 0) != expected[unit]]
 
     def invalidate(self, units: Iterable[int]) -> None:
         for unit in units:
@@ -159,9 +160,7 @@ class DeviceWeights:
 
     def __init__(self) -> None:
         self._versions: dict[int, int] = {}
-        self._parameters_by_unit: dict[
-            int, list[tuple[int, nn.Parameter]]
-        ] = {}  # by unit: first element, and parameter
+        self._parameters_by_unit: dict[int, list[tuple[int, nn.Parameter]]] = {}  # each with its first element
         self._bounds: Sequence[tuple[int, int]] = ()
 
     def hold(self, layers: Mapping[int, Sequence[tuple[nn.Parameter, int]]], weights: Weights) -> None:
