@@ -91,7 +91,7 @@ def run_to_end(
         observer.finish(status, table=not brief)
     if status > 128:
         saved = observer.newest_checkpoint and short_path(folders.parse_path(observer.newest_checkpoint))
-        if any(folder.parent.glob(f"{folder.name}{run_folder.LATER}*")):
+        if any(folder.parent.glob(f"{folder.name}{run_folder.LATER_TRAINING}*")):
             saved = folders.AUTO  # each training of the script finds its own
         hint = f"; to continue, add --checkpoint.resume={saved}" if saved else ""
         say(f"stopped by a signal, see: elaswave report {os.path.relpath(folder)}{hint}")

@@ -10,7 +10,7 @@ from elaswave.base.spelling import closest_name
 from elaswave.config.loading import setting_names
 from elaswave.errors import ConfigError
 
-RUNS = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"
+RUNS_HELP = "parent of all run folders (default: runs, and $ELASWAVE_RUNS)"
 WIDTH = 80  # most characters in a line of a help text
 
 
@@ -25,12 +25,12 @@ class Parser(argparse.ArgumentParser):
             formatter_class=argparse.RawDescriptionHelpFormatter,
             allow_abbrev=not settings,
         )
-        self.register("type", int, _number(int, "a whole number"))
-        self.register("type", float, _number(float, "a number"))
-        self._settings = settings
+        self.register("type", int, _number_type(int, "a whole number"))
+        self.register("type", float, _number_type(float, "a number"))
+        self._accepts_settings = settings
         self._words: list[str] = []
 
-    def number(self, name: str, letter: str, about: str, default: int | None = None) -> None:
+    def add_integer(self, name: str, letter: str, about: str, default: int | None = None) -> None:
         self.add_argument(name, type=int, default=default, metavar=letter, help=about)
 
     def parse_known_args(self, args: Sequence[str] | None = None, namespace: Any = None) -> Any:  # type: ignore[override]
@@ -41,11 +41,11 @@ class Parser(argparse.ArgumentParser):
         """Parse the options, and return them with the settings; raises ConfigError for a word that is neither."""
         options = list[str]()
         settings = list[str]()
-        left = iter(words)
-        for word in left:  # argparse would take the value of a setting for an argument
+        remaining = iter(words)
+        for word in remaining:  # argparse would take the value of a setting for an argument
             name, has_value, _ = word.partition("=")
             if name.startswith("--") and "." in name:
-                settings += [word] if has_value else [word, *islice(left, 1)]
+                settings += [word] if has_value else [word, *islice(remaining, 1)]
             else:
                 options.append(word)
         arguments, rest = self.parse_known_args(options)
@@ -72,36 +72,36 @@ class Parser(argparse.ArgumentParser):
         """Unknown options, each with the most similar known one, or an empty text."""
         names = (word.partition("=")[0] for word in words if word.startswith("--") and word != "--")
         options = [*self._option_string_actions]
-        unknown = (
-            n for n in names if n not in options and not (self.allow_abbrev and any(o.startswith(n) for o in options))
-        )
+        unknown = [name for name in names if name not in options]
+        if self.allow_abbrev:
+            unknown = [name for name in unknown if not any(option.startswith(name) for option in options)]
         return [(name, self._closest(name.removeprefix("--"))) for name in unknown]
 
     def _closest(self, name: str) -> str:
         """A setting with that name in any section, otherwise the most similar option or setting."""
         options = [option[2:] for option in self._option_string_actions if option.startswith("--")]
-        settings = [setting for setting in setting_names() if "." in setting] if self._settings else []
-        called_so = [setting for setting in settings if setting.endswith(f".{name.replace('-', '_')}")]
-        closest = closest_name(name, called_so) or closest_name(name, options) or closest_name(name, settings)
+        settings = [setting for setting in setting_names() if "." in setting] if self._accepts_settings else []
+        same_name = [setting for setting in settings if setting.endswith(f".{name.replace('-', '_')}")]
+        closest = closest_name(name, same_name) or closest_name(name, options) or closest_name(name, settings)
         return f"--{closest}" if closest else ""
 
 
-def whole_from(least: int) -> Callable[[str], int]:
+def int_at_least(least: int) -> Callable[[str], int]:
     """The type of an argument that is a whole number from `least` on; its default may be below."""
 
     def read(word: str) -> int:
-        if (number := _number(int, "a whole number")(word)) < least:
+        if (number := _number_type(int, "a whole number")(word)) < least:
             raise argparse.ArgumentTypeError(f"give at least {least} in place of {word}")
         return number
 
     return read
 
 
-def _number(kind: Callable[[str], Any], called: str) -> Callable[[str], Any]:
+def _number_type(kind: Callable[[str], Any], description: str) -> Callable[[str], Any]:
     def read(word: str) -> Any:
         try:
             return kind(word)
         except ValueError:
-            raise argparse.ArgumentTypeError(f"{word!r} is not {called}") from None
+            raise argparse.ArgumentTypeError(f"{word!r} is not {description}") from None
 
     return read

@@ -25,10 +25,10 @@ PROCESSES_MIN = 100  # a worker of a small job has about 20 threads, and so has 
 PROCESSES_GOOD = 1000
 MEMORY_MIN = 512 << 20  # Python with torch needs about 300 MiB in every worker, spare and agent
 MEMORY_GOOD = 2 << 30
-SHARED_BYTES = 256 << 20
-LOCKED_BYTES = 1 << 30
+SHARED_BYTES_MIN = 256 << 20
+LOCKED_BYTES_MIN = 1 << 30
 FREE_SHARE = 0.9  # of an accelerator's memory; if less is free, another process uses it
-SPACE_BYTES = 256 << 20
+SPACE_BYTES_MIN = 256 << 20
 FAST_CLOCKS = ("tsc", "kvm-clock", "arch_sys_counter", "hyperv_clocksource_tsc_page")
 
 
@@ -48,12 +48,13 @@ class Finding:
     remedy: str = ""
 
 
-def _judged(level: Level, what: str, problem: str, remedy: str, good: str) -> Finding:
+def _finding_if(level: Level, what: str, problem: str, remedy: str, good: str) -> Finding:
+    """A finding of this level if there is a `problem`; otherwise one that is OK, with the text `good`."""
     return Finding(what, level, problem, remedy) if problem else Finding(what, Level.OK, good)
 
 
-_fails = partial(_judged, Level.FAILURE)
-_warns = partial(_judged, Level.WARNING)
+_failure_if = partial(_finding_if, Level.FAILURE)
+_warning_if = partial(_finding_if, Level.WARNING)
 
 
 def judge(machine: Machine) -> tuple[Finding, ...]:
@@ -63,27 +64,27 @@ def judge(machine: Machine) -> tuple[Finding, ...]:
 def _software(machine: Machine) -> Iterator[Finding]:
     version = ".".join(map(str, machine.python))
     tested = "" if OLDEST_PYTHON <= machine.python <= NEWEST_PYTHON else f"{version}, not tested"
-    check = _fails if machine.python < OLDEST_PYTHON else _warns
+    check = _failure_if if machine.python < OLDEST_PYTHON else _warning_if
     yield check("python", tested, "use Python 3.11, 3.12 or 3.13", version)
     if machine.torch is None:
-        why = machine.torch_too_old
+        why = machine.torch_problem
         remedy = "pip install torch==2.13.0"
         if why is None:
             yield Finding("torch", Level.FAILURE, "is not installed", remedy)
         else:
             yield Finding("torch", Level.FAILURE, f"cannot be imported: {why}", f"fix that, or {remedy}")
         return
-    if machine.torch_too_old is not None:
-        yield Finding("torch", Level.FAILURE, machine.torch, machine.torch_too_old)
+    if machine.torch_problem is not None:
+        yield Finding("torch", Level.FAILURE, machine.torch, machine.torch_problem)
         return
     yield Finding("torch", Level.OK, machine.torch)
     problem = "" if "elaswave" in machine.handlers else "torchrun does not find it"
     remedy = "pip install elaswave into the environment of torchrun"
-    yield _fails("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")
+    yield _failure_if("torchrun plug-in", problem, remedy, "--rdzv-backend=elaswave")
     remedy = "nothing to do: every worker gets a supervisor process instead"
-    yield _warns("torchrun's agent", "; ".join(machine.torch_lacks), remedy, "restarts single workers")
+    yield _warning_if("torchrun's agent", "; ".join(machine.missing_torch_names), remedy, "restarts single workers")
     remedy = "install gcc, then pip install elaswave again; until then numpy gives the same bits, but slower"
-    yield _warns("inner loops", "" if machine.compiled else "not compiled", remedy, "compiled")
+    yield _warning_if("inner loops", "" if machine.has_compiled_loops else "not compiled", remedy, "compiled")
     for name, is_available in (("gloo", machine.has_gloo), ("NCCL", machine.has_nccl)):
         state = (
             f"available for elasticity.collectives = {name.lower()!r}"
@@ -105,20 +106,20 @@ def _accelerators(machine: Machine) -> Iterator[Finding]:
         ]
         state += f", up to {max(busy)}% busy" if busy else ""
         remedy = "different kinds give different bits: select one kind in CUDA_VISIBLE_DEVICES"
-        yield _warns("accelerator", state if len({kind for kind, _ in accelerators}) > 1 else "", remedy, state)
+        yield _warning_if("accelerator", state if len({kind for kind, _ in accelerators}) > 1 else "", remedy, state)
     for number, ((_, num_bytes), (free, busy)) in enumerate(zip(accelerators, machine.loads, strict=False)):
         if free < FREE_SHARE * num_bytes:
             state = f"number {number} has {size(free)} of {size(num_bytes)} free" + (f", {busy}% busy" if busy else "")
             remedy = "end the processes that use it, such as those of an earlier job; for CUDA, nvidia-smi lists them"
             yield Finding("accelerator", Level.WARNING, state, remedy)
-    if machine.plain_kernels:
+    if machine.kernels_problem:
         remedy = "install the Triton version that this torch needs; the bits are the same without it"
-        yield Finding("Triton", Level.WARNING, machine.plain_kernels, remedy)
-    if machine.unseen or not accelerators:
-        problem = f"torch does not find the GPU: {machine.unseen}" if machine.unseen else ""
+        yield Finding("Triton", Level.WARNING, machine.kernels_problem, remedy)
+    if machine.gpu_problem or not accelerators:
+        problem = f"torch does not find the GPU: {machine.gpu_problem}" if machine.gpu_problem else ""
         remedy = "install the torch that fits the driver, which nvidia-smi shows, or a newer driver; for jobs on the "
         remedy += "CPU, set training.device = 'cpu', or CUDA_VISIBLE_DEVICES= to hide the GPU"
-        yield _fails("accelerator", problem, remedy, "torch finds none; jobs compute on the CPU")
+        yield _failure_if("accelerator", problem, remedy, "torch finds none; jobs compute on the CPU")
 
 
 def _kernel(machine: Machine) -> Iterator[Finding]:
@@ -126,63 +127,69 @@ def _kernel(machine: Machine) -> Iterator[Finding]:
         yield Finding("system", Level.FAILURE, machine.platform, "use Linux: failure detection needs pidfd")
         return
     remedy = "use Linux 5.3 or newer, and allow it in seccomp"
-    yield _fails("pidfd", "" if machine.pidfd else "pidfd_open fails", remedy, "dead processes are detected at once")
+    yield _failure_if(
+        "pidfd", "" if machine.has_pidfd else "pidfd_open fails", remedy, "dead processes are detected at once"
+    )
     remedy = "allow it in seccomp: no worker can join a job without it"
-    yield _fails("shared memory", "" if machine.memfd else "memfd_create fails", remedy, "memfd")
-    problem = "" if machine.peers_read else "workers cannot read each other's memory"
+    yield _failure_if("shared memory", "" if machine.has_memfd else "memfd_create fails", remedy, "memfd")
+    problem = "" if machine.can_read_peer_memory else "workers cannot read each other's memory"
     remedy = "nothing to do, but tensors are copied once more; to avoid that, allow process_vm_readv in seccomp"
-    yield _warns("workers' memory", problem, remedy, "read in place")
+    yield _warning_if("workers' memory", problem, remedy, "read in place")
     pages = machine.huge_pages or "unknown"
     remedy = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled; without, large workers take long to die"
-    yield _warns("huge pages", "" if pages in ("always", "madvise") else pages, remedy, pages)
+    yield _warning_if("huge pages", "" if pages in ("always", "madvise") else pages, remedy, pages)
     clock = machine.clock_source or "unknown"
     slow = machine.clock_source is not None and clock not in FAST_CLOCKS
-    yield _warns("clock", clock if slow else "", f"slow to read; use {FAST_CLOCKS[0]} if available", clock)
+    yield _warning_if("clock", clock if slow else "", f"slow to read; use {FAST_CLOCKS[0]} if available", clock)
     remedy = "with several hosts, run chrony or ntpd: events are ordered by the wall clock"
-    good = "synchronized" if machine.synchronized else "unknown"
-    yield _warns("wall clock", "not synchronized" if machine.synchronized is False else "", remedy, good)
+    good = "synchronized" if machine.is_clock_synchronized else "unknown"
+    yield _warning_if("wall clock", "not synchronized" if machine.is_clock_synchronized is False else "", remedy, good)
 
 
 def _network(machine: Machine) -> Iterator[Finding]:
     remedy = "ip link set lo up; allow 127.0.0.1 in the firewall"
-    yield _fails("loopback", machine.loopback, remedy, "127.0.0.1 answers")
+    yield _failure_if("loopback", machine.loopback_problem, remedy, "127.0.0.1 answers")
     remedy = "with several hosts, add it to /etc/hosts, or use an address in --rdzv-endpoint"
-    yield _warns("host name", machine.address, remedy, "has an address")
+    yield _warning_if("host name", machine.host_name_problem, remedy, "has an address")
     problem = "" if machine.families else "no route to other hosts"
     remedy = "with several hosts, connect this one; jobs on a single host need only loopback"
-    yield _warns("network", problem, remedy, " and ".join(machine.families))
+    yield _warning_if("network", problem, remedy, " and ".join(machine.families))
     # a job needs to reach one node; others may not have been started yet
-    check = _fails if all(problem for _, problem in machine.endpoint) else _warns
-    for node, problem in machine.endpoint:
+    check = _failure_if if all(problem for _, problem in machine.endpoint_problems) else _warning_if
+    for node, problem in machine.endpoint_problems:
         remedy = "use a name that all hosts know (pods get theirs when they start), and open the port in the firewall"
         yield check(f"node {node}", problem, remedy, "its host answers at that port")
     remedy = "set ELASWAVE_SECRET or ELASWAVE_SECRET_FILE, the same for all processes of a job"
-    check = _warns if machine.secret.startswith(NO_FILE) and not machine.endpoint else _fails
-    yield check("secret", machine.secret, remedy, "exists, or is created on first use")
+    check = _warning_if if machine.secret_problem.startswith(NO_FILE) and not machine.endpoint_problems else _failure_if
+    yield check("secret", machine.secret_problem, remedy, "exists, or is created on first use")
     if machine.port is not None:
-        yield _fails(f"port {machine.port}", machine.port_problem, "use another one in --rdzv-endpoint", "free")
+        yield _failure_if(f"port {machine.port}", machine.port_problem, "use another one in --rdzv-endpoint", "free")
 
 
 def _resources(machine: Machine) -> Iterator[Finding]:
     yield from _limits(machine)
     remedy = "set TMPDIR to a writable folder: torchrun stores the workers' errors there"
-    yield _fails("temporary files", machine.temporary, remedy, "writable")
+    yield _failure_if("temporary files", machine.temporary_problem, remedy, "writable")
     files = f"{machine.open_files:,}"
-    check = _fails if machine.open_files < OPEN_FILES_MIN else _warns
+    check = _failure_if if machine.open_files < OPEN_FILES_MIN else _warning_if
     remedy = f"ulimit -n {OPEN_FILES_GOOD}: each worker has a connection to each other worker"
     yield check("open files", files if machine.open_files < OPEN_FILES_GOOD else "", remedy, files)
     if machine.free_bytes is None:
         unwritable = f"{machine.folder}/ is not writable"
         yield Finding("run folder", Level.FAILURE, unwritable, "set run.folder to another folder")
         return
-    problem = f"{machine.free_bytes >> 20} MiB free for {machine.folder}/" if machine.free_bytes < SPACE_BYTES else ""
-    remedy = f"free {SPACE_BYTES >> 20} MiB, or set run.folder to another disk"
-    yield _warns("run folder", problem, remedy, f"{machine.free_bytes / 2**30:,.1f} GiB free for {machine.folder}/")
+    problem = (
+        f"{machine.free_bytes >> 20} MiB free for {machine.folder}/" if machine.free_bytes < SPACE_BYTES_MIN else ""
+    )
+    remedy = f"free {SPACE_BYTES_MIN >> 20} MiB, or set run.folder to another disk"
+    yield _warning_if(
+        "run folder", problem, remedy, f"{machine.free_bytes / 2**30:,.1f} GiB free for {machine.folder}/"
+    )
 
 
 def _limits(machine: Machine) -> Iterator[Finding]:
     limits = (
-        ("processes", machine.processes, PROCESSES_MIN, PROCESSES_GOOD, "ulimit -u, or docker run --pids-limit"),
+        ("processes", machine.process_limit, PROCESSES_MIN, PROCESSES_GOOD, "ulimit -u, or docker run --pids-limit"),
         ("memory", machine.memory_bytes, MEMORY_MIN, MEMORY_GOOD, "resources.limits.memory, or docker run --memory"),
     )
     for what, limit, least, good, where in limits:
@@ -191,22 +198,22 @@ def _limits(machine: Machine) -> Iterator[Finding]:
             continue
         shown, enough = (size(value) if what == "memory" else f"{value:,}" for value in (limit, good))
         problem = f"at most {shown} for all workers together" if limit < good else ""
-        check = _fails if limit < least else _warns
+        check = _failure_if if limit < least else _warning_if
         yield check(what, problem, f"allow {enough}: {where}", f"at most {shown}")
     shared = "" if machine.shared_bytes is None else size(machine.shared_bytes)
     if machine.shared_bytes is None:
         problem = "missing"
     else:
-        problem = f"only {shared}" if machine.shared_bytes < SHARED_BYTES else ""
-    remedy = f"docker run --shm-size=1g if a DataLoader has num_workers: they need at least {size(SHARED_BYTES)}"
-    yield _warns("/dev/shm", problem, remedy, shared)
-    if machine.accelerators and machine.locked_bytes is not None and machine.locked_bytes < LOCKED_BYTES:
+        problem = f"only {shared}" if machine.shared_bytes < SHARED_BYTES_MIN else ""
+    remedy = f"docker run --shm-size=1g if a DataLoader has num_workers: they need at least {size(SHARED_BYTES_MIN)}"
+    yield _warning_if("/dev/shm", problem, remedy, shared)
+    if machine.accelerators and machine.locked_bytes is not None and machine.locked_bytes < LOCKED_BYTES_MIN:
         remedy = "ulimit -l unlimited, or docker run --ulimit memlock=-1, if NCCL uses InfiniBand"
         yield Finding("locked memory", Level.WARNING, f"only {size(machine.locked_bytes)}", remedy)
-    few = machine.quota is not None and machine.quota < machine.cores
-    problem = f"{machine.cores}, with a CPU quota of {machine.quota:.3g}" if few else ""
+    few = machine.cpu_quota is not None and machine.cpu_quota < machine.cores
+    problem = f"{machine.cores}, with a CPU quota of {machine.cpu_quota:.3g}" if few else ""
     remedy = "start no more workers than that: the kernel pauses all of them when the quota of a period is used up"
-    yield _warns("cores", problem, remedy, f"{machine.cores}")
+    yield _warning_if("cores", problem, remedy, f"{machine.cores}")
 
 
 def _burn_in(seconds: float) -> Iterator[Finding]:
@@ -216,18 +223,18 @@ def _burn_in(seconds: float) -> Iterator[Finding]:
         wrong = burn_in.count_wrong(results)
         problem = ", ".join(f"{name} in {count} of {len(results[name])} rounds" for name, count in wrong.items())
         good = f"{len(results)} x {kind}: the same bits in {sum(map(len, results.values())):,} rounds"
-        yield _fails("burn-in", problem and f"wrong results: {problem}", "take it out of service", good)
+        yield _failure_if("burn-in", problem and f"wrong results: {problem}", "take it out of service", good)
 
 
 def run(argv: Sequence[str]) -> int:
     about = "Check whether this machine can run jobs, and name remedies."
     parser = Parser("doctor", about, "Exit status: 0 jobs can run here, 1 they cannot, 2 wrong use.")
-    parser.number("--port", "P", "also check whether a job can listen on this port")
+    parser.add_integer("--port", "P", "also check whether a job can listen on this port")
     about = "also check whether this host reaches these nodes, as --rdzv-endpoint"
     parser.add_argument("--endpoint", metavar="HOST:PORT,...", help=about)
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help="parent of all run folders (default: runs)")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
-    parser.number("--burn-in", "SECONDS", "also test for so long whether all cores and accelerators compute right")
+    parser.add_integer("--burn-in", "SECONDS", "also test for so long whether all cores and accelerators compute right")
     args = parser.parse_args(list(argv))
     if args.port is not None:
         preflight.check_port(args.port)

@@ -23,17 +23,17 @@ from elaswave.engines.layers.planner.estimate import (
 )
 
 UNITS = {"": 1.0, "K": 1e3, "M": 1e6, "B": 1e9, "G": 1e9, "T": 1e12}
-ASSUMED = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
-HEAD = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "lost worker")
-NAMES = {"links": "by links", "nccl": "ElasWave"}
-ABOVE = "For each worker: GB in memory of device and host, and GB received in a step."
-BELOW = """\
+ASSUMPTION_OPTIONS = {f"--{field.name.replace('_', '-')}": field for field in fields(JobSize) if field.metadata}
+HEADER = ("model", "trained by", "fits", "device", "host", "traffic", "step", "", "lost worker")
+CARRIER_NAMES = {"links": "by links", "nccl": "ElasWave"}
+TEXT_ABOVE_TABLE = "For each worker: GB in memory of device and host, and GB received in a step."
+TEXT_BELOW_TABLE = """\
 These are estimates: no job has run on GPUs yet. They are for AdamW with float32
 weights and bfloat16 autocast; activations need device memory besides.
 by links: where workers share a GPU. lost worker: at most, for that step."""
 
 
-def amount(word: str) -> float:
+def parse_amount(word: str) -> float:
     """A number as people write it, such as 1e9, 7B, 350M or 80GB."""
     match = re.fullmatch(r"([\d._]+(?:E\+?\d+)?) ?([KMGT]?)(B?)", word.upper())
     try:
@@ -45,23 +45,23 @@ def amount(word: str) -> float:
     return value
 
 
-def short(value: float) -> str:
+def format_amount(value: float) -> str:
     unit = next((prefix for prefix in "TGMK" if value >= 0.9995 * UNITS[prefix]), "")
     return f"{value / UNITS[unit]:.3g}{unit}"
 
 
 def add_options(parser: Parser) -> None:
     about = "in place of CONFIG: show whether such a model fits, and what a step costs; 1e9, 7B or 350M"
-    parser.add_argument("--model-parameters", type=amount, metavar="P", help=about)
+    parser.add_argument("--model-parameters", type=parse_amount, metavar="P", help=about)
     parser.add_argument("--json", action="store_true", help="print this as one JSON object")
-    for option, field in ASSUMED.items():
+    for option, field in ASSUMPTION_OPTIONS.items():
         default: Any = field.default
-        about = f"assumed for it: {field.metadata['about']} (default {short(default)})"
-        parser.add_argument(option, type=amount, default=default, metavar="X", help=about)
+        about = f"assumed for it: {field.metadata['about']} (default {format_amount(default)})"
+        parser.add_argument(option, type=parse_amount, default=default, metavar="X", help=about)
 
 
 def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: int) -> int:
-    assumed = {field.name: getattr(arguments, field.name) for field in ASSUMED.values()}
+    assumed = {field.name: getattr(arguments, field.name) for field in ASSUMPTION_OPTIONS.values()}
     job = JobSize(
         model_parameters=arguments.model_parameters,
         workers=workers,
@@ -82,10 +82,12 @@ def show(arguments: argparse.Namespace, config: Config, workers: int, per_node: 
     rows = []
     for model, costs_by_way in ways.items():
         plain, *_ = costs_by_way.values()
-        rows += [(model, NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
-    assumptions = "Assumed: " + " ".join(f"{option} {short(assumed[field.name])}" for option, field in ASSUMED.items())
+        rows += [(model, CARRIER_NAMES.get(by, by), *_cells(job, cost, plain)) for by, cost in costs_by_way.items()]
+    assumptions = "Assumed: " + " ".join(
+        f"{option} {format_amount(assumed[field.name])}" for option, field in ASSUMPTION_OPTIONS.items()
+    )
     first, last = (textwrap.fill(text, WIDTH, break_on_hyphens=False) for text in (advice(job), assumptions))
-    print(first, f"{ABOVE}\n\n{text_table(HEAD, rows, left=(0, 1))}", BELOW, last, sep="\n\n")
+    print(first, f"{TEXT_ABOVE_TABLE}\n\n{text_table(HEADER, rows, left=(0, 1))}", TEXT_BELOW_TABLE, last, sep="\n\n")
     return 0
 
 
@@ -107,16 +109,16 @@ def advice(job: JobSize) -> str:
     unsharded = whole(job, nccl=False)
     shard = sharded(after_loss(job), nccl=False)
     fast = replace(job, is_exact=False)
-    fewer = replace(job, copies=1)
-    needs = _gb(unsharded.device_bytes)
+    with_one_copy = replace(job, copies=1)
+    needed_gb = _gb(unsharded.device_bytes)
     room = f"of {_gb(job.device_memory)} GB"
     if fits(job, unsharded):
-        return f"It fits: the whole model takes {needs} {room} on each device, without activations."
+        return f"It fits: the whole model takes {needed_gb} {room} on each device, without activations."
     if fits(job, shard):
         also = ", or use --training.numerics=fast" if fits(job, whole(fast, nccl=False)) else ""
-        return f"It fits if you shard it by fully_shard{also}: whole, it takes {needs} {room} on a device."
+        return f"It fits if you shard it by fully_shard{also}: whole, it takes {needed_gb} {room} on a device."
     remedy = "devices with more memory"
-    if fits(job, sharded(after_loss(fewer), nccl=False)):
+    if fits(job, sharded(after_loss(with_one_copy), nccl=False)):
         remedy = "--snapshot.copies=1"
     elif wanted := workers_needed(job):
         remedy = f"at least {wanted} workers"

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from elaswave.base import processes
-from elaswave.cli.arguments import RUNS, Parser
+from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.cli.preflight import read_scenario
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
@@ -15,7 +15,7 @@ from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.orders import claim, send_order
 from elaswave.faults.scenario import Scenario, check_limits, limits_of
 from elaswave.run.event_files import Follower, JsonlSink
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RunState
 from elaswave.run.run_folder import find_run, read_config
@@ -35,7 +35,7 @@ def run(argv: Sequence[str]) -> int:
     parser = Parser("inject", "Inject faults into a live job, to test whether it survives them.", EPILOG)
     parser.add_argument("scenario", metavar="SCENARIO", help="TOML file, such as configs/faults/kill_one.toml")
     parser.add_argument("--run", default="latest", metavar="RUN", help="run folder, or its name in --runs")
-    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS)
+    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of random victims, times and bits")
     arguments = parser.parse_args(argv)
     folder = find_run(arguments.run, arguments.runs)
@@ -54,7 +54,7 @@ def run(argv: Sequence[str]) -> int:
 
 
 def _count_live_agents(run_state: RunState) -> int:
-    return sum(processes.started_ticks(agent.pid) == agent.ticks for agent in run_state.agents.values())
+    return sum(processes.started_ticks(agent.pid) == agent.started_ticks for agent in run_state.agents.values())
 
 
 class Injection:
@@ -68,13 +68,13 @@ class Injection:
         self._nemesis = Nemesis(scenario, folder, self._recorder, name=f"{self._name}.", run=run_state)
         self_inflicted = tuple(fault for fault in scenario.fault if fault.inside and not fault.timed)
         self._order_name = f"{self._name}-own"
-        self._expected = sum(fault.random or len(fault.ranks) or 1 for fault in self_inflicted)
+        self._self_inflicted_left = sum(fault.random or len(fault.ranks) or 1 for fault in self_inflicted)
         if self_inflicted:
             send_order(folder, self._order_name, Scenario(fault=self_inflicted))
 
     def run(self) -> int:
         try:
-            while not (self._nemesis.done and self._expected <= 0):
+            while not (self._nemesis.done and self._self_inflicted_left <= 0):
                 events = self._follower.poll()
                 self._show(events)
                 self._nemesis.observe(events)
@@ -88,11 +88,12 @@ class Injection:
             self._nemesis.close()
             self._recorder.close()
 
-    def _show(self, events: Iterable[Raw]) -> None:
+    def _show(self, events: Iterable[RawEvent]) -> None:
         for event in events:
             if event["kind"] != Kind.FAULT:
                 continue
-            self._expected -= str(event.get("name", "")).startswith(f"{self._order_name}.")
+            if str(event.get("name", "")).startswith(f"{self._order_name}."):
+                self._self_inflicted_left -= 1
             whom = "" if event["target_rank"] is None else f" rank {event['target_rank']}"
             where = f" in {event['phase']}" if event["phase"] else ""
             print(f"elaswave: step {event['step']}{where}: {event['what']}{whom}", flush=True)

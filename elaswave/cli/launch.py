@@ -14,7 +14,7 @@ from elaswave.base.bundled import path_or_bundled
 from elaswave.base.encoding import read_text
 from elaswave.cli import preflight
 from elaswave.cli.agents import JobSpec, run_to_end, say, short_path, workers_per_agent
-from elaswave.cli.arguments import Parser, whole_from
+from elaswave.cli.arguments import Parser, int_at_least
 from elaswave.cli.rehearsal import rehearse
 from elaswave.config import Config, check_file, load
 from elaswave.errors import ConfigError
@@ -26,7 +26,7 @@ from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 
 WORKER_MODULE = "elaswave.train"
-OTHER_KINDS = {
+REMEDY_BY_SUFFIX = {
     ".py": "is a script; start it with: elaswave run {}",
     ".json": "configs are TOML; pass a DeepSpeed config in addition: --deepspeed {}",
     ".yaml": "configs are TOML, such as configs/train/gpt_tiny.toml",
@@ -87,7 +87,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
             port=port,
             log_dir=str(folder / "logs"),
             command=("-m", WORKER_MODULE, "--config", started, *overrides),
-            environment=_environment(config, folder, faults, alone=hosts is None),
+            environment=_environment(config, folder, faults, is_single_host=hosts is None),
             hosts=hosts,
         )
         say(f"run folder {os.path.relpath(folder)}; starting {arguments.workers} workers")
@@ -98,7 +98,7 @@ def launch(argv: Sequence[str], *, brief: bool = False) -> Outcome:
 
 def _check_files(arguments: argparse.Namespace) -> None:
     config = arguments.config
-    if not os.path.isdir(config) and (remedy := OTHER_KINDS.get(Path(config).suffix.lower())):
+    if not os.path.isdir(config) and (remedy := REMEDY_BY_SUFFIX.get(Path(config).suffix.lower())):
         raise ConfigError("config", config, remedy.format(config))
     check_file("config", config, like=".toml", once=False)
     if arguments.faults is not None:
@@ -118,13 +118,13 @@ def _parser() -> Parser:
     parser = Parser("launch", about, EPILOG, settings=True)
     parser.add_argument("config", metavar="CONFIG", help="TOML file, such as configs/train/gpt_tiny.toml")
     parser.add_argument("--workers", type=int, required=True, metavar="N", help="number of workers of the whole job")
-    parser.number("--spares", "S", "number of spares, which replace lost workers (default 1)")
-    parser.number("--agents", "A", "number of torchrun agents (default 1, or one per host)")
+    parser.add_integer("--spares", "S", "number of spares, which replace lost workers (default 1)")
+    parser.add_integer("--agents", "A", "number of torchrun agents (default 1, or one per host)")
     about = "emulate H hosts on this machine, whose network faults can cut"
-    parser.add_argument("--hosts", type=whole_from(2), default=0, metavar="H", help=about)
+    parser.add_argument("--hosts", type=int_at_least(2), default=0, metavar="H", help=about)
     parser.add_argument("--faults", metavar="FILE", help="scenario of faults to inject, such as configs/faults/x.toml")
     parser.add_argument("--deepspeed", metavar="FILE", help="ds_config.json with the batch size, optimizer, ... to use")
-    parser.number("--port", "P", "loopback port (default: a free one)", 0)
+    parser.add_integer("--port", "P", "loopback port (default: a free one)", 0)
     return parser
 
 
@@ -152,13 +152,13 @@ def space_needed(config: Config) -> int:
     return run_folder.SPACE_BYTES + 12 * parameters * (config.checkpoint.keep + 1)  # fp32 weight and two moments
 
 
-def _environment(config: Config, folder: Path, faults: str | None, *, alone: bool) -> dict[str, str]:
-    """Environment variables of the agents; `alone`: all run on this machine's own network."""
+def _environment(config: Config, folder: Path, faults: str | None, *, is_single_host: bool) -> dict[str, str]:
+    """Environment variables of the agents; `is_single_host`: no hosts are emulated."""
     variables = {
-        run_folder.VARIABLE: str(folder),
+        run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.SETTINGS: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
         launch_settings.SPARES: str(config.elasticity.spares),
-        **({launch_settings.GRACE: "0.05"} if alone else {}),
+        **({launch_settings.GRACE: "0.05"} if is_single_host else {}),
         launch_settings.FOLLOWED: "1",
         "OMP_NUM_THREADS": str(config.training.threads),
     }
@@ -169,11 +169,12 @@ def _environment(config: Config, folder: Path, faults: str | None, *, alone: boo
 
 def _describe_shortage(config: Config, job: JobSpec, workers: int) -> str:
     wait_s = config.elasticity.wait_for_workers_s
+    variable = run_folder.RUN_FOLDER_VARIABLE
     torchrun = shutil.which("torchrun", path=os.path.dirname(sys.executable)) or "torchrun"
     return (
         f"{workers} workers are fewer than elasticity.min_workers = {config.elasticity.min_workers}: "
         f"the job waits {wait_s:.0f} s for more. To add one:\n"
-        f"  {run_folder.VARIABLE}={job.environment[run_folder.VARIABLE]} {torchrun} --nnodes=1:1000 --nproc-per-node=1 "
+        f"  {variable}={job.environment[variable]} {torchrun} --nnodes=1:1000 --nproc-per-node=1 "
         f"--rdzv-backend=elaswave --rdzv-endpoint={job.endpoint} --rdzv-id={job.run_id} --max-restarts=1000 "
         f"{' '.join(job.command)}"
     )

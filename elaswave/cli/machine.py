@@ -21,22 +21,21 @@ from elaswave.control.protocol.secret import secret_problem
 from elaswave.control.service import tcp
 from elaswave.links.link import PROBE_BYTES
 
-GROUPS = Path("/sys/fs/cgroup")
-OWN_GROUPS = Path("/proc/self/cgroup")
+CGROUP_ROOT = Path("/sys/fs/cgroup")
+OWN_CGROUPS = Path("/proc/self/cgroup")
 CONNECT_TIMEOUT_S = 2.0
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 CLOCK_SOURCE = Path("/sys/devices/system/clocksource/clocksource0/current_clocksource")
-SHARED = Path("/dev/shm")
+SHARED_MEMORY = Path("/dev/shm")
 OUTSIDE = {"IPv4": tcp.OUTSIDE, "IPv6": tcp.OUTSIDE_6}
 HANDLERS = "torchrun.handlers"
 _TIMEX_BYTES = 512  # more than the kernel's structure takes on any platform
 _TIME_ERROR = 5  # adjtimex(2): the clock is not synchronized
-_CONNECT_TIMEOUT_S = 2.0
-_READING_S = 60.0
+_READ_TIMEOUT_S = 60.0
 
-_SHOW = "import sys; from elaswave.links.link import ReadProbe; probe = ReadProbe()\n"
-_SHOW += "sys.stdout.buffer.write(probe.published); sys.stdout.flush(); sys.stdin.read()"
-_READ = """
+_PUBLISHER_SCRIPT = "import sys; from elaswave.links.link import ReadProbe; probe = ReadProbe()\n"
+_PUBLISHER_SCRIPT += "sys.stdout.buffer.write(probe.published); sys.stdout.flush(); sys.stdin.read()"
+_READER_SCRIPT = """
 import struct, sys
 import numpy as np
 from elaswave.links.link import PeerMemory
@@ -48,7 +47,7 @@ sys.exit(not (ok and found.tobytes() == probe[-16:]))
 
 
 def _fact(look: Callable[[], Any]) -> Any:
-    """A field that is found on this machine."""
+    """A field whose default value is found by calling `look` on this machine."""
     return field(default_factory=look)
 
 
@@ -59,58 +58,62 @@ class Machine:
     platform: str = sys.platform
     python: tuple[int, int] = sys.version_info[:2]
     torch: str | None = None  # version of the installed one
-    torch_too_old: str | None = None  # why it can't be used at all
-    torch_lacks: tuple[str, ...] = ()  # names inside torch that the launcher needs and that are missing, one line each
+    torch_problem: str | None = None  # why it can't be used at all
+    missing_torch_names: tuple[
+        str, ...
+    ] = ()  # names inside torch that the launcher needs and that are missing, one line each
     has_gloo: bool = False
     has_nccl: bool = False
     accelerators: tuple[tuple[str, int], ...] = ()  # kind and memory size of each that torch finds
     loads: tuple[tuple[int, int | None], ...] = ()  # free memory of each, and its utilization in percent
-    unseen: str = ""  # why torch does not find the GPU that is there
-    plain_kernels: str = ""  # why sums and digests on the accelerator are slower than possible
-    compiled: bool = _fact(lambda: load(LOOPS) is not None and load(SCHEDULING) is not None)  # the inner loops
+    gpu_problem: str = ""  # why torch does not find the GPU that is there
+    kernels_problem: str = ""  # why sums and digests on the accelerator are slower than possible
+    has_compiled_loops: bool = _fact(
+        lambda: load(LOOPS) is not None and load(SCHEDULING) is not None
+    )  # the inner loops
     handlers: tuple[str, ...] = _fact(lambda: tuple(sorted(entry.name for entry in entry_points(group=HANDLERS))))
     """Names of the rendezvous back ends that torchrun finds."""
-    pidfd: bool = _fact(lambda: _works(lambda: os.pidfd_open(os.getpid())))
-    memfd: bool = _fact(lambda: _works(lambda: os.memfd_create("elaswave-doctor")))
-    peers_read: bool = _fact(lambda: _peers_read())  # workers can read each other's memory
-    loopback: str = _fact(lambda: _problem(_connect))  # why connecting to 127.0.0.1 failed
-    address: str = _fact(lambda: _problem(lambda: socket.getaddrinfo(socket.gethostname(), None)))
+    has_pidfd: bool = _fact(lambda: _can_open(lambda: os.pidfd_open(os.getpid())))
+    has_memfd: bool = _fact(lambda: _can_open(lambda: os.memfd_create("elaswave-doctor")))
+    can_read_peer_memory: bool = _fact(lambda: _can_read_peer_memory())  # workers can read each other's memory
+    loopback_problem: str = _fact(lambda: _error_of(_connect_to_loopback))  # why connecting to 127.0.0.1 failed
+    host_name_problem: str = _fact(lambda: _error_of(lambda: socket.getaddrinfo(socket.gethostname(), None)))
     """Why this host's own name can't be resolved."""
     families: tuple[str, ...] = _fact(lambda: tuple(name for name, at in OUTSIDE.items() if tcp.own_address([at])))
-    endpoint: tuple[tuple[str, str], ...]  # each node in `--rdzv-endpoint`, and why it can't be reached
-    secret: str = _fact(secret_problem)  # why this user has no usable secret
+    endpoint_problems: tuple[tuple[str, str], ...]  # each node in `--rdzv-endpoint`, and why it can't be reached
+    secret_problem: str = _fact(secret_problem)  # why this user has no usable secret
     port: int | None  # the port to check
     port_problem: str  # why a job can't listen on it
     huge_pages: str | None = _fact(lambda: (_text(HUGE_PAGES) or "").partition("[")[2].partition("]")[0] or None)
     """`always`, `madvise` or `never`; the chosen one has brackets."""
     clock_source: str | None = _fact(lambda: _text(CLOCK_SOURCE))
-    synchronized: bool | None = _fact(lambda: _synchronized())  # the wall clock
+    is_clock_synchronized: bool | None = _fact(lambda: _synchronized())  # the wall clock
     open_files: int = _fact(lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0])  # limit per process
-    processes: int | None = _fact(lambda: processes())  # limit of processes and threads
-    memory_bytes: int | None = _fact(lambda: memory_bytes())  # limit of this container or other control group
-    shared_bytes: int | None = _fact(lambda: shutil.disk_usage(SHARED).total if SHARED.exists() else None)
+    process_limit: int | None = _fact(lambda: process_limit())  # limit of processes and threads
+    memory_bytes: int | None = _fact(lambda: memory_limit())  # limit of this container or other control group
+    shared_bytes: int | None = _fact(lambda: shutil.disk_usage(SHARED_MEMORY).total if SHARED_MEMORY.exists() else None)
     locked_bytes: int | None = _fact(lambda: _limit(resource.RLIMIT_MEMLOCK))  # of locked memory per process
     cores: int = _fact(
         lambda: len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     )
-    quota: float | None = _fact(lambda: cores())  # CPU quota of the control group, in cores
-    temporary: str = _fact(lambda: _problem(tempfile.gettempdir))  # why temporary files can't be created
+    cpu_quota: float | None = _fact(lambda: cpu_quota())  # CPU quota of the control group, in cores
+    temporary_problem: str = _fact(lambda: _error_of(tempfile.gettempdir))  # why temporary files can't be created
     folder: str  # parent of run folders
     free_bytes: int | None  # on its disk; None when it isn't writable
 
 
 def inspect_machine(folder: Path, port: int | None, seeds: Sequence[Address] = ()) -> Machine:
     return Machine(
-        **_torch(),
-        endpoint=tuple((f"{host}:{port}", _problem_of_seed((host, port))) for host, port in seeds),
+        **_torch_facts(),
+        endpoint_problems=tuple((f"{host}:{port}", _problem_of_seed((host, port))) for host, port in seeds),
         port=port,
-        port_problem="" if port is None else _problem(lambda: socket.create_server(("", port)).close()),
+        port_problem="" if port is None else _error_of(lambda: socket.create_server(("", port)).close()),
         folder=str(folder),
         free_bytes=_free_bytes(folder),
     )
 
 
-def _torch() -> dict[str, Any]:
+def _torch_facts() -> dict[str, Any]:
     """What is known of torch and its devices."""
     try:
         import torch
@@ -118,38 +121,38 @@ def _torch() -> dict[str, Any]:
     except ModuleNotFoundError:
         return {}
     except (ImportError, OSError) as error:
-        return {"torch_too_old": str(error)}
+        return {"torch_problem": str(error)}
     from elaswave.launch.launcher import torch_contract
 
-    facts: dict[str, Any] = {"torch": torch.__version__, "torch_too_old": torch_contract.too_old()}
+    facts: dict[str, Any] = {"torch": torch.__version__, "torch_problem": torch_contract.too_old()}
     if dist.is_available():
         facts |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
-    if facts["torch_too_old"]:
+    if facts["torch_problem"]:
         return facts
     from elaswave.base import device
     from elaswave.base.kernels import in_torch
 
-    facts["torch_lacks"] = tuple(torch_contract.problems())
+    facts["missing_torch_names"] = tuple(torch_contract.problems())
     if not (accelerators := tuple(device.kinds_and_sizes())):
-        return {**facts, "unseen": device.why_gpu_is_not_found()}
+        return {**facts, "gpu_problem": device.why_gpu_is_not_found()}
     chosen = device.choose(device.AUTO, 0)
     plain = in_torch.why_not(chosen) if chosen.type in in_torch.KINDS else ""
     return {
         **facts,
         "accelerators": accelerators,
         "loads": tuple(device.free_memory_and_utilization()),
-        "plain_kernels": plain,
+        "kernels_problem": plain,
     }
 
 
-def memory_bytes() -> int | None:
+def memory_limit() -> int | None:
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min(
         (limit for limit in _cgroup_numbers("memory.max", "memory.limit_in_bytes") if limit < total), default=None
     )
 
 
-def cores() -> float | None:
+def cpu_quota() -> float | None:
     """CPU quota of the control group, in cores; None without one."""
     quotas = []
     for folder in _cgroup_folders():
@@ -160,7 +163,7 @@ def cores() -> float | None:
     return min(quotas, default=None)
 
 
-def processes() -> int | None:
+def process_limit() -> int | None:
     """Limit of processes and threads for the control group, and for the user unless it is root; None without one."""
     of_user = _limit(resource.RLIMIT_NPROC)
     limits = [] if of_user is None or os.geteuid() == 0 else [of_user]
@@ -179,9 +182,13 @@ def _cgroup_numbers(*names: str) -> Iterator[int]:
 
 def _cgroup_folders() -> Iterator[Path]:
     """Folders of this process's control groups and their parents; the lowest limit of any of them applies."""
-    for line in (_text(OWN_GROUPS) or "").splitlines():
+    for line in (_text(OWN_CGROUPS) or "").splitlines():
         _, controllers, path = line.split(":", 2)
-        for top in [GROUPS / name for name in controllers.split(",")] if controllers else [GROUPS, GROUPS / "unified"]:
+        for top in (
+            [CGROUP_ROOT / name for name in controllers.split(",")]
+            if controllers
+            else [CGROUP_ROOT, CGROUP_ROOT / "unified"]
+        ):
             folder = top / path.lstrip("/")
             if not folder.is_dir():
                 folder = top  # in a container, its own group is mounted there
@@ -202,7 +209,7 @@ def _free_bytes(folder: Path) -> int | None:
     return None
 
 
-def _works(opens: Callable[[], int]) -> bool:
+def _can_open(opens: Callable[[], int]) -> bool:
     try:
         os.close(opens())
     except (AttributeError, OSError):
@@ -210,7 +217,7 @@ def _works(opens: Callable[[], int]) -> bool:
     return True
 
 
-def _problem(action: Callable[[], object]) -> str:
+def _error_of(action: Callable[[], object]) -> str:
     try:
         action()
     except OSError as error:
@@ -218,14 +225,14 @@ def _problem(action: Callable[[], object]) -> str:
     return ""
 
 
-def _connect() -> None:
+def _connect_to_loopback() -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as server:
-        socket.create_connection(server.getsockname(), timeout=_CONNECT_TIMEOUT_S).close()
+        socket.create_connection(server.getsockname(), timeout=CONNECT_TIMEOUT_S).close()
 
 
 def _problem_of_seed(seed: Address) -> str:
     """Why a node can't be reached. A host that refuses the connection is reached: its node may not have started yet."""
-    if problem := _problem(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
+    if problem := _error_of(lambda: socket.getaddrinfo(*seed, type=socket.SOCK_STREAM)):
         return f"its name has no address: {problem}"
     if not tcp.own_address([seed]):
         return "this host has no route to its address"
@@ -238,20 +245,22 @@ def _problem_of_seed(seed: Address) -> str:
     return ""
 
 
-def _peers_read() -> bool:
+def _can_read_peer_memory() -> bool:
     pipe = subprocess.PIPE
     silent = subprocess.DEVNULL
-    with subprocess.Popen([sys.executable, "-c", _SHOW], stdin=pipe, stdout=pipe, stderr=silent) as shown:
-        assert shown.stdin is not None
-        assert shown.stdout is not None
-        probe = shown.stdout.read(PROBE_BYTES)
+    with subprocess.Popen(
+        [sys.executable, "-c", _PUBLISHER_SCRIPT], stdin=pipe, stdout=pipe, stderr=silent
+    ) as publisher:
+        assert publisher.stdin is not None
+        assert publisher.stdout is not None
+        probe = publisher.stdout.read(PROBE_BYTES)
         try:
-            command = [sys.executable, "-c", _READ, str(shown.pid), probe.hex()]
-            return subprocess.run(command, stderr=silent, timeout=_READING_S).returncode == 0
+            command = [sys.executable, "-c", _READER_SCRIPT, str(publisher.pid), probe.hex()]
+            return subprocess.run(command, stderr=silent, timeout=_READ_TIMEOUT_S).returncode == 0
         except subprocess.TimeoutExpired:
             return False
         finally:
-            shown.stdin.close()
+            publisher.stdin.close()
 
 
 def _synchronized() -> bool | None:

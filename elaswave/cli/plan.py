@@ -118,19 +118,22 @@ def _holders(config: Config, plan: Plan, survivors: Collection[str]) -> list[tup
 
 
 def _new_elements(profile: Profile, before: Plan, after: Plan) -> int:
-    held = dict(zip(before.worker_ids, before.layers, strict=True))
+    layers_before = dict(zip(before.worker_ids, before.layers, strict=True))
 
     @cache
-    def new(had: tuple[int, ...], has: tuple[int, ...]) -> int:
+    def added_elements(old_layers: tuple[int, ...], new_layers: tuple[int, ...]) -> int:
         units = zip(profile.unit_elements, profile.users, strict=True)
-        return sum(size for size, users in units if {*users} & {*has} and not {*users} & {*had})
+        return sum(size for size, users in units if {*users} & {*new_layers} and not {*users} & {*old_layers})
 
-    return sum(new(held.get(worker, ()), has) for worker, has in zip(after.worker_ids, after.layers, strict=True))
+    return sum(
+        added_elements(layers_before.get(worker, ()), new_layers)
+        for worker, new_layers in zip(after.worker_ids, after.layers, strict=True)
+    )
 
 
 REPLICAS_SHOWN = 12  # stages with more workers are shown as a summary
 LEGEND = "rank: micro-batches per step, and the share of the step in which the rank computes\n"
-LEVELS = "▁▂▃▄▅▆▇█"
+BAR_LEVELS = "▁▂▃▄▅▆▇█"
 
 EPILOG = """\
 Every setting of the config can be given on the command line:
@@ -150,7 +153,9 @@ def run(argv: Sequence[str]) -> int:
     parser.add_argument("--lose", type=int, nargs="+", default=[], metavar="RANK", help="ranks of lost workers")
     about = "number of workers of the job (default: two whole pipelines, or more for --lose; without CONFIG 8)"
     parser.add_argument("--devices", "--workers", dest="workers", type=int, metavar="N", help=about)
-    parser.number("--per-node", "K", "workers per node, which fail together (default: one pipeline; without CONFIG 8)")
+    parser.add_integer(
+        "--per-node", "K", "workers per node, which fail together (default: one pipeline; without CONFIG 8)"
+    )
     estimate.add_options(parser)
     arguments, overrides = parser.parse_with_settings(argv)
     if (arguments.config is None) == (arguments.model_parameters is None) or (arguments.config and arguments.json):
@@ -159,7 +164,7 @@ def run(argv: Sequence[str]) -> int:
     if arguments.model_parameters is not None:
         given = ("--workers", arguments.workers), ("--per-node", arguments.per_node)
         return estimate.show(arguments, config, *(_positive(option, value, 8) for option, value in given))
-    workers, lost = _checked(config, arguments.workers, arguments.lose)
+    workers, lost = _workers_and_lost_ranks(config, arguments.workers, arguments.lose)
     per_node = _positive("--per-node", arguments.per_node, config.parallelism.stages)
     profile = profile_of(config)
     before = forecast(config, profile, view_of(range(workers), per_node, 1))
@@ -181,7 +186,7 @@ def _positive(key: str, value: int | None, default: int) -> int:
     return default if value is None else value
 
 
-def _checked(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[int, frozenset[int]]:
+def _workers_and_lost_ranks(config: Config, workers: int | None, lose: Sequence[int]) -> tuple[int, frozenset[int]]:
     stages = config.parallelism.stages
     pipelines = max(2, math.ceil((max(lose, default=0) + 1) / stages))
     count = _positive("--workers", workers, stages * pipelines)
@@ -200,15 +205,15 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
     table = Table(title=f"{title}: {len(plan.worker_ids)} workers", title_justify="left", show_lines=True)
     table.add_column("stage", justify="right")
     table.add_column("layers")
-    summed = replicas > REPLICAS_SHOWN
-    for replica in range(1 if summed else replicas):
-        table.add_column("workers" if summed else f"pipeline {replica}")
+    is_summary = replicas > REPLICAS_SHOWN
+    for replica in range(1 if is_summary else replicas):
+        table.add_column("workers" if is_summary else f"pipeline {replica}")
     index = {member.rank: number for number, member in enumerate(forecast.view.members)}
     for stage, members in enumerate(plan.stages):
         ranks = range(stage, workers, num_stages)
         usual = Counter(plan.layers[member] for member in members).most_common(1)
         layers = usual[0][0] if usual else ()
-        if summed:
+        if is_summary:
             cells = [_stage_summary(forecast, members, len(lost.intersection(ranks)))]
         else:
             gone = {rank: Text(f"{rank}: lost", style="red") for rank in lost}
@@ -221,7 +226,7 @@ def _plan_table(title: str, forecast: Forecast, workers: int, lost: frozenset[in
 def _cell(forecast: Forecast, rank: int, member: int, usual: tuple[int, ...]) -> Text:
     """The cell of a worker; names its layers if they differ from those of most workers in its stage."""
     busy = forecast.busy[member]
-    level = LEVELS[min(int(busy * len(LEVELS)), len(LEVELS) - 1)]
+    level = BAR_LEVELS[min(int(busy * len(BAR_LEVELS)), len(BAR_LEVELS) - 1)]
     layers = forecast.plan.layers[member]
     own_layers = "" if layers == usual else f"\nlayers {number_ranges(layers)}"
     clock = "" if forecast.clocks is None else f"\n{forecast.clocks.mhz[member]} MHz"
@@ -240,12 +245,12 @@ def _stage_summary(forecast: Forecast, members: Sequence[int], lost: int) -> Tex
 
 
 def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove) -> list[Text]:
-    left = len(after.view.members)
+    survivors = len(after.view.members)
     total = len(before.view.members)
     speed = before.step / after.step
-    bound = left / total
+    bound = survivors / total
     lines = [
-        f"throughput: {100 * speed:.1f} % of before; {left} of {total} workers could reach {100 * bound:.1f} %: "
+        f"throughput: {100 * speed:.1f} % of before; {survivors} of {total} workers could reach {100 * bound:.1f} %: "
         f"{100 * speed / bound:.1f} % of the bound"
     ]
     if moved.lost:
@@ -259,6 +264,6 @@ def _facts(config: Config, before: Forecast, after: Forecast, moved: DataToMove)
             f"to move: {size(moved.state_bytes)} of optimizer state, in the background, "
             f"and {size(moved.weight_bytes)} of weights"
         )
-    if left < config.elasticity.min_workers:
+    if survivors < config.elasticity.min_workers:
         lines.append(f"paused: elasticity.min_workers = {config.elasticity.min_workers}; the job waits for workers")
     return [Text(line) for line in lines]

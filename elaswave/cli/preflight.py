@@ -89,12 +89,12 @@ def check_device(config: Config) -> None:
 
 
 def check_model(config: Config) -> None:
-    for key, name, known in (
+    for key, name, built_in in (
         ("model.name", config.model.name, MODELS),
         ("optimizer.name", config.optimizer.name, OPTIMIZERS),
     ):
-        if name not in known and ":" not in name:
-            import_named(key, name, known)
+        if name not in built_in and ":" not in name:
+            import_named(key, name, built_in)
     if config.model.base and config.model.name in MODELS:  # a class of the user's own may read anything
         check_file("model.base", config.model.base)
     shape = shape_of(config.model)

@@ -19,8 +19,8 @@ from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap
 
 QUIET_S = 3.0  # after this time, a message says what the command waits for
-OWN_CODE_S = 120.0  # timeout for the user's own code; after it the job starts without the result
-ENDING_S = 5.0
+USER_CODE_TIMEOUT_S = 120.0  # timeout for the user's own code; after it the job starts without the result
+EXIT_TIMEOUT_S = 5.0
 AS_IN_A_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
 
 
@@ -34,7 +34,7 @@ def rehearse(config: Config, say: Callable[[str], None]) -> None:
     names += [*config.run.loggers, *config.run.callbacks, *(source for _, source, _ in data_sources(config))]
     has_user_code = any(":" in name for name in names)
     if has_user_code or any(_is_slow(config, source) for _, source, _ in texts):
-        _in_a_process(config, OWN_CODE_S if has_user_code else None, say)
+        _try_out_in_child(config, USER_CODE_TIMEOUT_S if has_user_code else None, say)
 
 
 def _is_slow(config: Config, source: str) -> bool:
@@ -42,10 +42,10 @@ def _is_slow(config: Config, source: str) -> bool:
     return source == "datasets" or (source == "text" and bool(config.data.tokenizer))
 
 
-def _in_a_process(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
+def _try_out_in_child(config: Config, patience_s: float | None, say: Callable[[str], None]) -> None:
     context = multiprocessing.get_context("spawn")
     receiver, sender = context.Pipe(duplex=False)
-    process = context.Process(target=_try_all, args=(config, os.getcwd(), sender))
+    process = context.Process(target=_child_main, args=(config, os.getcwd(), sender))
     process.start()
     sender.close()
     error = None
@@ -54,7 +54,7 @@ def _in_a_process(config: Config, patience_s: float | None, say: Callable[[str],
             say("testing the data and classes of the config once, before the workers start")
         with contextlib.suppress(EOFError):  # the process has died; the workers will report the error
             error = receiver.recv() if receiver.poll(patience_s) else None
-        process.join(ENDING_S)
+        process.join(EXIT_TIMEOUT_S)
     finally:
         process.kill()
         process.join()
@@ -63,7 +63,7 @@ def _in_a_process(config: Config, patience_s: float | None, say: Callable[[str],
         raise error
 
 
-def _try_all(config: Config, folder: str, answer: Connection) -> None:
+def _child_main(config: Config, folder: str, answer: Connection) -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)
     bootstrap.die_with_parent(os.getppid())
     sys.path.insert(0, folder)  # as in workers, which are started with `python -m`

@@ -11,12 +11,12 @@ from rich.console import Console
 from rich.text import Text
 
 from elaswave.base.formatting import duration
-from elaswave.cli.arguments import RUNS, Parser
+from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.run.monitor.console import STATE_STYLES
 from elaswave.run.monitor.recovery_text import recovery_table
 from elaswave.run.monitor.runs import write_report
 from elaswave.run.monitor.summary import RunReport, as_json, carriers_text, devices_text, energy_text, rechecks_text
-from elaswave.run.run_folder import find_run, trainings_of
+from elaswave.run.run_folder import describe_trainings, find_run
 
 EPILOG = """\
 It writes report.html, report.json and trace.json into the run's folder.
@@ -24,7 +24,7 @@ It writes report.html, report.json and trace.json into the run's folder.
 Exit status: 0 the run is live, finished or was stopped by a signal, 1 it has
 failed or was lost, 2 there is no such run."""
 
-NAMES = 14  # width of the names in the list of facts
+NAME_WIDTH = 14  # width of the names in the list of facts
 
 
 def run(argv: Sequence[str]) -> int:
@@ -32,7 +32,7 @@ def run(argv: Sequence[str]) -> int:
     parser = Parser("report", about, EPILOG)
     parser.add_argument("run", nargs="?", default="latest", help="run folder, or its name in --runs (default: latest)")
     parser.add_argument("--reference", metavar="RUN", help="run of the same config without faults, to compare with")
-    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS)
+    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)
     parser.add_argument("--json", action="store_true", help="print report.json instead of the table")
     args = parser.parse_args(list(argv))
     folder = find_run(args.run, args.runs)
@@ -42,26 +42,26 @@ def run(argv: Sequence[str]) -> int:
         print(json.dumps(as_json(report), allow_nan=False))
     else:
         show(report, folder)
-    return int(report.state.is_bad)
+    return int(report.status.is_bad)
 
 
 def show(report: RunReport, folder: Path) -> None:
     width = shutil.get_terminal_size().columns
     print(recovery_table(report.recoveries, width))
     print()
-    state = _lines("state", report.history.run.describe(report.state), width)
-    Console().print(Text(state, style=STATE_STYLES[report.state]), soft_wrap=True)
+    state = _wrapped_row("state", report.history.run.describe(report.status), width)
+    Console().print(Text(state, style=STATE_STYLES[report.status]), soft_wrap=True)
     for name, value in facts(report):
-        print(_lines(name, value, width))
-    if trainings := trainings_of(folder):
-        print(f"{'this is':<{NAMES}}{trainings}")
-    print(f"{'report':<{NAMES}}{folder / 'report.html'}")
-    print(f"{'trace':<{NAMES}}{folder / 'trace.json'} (open in ui.perfetto.dev)")
+        print(_wrapped_row(name, value, width))
+    if trainings := describe_trainings(folder):
+        print(f"{'this is':<{NAME_WIDTH}}{trainings}")
+    print(f"{'report':<{NAME_WIDTH}}{folder / 'report.html'}")
+    print(f"{'trace':<{NAME_WIDTH}}{folder / 'trace.json'} (open in ui.perfetto.dev)")
 
 
-def _lines(name: str, value: str, width: int) -> str:
-    lines = textwrap.wrap(value, max(width - NAMES, NAMES), break_long_words=False, break_on_hyphens=False)
-    return f"{name:<{NAMES}}" + f"\n{'':<{NAMES}}".join(lines)
+def _wrapped_row(name: str, value: str, width: int) -> str:
+    lines = textwrap.wrap(value, max(width - NAME_WIDTH, NAME_WIDTH), break_long_words=False, break_on_hyphens=False)
+    return f"{name:<{NAME_WIDTH}}" + f"\n{'':<{NAME_WIDTH}}".join(lines)
 
 
 def facts(report: RunReport) -> list[tuple[str, str]]:
@@ -90,15 +90,15 @@ def facts(report: RunReport) -> list[tuple[str, str]]:
         rows.append(("rechecked", rechecks))
     if report.devices:
         rows.append(("devices", devices_text(report.devices)))
-    if by := carriers_text(report.history):
-        rows.append(("sums by", by))
+    if carriers := carriers_text(report.history):
+        rows.append(("sums by", carriers))
     if report.energy is not None:
         rows.append(("energy", f"{energy_text(report.energy)} ({report.energy.label.partition(', ')[2]})"))
     if last is not None and last.digest is not None:
         rows.append(("state digest", last.digest))
     if report.comparison is not None:
         rows.append(("reference", report.comparison.reason))
-    shown = report.history.run.describe(report.state)  # is already shown as the state
-    failures = [str(report.state) if failure == shown else failure for failure in report.failures]
-    rows.append(("verdict", "; ".join(failures) or ("good so far" if report.state.goes_on else "good")))
+    shown = report.history.run.describe(report.status)  # is already shown as the state
+    failures = [str(report.status) if failure == shown else failure for failure in report.failures]
+    rows.append(("verdict", "; ".join(failures) or ("good so far" if report.status.is_ongoing else "good")))
     return rows

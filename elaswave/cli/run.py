@@ -141,7 +141,7 @@ def _elasticity_variables(arguments: argparse.Namespace) -> dict[str, str]:
 
 def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
     variables = {
-        run_folder.VARIABLE: str(folder),
+        run_folder.RUN_FOLDER_VARIABLE: str(folder),
         launch_settings.GRACE: "0.05",  # a new job has no existing primary
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # torchrun's default, set here to avoid its warning
     }
@@ -154,14 +154,14 @@ def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[s
 
 def _parser() -> Parser:
     parser = Parser("run", "Run a training script on this machine; lost workers are replaced.", EPILOG)
-    parser.number("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
-    parser.number("--spares", "S", "number of spares, which replace lost workers (default 1)")
+    parser.add_integer("--workers", "N", f"number of workers (default: one per accelerator, or {DEFAULT_WORKERS})")
+    parser.add_integer("--spares", "S", "number of spares, which replace lost workers (default 1)")
     parser.add_argument("--faults", metavar="FILE", help="scenario of faults to inject, such as configs/faults/x.toml")
     parser.add_argument("--name", help="part of the run folder's name (default: the script's name)")
     parent = Path(os.environ.get(run_folder.PARENT_VARIABLE, "runs"))
     about = "parent of all run folders (default: $ELASWAVE_RUNS, or runs)"
     parser.add_argument("--runs", type=Path, default=parent, metavar="FOLDER", help=about)
-    parser.number("--port", "P", "loopback port (default: a free one)", 0)
+    parser.add_integer("--port", "P", "loopback port (default: a free one)", 0)
     for key, (metavar, about) in CHECKPOINT_OPTIONS.items():
         parser.add_argument(f"--checkpoint.{key}", metavar=metavar, help=f"{about}, unless the script sets it")
     for key, (metavar, about) in ELASTICITY_OPTIONS.items():

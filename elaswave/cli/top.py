@@ -14,11 +14,11 @@ from elaswave.run.event_files import Follower
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.runs import is_over
 from elaswave.run.monitor.top_screen import screen
-from elaswave.run.run_folder import find_run, trainings_of
+from elaswave.run.run_folder import describe_trainings, find_run
 
-EVERY_S = 0.25
-TRAININGS = 2  # lines that the names of a script's trainings may take
-LINES = 1000  # height of an output that is no terminal
+REFRESH_S = 0.25
+TRAININGS_LINES = 2  # lines that the names of a script's trainings may take
+NON_TERMINAL_HEIGHT = 1000  # height of an output that is no terminal
 
 
 def run(argv: Sequence[str]) -> int:
@@ -33,22 +33,22 @@ def run(argv: Sequence[str]) -> int:
     out = Console()
 
     def display(height: int) -> Group:
-        trainings = trainings_of(folder)
+        trainings = describe_trainings(folder)
         more = [Text(trainings)] if trainings else []
-        height -= TRAININGS * len(more)
+        height -= TRAININGS_LINES * len(more)
         name = folder.resolve().name
         return Group(screen(live_run, name, SYSTEM.wall(), height, out.width, over=is_over(live_run)), *more)
 
     live_run.observe_all(follower.stream())
     if arguments.once or not sys.stdout.isatty():
-        out.print(display(LINES))
+        out.print(display(NON_TERMINAL_HEIGHT))
     else:
         pause = threading.Event()
         with Live(console=out, screen=True, auto_refresh=False) as live:
             try:
-                while not pause.wait(EVERY_S):
+                while not pause.wait(REFRESH_S):
                     live_run.observe_all(follower.poll())
                     live.update(display(out.height), refresh=True)
             except KeyboardInterrupt:
                 pass
-    return int(live_run.state(over=is_over(live_run)).is_bad)
+    return int(live_run.status(over=is_over(live_run)).is_bad)

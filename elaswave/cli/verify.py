@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from elaswave.base.formatting import text_table
-from elaswave.cli.arguments import RUNS, Parser
+from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.run.monitor.comparison import Verdict, compare
 from elaswave.run.monitor.runs import read_history
 from elaswave.run.run_folder import find_run
@@ -18,7 +18,7 @@ def run(argv: Sequence[str]) -> int:
     parser = Parser("verify", "Compare two runs step by step, bit by bit.", ends)
     parser.add_argument("run_a", metavar="RUN_A", help="run folder, or its name in --runs")
     parser.add_argument("run_b", metavar="RUN_B", help="the same")
-    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS)
+    parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     args = parser.parse_args(list(argv))
     folders = [find_run(name, args.runs) for name in (args.run_a, args.run_b)]

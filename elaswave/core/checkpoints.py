@@ -20,7 +20,7 @@ from elaswave.errors import ConfigError, ElasWaveError, Fenced, PeerLost
 from elaswave.links.group import Group
 from elaswave.run.event_fields import Checkpoint, Error
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import stamp
+from elaswave.run.run_folder import utc_stamp
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 from elaswave.state.checkpoint.folders import Manifest, Outcome
@@ -57,7 +57,7 @@ class Checkpoints:
         self._run_folder = run_folder
         self._recorder = recorder
         now_s = SYSTEM.wall()
-        self.run = run_folder.name if run_folder else f"{stamp(now_s)}-{now_s:.6f}"
+        self.run = run_folder.name if run_folder else f"{utc_stamp(now_s)}-{now_s:.6f}"
         self._job_folder = checked_folder(config, run_folder)
         self._training = 0
         self._keeps_older = False

@@ -23,7 +23,7 @@ from elaswave.launch.notices import leave_at_notice
 from elaswave.links.mesh import Mesh
 from elaswave.run.event_fields import Joined, Run
 from elaswave.run.events import Recorder
-from elaswave.run.run_folder import began, name_of
+from elaswave.run.run_folder import has_begun, name_of
 from elaswave.state.numerics.threads import pin_threads
 
 SIGNALLED = 128  # exit status of a process ended by a signal, minus the signal's number, as shells have it
@@ -178,7 +178,7 @@ def take_rank(member: Member) -> None:
         client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
-    member.has_committed_step = began(member.run_folder)  # perhaps while this worker waited as a spare
+    member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare
     view = client.newest
     recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
     if not member.has_committed_step and client.rank == min(view.ranks()):

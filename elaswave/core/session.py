@@ -25,7 +25,7 @@ from elaswave.run.monitor.sinks import (
     SafeSink,
     TensorBoard,
 )
-from elaswave.run.run_folder import CONFIG_FILE, LATER, VARIABLE, write_config
+from elaswave.run.run_folder import CONFIG_FILE, LATER_TRAINING, RUN_FOLDER_VARIABLE, write_config
 from elaswave.state.checkpoint.folders import AUTO
 
 FIRST_RUN_FOLDER = "ELASWAVE_FIRST_RUN_FOLDER"
@@ -37,14 +37,14 @@ def connect_to_launcher() -> None:
     """Connect this process to its launcher: it ends with it, reports errors to it, and logs to the job's W&B run."""
     bootstrap.die_with_parent()
     exit_report.install()
-    if folder := os.environ.get(VARIABLE):
+    if folder := os.environ.get(RUN_FOLDER_VARIABLE):
         if training := stay.next_training():
-            later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER}{training + 1}"
+            later_folder = f"{os.environ.setdefault(FIRST_RUN_FOLDER, folder)}{LATER_TRAINING}{training + 1}"
             os.makedirs(later_folder, exist_ok=True)
             if os.environ.get("WANDB_RUN_ID") == Path(folder).name:
                 del os.environ["WANDB_RUN_ID"]
             folder = later_folder
-            os.environ[VARIABLE] = folder
+            os.environ[RUN_FOLDER_VARIABLE] = folder
         os.environ.setdefault("WANDB_RUN_ID", Path(folder).name)  # so that a replacement logs to the same run of W&B
         os.environ.setdefault("WANDB_RESUME", "allow")
 
@@ -55,7 +55,7 @@ def check_resume(config: Config, training: int) -> None:
     folder = config.checkpoint.folder
     if exit_report.NODE_SOCKET not in os.environ or wanted in ("", AUTO):
         return
-    match = re.search(rf"[-/]{LATER[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
+    match = re.search(rf"[-/]{LATER_TRAINING[1:]}(\d+)(/|$)", wanted)  # a run folder, or part of checkpoint.folder
     if (wanted, folder) in _resumed or (match and int(match[1]) != training + 1):
         why = f"is of another training of this script; with {AUTO!r}, each finds its own"
         raise ConfigError("checkpoint.resume", wanted, why)
@@ -69,7 +69,7 @@ def open_recorder(
     all_loggers = [*loggers, *(import_named("run.loggers", name, ()) for name in config.run.loggers)]
     all_callbacks = [*callbacks, *(import_named("run.callbacks", name, ())() for name in config.run.callbacks)]
     sinks: list[Sink] = [*map(SafeSink, map(LoggerSink, all_loggers)), *map(SafeSink, map(CallbackSink, all_callbacks))]
-    folder = os.environ.get(VARIABLE)
+    folder = os.environ.get(RUN_FOLDER_VARIABLE)
     worker_id = os.environ.get("ELASWAVE_WORKER_ID") or f"{os.getpid():012x}"
     if folder:
         sinks.append(DetailFilter(JsonlSink(folder, worker_id=worker_id), config.run.detailed_steps))

@@ -14,7 +14,7 @@ from elaswave.faults.orders import Orders, agree_on_victims, claim, is_claimed, 
 from elaswave.faults.scenario import FAULTS, Scenario, load
 from elaswave.run.events import Recorder
 from elaswave.run.monitor.state import RankState
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 
 class Injector:
@@ -122,7 +122,9 @@ def roles(job: Member) -> list[RankState]:
             rank=member.rank,
             node_id=member.node_id,
             stage=stage_of.get(index),
-            keeps=frozenset(view.members[shard].rank for shard, keepers in enumerate(holders) if index in keepers),
+            copied_ranks=frozenset(
+                view.members[shard].rank for shard, keepers in enumerate(holders) if index in keepers
+            ),
         )
         for index, member in enumerate(view.members)
     ]
@@ -131,7 +133,7 @@ def roles(job: Member) -> list[RankState]:
 def open_probe(recorder: Recorder) -> Probe | None:
     """What injects the faults of this run, as its environment names them; None without a run folder."""
     path = os.environ.get(FAULTS)
-    folder = os.environ.get(VARIABLE)
+    folder = os.environ.get(RUN_FOLDER_VARIABLE)
     if not folder:
         return None
     rank = lambda: int(recorder.identity.get("rank", -1))  # noqa: E731

@@ -10,7 +10,7 @@ from elaswave.faults.fault import KINDS, Fault, Process, Undo, Victim
 from elaswave.faults.orders import claim, send_order
 from elaswave.faults.scenario import Scenario
 from elaswave.run import event_fields
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.state import RankState, RunState
 
@@ -24,7 +24,7 @@ def choose_victims(fault: Fault, members: Sequence[RankState], salt: str) -> tup
         if (not fault.ranks or member.rank in fault.ranks)
         and (fault.stage is None or member.stage == fault.stage)
         and (fault.node is None or nodes.index(member.node_id) == fault.node)
-        and (fault.holder is None or fault.holder in member.keeps)
+        and (fault.holder is None or fault.holder in member.copied_ranks)
     ]
     if fault.random is None:
         return tuple(candidates)
@@ -54,11 +54,11 @@ class Timing:
                 self._draw_next_time(run, now)
             return now >= (self.at_s or 0.0) and run.step >= (self.at_step or 0.0)
         if fault.after is not None:
-            happened = run.seen[str(fault.after)]
+            happened = run.event_counts[str(fault.after)]
             self.seen = happened if self.seen is None else self.seen
             ready = happened >= self.seen + fault.nth
         else:
-            ready = fault.spare_by is None or bool(run.spares) or run.step >= fault.spare_by - 1
+            ready = fault.spare_by is None or bool(run.spare_pids) or run.step >= fault.spare_by - 1
         if self.at_s is None and ready:
             self.at_s = now + fault.delay_s
         return self.at_s is not None and now >= self.at_s
@@ -112,7 +112,7 @@ class Nemesis:
     def done(self) -> bool:
         return not self._timings and not self._active
 
-    def observe(self, events: Iterable[Raw]) -> None:
+    def observe(self, events: Iterable[RawEvent]) -> None:
         """Read new events of the run, and do what is due; call it a few times per second, with or without events."""
         now = self.clock.monotonic()
         for event in events:
@@ -138,7 +138,7 @@ class Nemesis:
             event_fields.FaultInjected, what="heal", target_rank=None, target_pid=None, step=step, more=more
         )
 
-    def _undo_later(self, event: Raw, now: float) -> None:
+    def _undo_later(self, event: RawEvent, now: float) -> None:
         """Remember to undo what a worker has done to itself and cannot undo, as it has stopped."""
         if event.get("kind") != Kind.FAULT or not event.get("phase") or event["what"] not in KINDS:
             return
@@ -162,7 +162,7 @@ class Nemesis:
             for claiming_rank, hit_ranks, victims in self._targets(fault, ranks):
                 if claim(self.run_folder, name, claiming_rank):
                     for rank in hit_ranks:
-                        pid = None if rank is None else self.run.slots[rank].pid
+                        pid = None if rank is None else self.run.rank_states[rank].pid
                         fault.record(self.recorder, name, self.run.step + 1, rank, pid)
                     undo = fault.from_outside(self.run_folder, victims)
                     if fault.lasts_s is not None:
@@ -174,7 +174,9 @@ class Nemesis:
         if not fault.has_victims:
             return ()
         if fault.victim is Victim.COORDINATOR:
-            return tuple(self._ranks_on(self.run.leader)) if self.run.leader in self.run.agents else None
+            return (
+                tuple(self._ranks_on(self.run.primary_node_id)) if self.run.primary_node_id in self.run.agents else None
+            )
         ranks = choose_victims(fault, self.run.members, name)
         wanted = len(fault.ranks) if fault.random is None else fault.random
         return ranks if ranks and len(ranks) >= wanted else None
@@ -190,18 +192,18 @@ class Nemesis:
         self, fault: Fault, ranks: tuple[int, ...]
     ) -> Iterator[tuple[int, Sequence[int | None], Sequence[Process]]]:
         """What is hit separately: the rank that claims it, the ranks that are hit with it, and its processes."""
-        slots = self.run.slots
+        slots = self.run.rank_states
         if not fault.has_victims:
             yield -1, [None], []
         elif fault.hits is Victim.WORKER:
-            yield from ((rank, [rank], [Process(slots[rank].pid or 0, slots[rank].ticks)]) for rank in ranks)
+            yield from ((rank, [rank], [Process(slots[rank].pid or 0, slots[rank].started_ticks)]) for rank in ranks)
         else:
             hits = {slots[rank].node_id: rank for rank in reversed(ranks)}
             if fault.hits is Victim.COORDINATOR:
-                hits = {self.run.leader: min(ranks, default=-1)}
+                hits = {self.run.primary_node_id: min(ranks, default=-1)}
             for node_id, rank in hits.items():
                 if agent := self.run.agents.get(node_id):
-                    yield rank, self._ranks_on(node_id), [Process(agent.pid, agent.ticks)]
+                    yield rank, self._ranks_on(node_id), [Process(agent.pid, agent.started_ticks)]
 
     def _ranks_on(self, node_id: str) -> list[int]:
         return [member.rank for member in self.run.members if member.node_id == node_id]

@@ -12,7 +12,7 @@ from pydantic import BaseModel, ConfigDict, Field, Strict, ValidationError, crea
 from pydantic_core import from_json
 
 from elaswave.errors import ConfigError
-from elaswave.run.event_fields import FIELDS
+from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
 Number = Annotated[int, Field(ge=0, lt=1 << 63)]
@@ -55,7 +55,7 @@ def _event_model(
     kind: Kind, base: type[Statement], *names: str, **others: tuple[Any, Any]
 ) -> tuple[str, type[Statement]]:
     """A kind of event with the fields that the checker needs; `others` have a type and a default of their own."""
-    hints = get_type_hints(FIELDS[kind])
+    hints = get_type_hints(EVENT_CLASSES[kind])
     fields: Any = {name: (_bounded(hints[name]), ...) for name in names} | others
     return str(kind), create_model(kind, __base__=base, **fields)
 

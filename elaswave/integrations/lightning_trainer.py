@@ -33,7 +33,7 @@ from elaswave.integrations import launched
 from elaswave.integrations.launched import role
 from elaswave.integrations.shared_outputs import PLAIN, SharedOutputs, callable_modules
 from elaswave.job import Job, loop_of
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.script.data.streams import NO_BATCH
 from elaswave.script.loop import trackers
 from elaswave.script.loop.idle import batches_of
@@ -286,7 +286,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.trainer.accumulate_grad_batches = 1
         self.workers = launched.workers()
         for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
-            if (folder := os.environ.get(VARIABLE)) and getattr(logger, "_version", "") is None:
+            if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
                 logger._version = Path(folder).name
 
     def __prepare_data(self) -> None:

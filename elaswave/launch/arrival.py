@@ -11,7 +11,7 @@ from elaswave.launch import seal
 from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
 from elaswave.launch.launch_settings import OWN_PROCESSES, settings_of
-from elaswave.run.run_folder import began, current_run_folder, of_first_training
+from elaswave.run.run_folder import current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
 EVERY_OPERATION = "ELASWAVE_REPLAY_EVERY_OPERATION"  # set after a replay has failed, perhaps for its shortcuts
@@ -31,7 +31,7 @@ def _first_folder() -> Path | None:
 
 def is_late() -> bool:
     """Whether other workers run the script's code before this process, and have done or will do all that it does."""
-    return is_spare() or began(_first_folder())
+    return is_spare() or has_begun(_first_folder())
 
 
 def job_paths() -> list[str]:
@@ -69,7 +69,7 @@ def take_over(local_rank: int) -> None:
         from elaswave.launch import on_host
 
         on_host.end(local_rank)
-    if not began(_first_folder()) and not this_worker.is_replaying:
+    if not has_begun(_first_folder()) and not this_worker.is_replaying:
         seal.end()
 
 
@@ -79,11 +79,11 @@ def wait_for_first_step() -> None:
     Ends this process if they take longer than they may to come, to get ready, and to compute a step.
     """
     folder = _first_folder()
-    if folder is None or began(folder) or not seal.is_sealed():
+    if folder is None or has_begun(folder) or not seal.is_sealed():
         return
     settings = settings_of({}, os.environ)
     deadline = Deadline(settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s)
-    while not began(folder):
+    while not has_begun(folder):
         if deadline.passed():
             problem = f"this spare has waited {deadline.timeout_s:g} s for the first step of the job"
             error = DeadlineExceeded(f"{problem}; if the script needs that long, raise elasticity.start_timeout_s")

@@ -172,7 +172,7 @@ class ElasticRendezvous(RendezvousHandler):
         self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
         self._monitor.start(folder)
         os.environ.update(service.worker_env() | for_workers(self.settings))
-        os.environ[run_folder.VARIABLE] = str(folder)
+        os.environ[run_folder.RUN_FOLDER_VARIABLE] = str(folder)
         os.environ[bootstrap.PARENT_PID] = str(os.getpid())
         return service
 

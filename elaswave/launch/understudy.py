@@ -22,7 +22,7 @@ from pathlib import Path
 from elaswave.base.clock import Deadline
 from elaswave.base.fork_channel import receive_message, send_message
 from elaswave.launch import arrival, bootstrap, seal
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 ADOPTION_SOCKET = "ELASWAVE_ADOPTION_SOCKET"  # name of the socket at which the agent adopts copies
 ADOPTION_S = 30.0
@@ -114,7 +114,7 @@ def _why_no_copy(shared: list[tuple[int, int]]) -> str:
 
 def _print_once(text: str) -> None:
     with contextlib.suppress(KeyError, OSError):
-        Path(os.environ[VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
+        Path(os.environ[RUN_FOLDER_VARIABLE], NO_COPIES_MARK).touch(exist_ok=False)
         seal.print_line(text)
 
 

@@ -1,12 +1,13 @@
 """A run's folder and its events, and what people see of them."""
 
 EXPORTS = {
-    "event_fields": "Ballot Checkpoint ClocksApplied Commit CommitFields Costs Death Ended Error FIELDS FaultInjected "
-    "HarmFields Joined Left Metrics Node PassFields RecheckFields Recovered RecoveryFields Rest "
-    "Reviewed Run Scales Server SizeFields Slow Span Spare ViewChange WentBack Wrong",
+    "event_fields": "Ballot Checkpoint ClocksApplied Commit CommitFields Costs Death EVENT_CLASSES Ended Error "
+    "FaultInjected HarmFields Joined Left Metrics Node PassFields RecheckFields Recovered "
+    "RecoveryFields Rest Reviewed Run Scales Server SizeFields Slow Span Spare ViewChange WentBack "
+    "Wrong",
     "event_files": "Follower JsonlSink",
-    "event_reading": "Raw",
-    "events": "BY_SCRIPT Described GOES_BACK Kind Phase Recorder Sink StepPart",
+    "event_reading": "RawEvent",
+    "events": "BY_SCRIPT GOES_BACK Kind Phase Recorder Sink StepPart TypedEvent",
     "monitor.charts": "SEGMENTS",
     "monitor.comparison": "Verdict compare",
     "monitor.console": "Console PlainProgress STATE_STYLES",
@@ -22,8 +23,8 @@ EXPORTS = {
     "monitor.steps": "ledger",
     "monitor.summary": "RunReport as_json build_report carriers_text devices_text energy_of energy_text rechecks_text",
     "monitor.top_screen": "screen",
-    "run_folder": "CONFIG_FILE EVENTS_FOLDER GOING_BACK LATER PARENT_VARIABLE RUN_NAME SPACE_BYTES VARIABLE began "
-    "create current_run_folder ensure find_run goes_back known_before_start mark_begun name_of "
-    "of_first_training of_torchrun parent_of_runs read_config reserve_start stamp trainings_of "
-    "write_config",
+    "run_folder": "CONFIG_FILE EVENTS_FOLDER GOING_BACK_FILE LATER_TRAINING PARENT_VARIABLE RUN_FOLDER_VARIABLE "
+    "RUN_NAME SPACE_BYTES create current_run_folder describe_trainings ensure find_run goes_back "
+    "has_begun known_before_start mark_begun name_of of_first_training of_torchrun parent_of_runs "
+    "read_config reserve_start utc_stamp write_config",
 }

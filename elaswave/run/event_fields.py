@@ -20,7 +20,7 @@ from elaswave.run.events import Kind
 
 T = TypeVar("T")
 
-FIELDS: dict[Kind, type] = {}
+EVENT_CLASSES: dict[Kind, type] = {}
 """The class of each kind of event."""
 
 
@@ -30,7 +30,7 @@ def recorded(*, init: Literal[False] = False) -> Any:
 
 
 @dataclass_transform(kw_only_default=True, frozen_default=True, field_specifiers=(recorded,))
-def common(plain: type[T]) -> type[T]:
+def shared_fields(plain: type[T]) -> type[T]:
     """Makes a frozen dataclass of fields that several kinds of events have."""
     return dataclass(frozen=True, slots=True, kw_only=True)(plain)
 
@@ -40,11 +40,11 @@ def event(kind: Kind) -> Callable[[type[T]], type[T]]:
     """Makes a frozen dataclass of the fields of a kind of event."""
 
     def make(plain: type[T]) -> type[T]:
-        event_class: Any = common(plain)
+        event_class: Any = shared_fields(plain)
         optional = {item.name for item in fields(event_class) if item.default is not MISSING}
         event_class.__required_keys__ = frozenset(plain.__annotations__) - optional
         event_class.kind = kind
-        FIELDS[kind] = event_class
+        EVENT_CLASSES[kind] = event_class
         return event_class
 
     return make
@@ -59,7 +59,7 @@ class Column:
     summary: Callable[[Sequence[float]], float] = median  # makes it from the values of all steps
 
 
-@common
+@shared_fields
 class Event:
     """What every event has: its time in wall seconds, and its writer, which is a worker or the service of a node."""
 
@@ -70,7 +70,7 @@ class Event:
     pid: int | None = recorded()
 
 
-@common
+@shared_fields
 class ByWorker(Event):
     """An event that only workers write."""
 

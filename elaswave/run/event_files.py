@@ -18,16 +18,16 @@ from typing import Any
 from pydantic_core import from_json
 
 from elaswave.base.formatting import bounded_integer, for_json
-from elaswave.run.event_reading import Raw, time_of
+from elaswave.run.event_reading import RawEvent, time_of
 from elaswave.run.run_folder import EVENTS_FOLDER
 
 WAITING_MAX = 20_000  # limit of events that wait in memory; the oldest are dropped first
 
-_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+_OPEN_FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 _encoder = json.JSONEncoder(separators=(",", ":"), default=str, allow_nan=False)
 
 
-def _encode(event: Raw) -> str:
+def _encode(event: RawEvent) -> str:
     try:
         return _encoder.encode(event)
     except ValueError:
@@ -52,9 +52,9 @@ class JsonlSink:
         self._node_id = node_id
         self._fd: int | None = None
         self._has_final_name = False
-        self._torn = False  # the file ends with an incomplete line
-        self._closed = False
-        self._complained = False
+        self._is_torn = False  # the file ends with an incomplete line
+        self._is_closed = False
+        self._has_complained = False
         self._waiting: deque[bytes] = deque()
         self._lock = threading.Lock()
         self.path: Path | None = None
@@ -67,10 +67,10 @@ class JsonlSink:
             self._folder = run_folder / EVENTS_FOLDER
             self._node_id = node_id
             self._has_final_name = False
-            self._torn = False
+            self._is_torn = False
             self._write_waiting()
 
-    def emit(self, event: Raw) -> None:
+    def emit(self, event: RawEvent) -> None:
         try:
             line = _encode(event).encode() + b"\n"
         except Exception as error:  # an error in telemetry must not end the training
@@ -90,13 +90,13 @@ class JsonlSink:
         with self._lock:
             if self._fd is not None:
                 self._write_waiting()
-            self._closed = True
+            self._is_closed = True
             self._drop_waiting()
             self._close_file()
 
     def _write_waiting(self, rank: object = None) -> None:
         try:
-            if self._closed:
+            if self._is_closed:
                 self._drop_waiting()
             elif self._folder is not None:
                 if not self._has_final_name:
@@ -110,11 +110,11 @@ class JsonlSink:
     def _write(self, line: bytes) -> None:
         if self._fd is None:
             raise OSError("the file is not open")
-        if self._torn:  # end the incomplete line that a full disk has left
+        if self._is_torn:  # end the incomplete line that a full disk has left
             line = b"\n" + line
         written = os.write(self._fd, line)
-        self._torn = written < len(line)
-        if self._torn:
+        self._is_torn = written < len(line)
+        if self._is_torn:
             raise OSError(f"only {written} of {len(line)} bytes were written")
 
     def _open_or_rename(self, folder: Path, rank: object) -> None:
@@ -125,7 +125,7 @@ class JsonlSink:
             path = path.with_name(f"{path.name}{self._worker_id}.jsonl")
         if self._fd is None:
             folder.mkdir(parents=True, exist_ok=True)
-            self._fd = os.open(path, _FLAGS, 0o644)
+            self._fd = os.open(path, _OPEN_FLAGS, 0o644)
         elif self.path is not None and path != self.path:
             self.path.rename(path)
         self.path = path
@@ -141,9 +141,9 @@ class JsonlSink:
             self._fd = None
 
     def _complain(self, error: Exception) -> None:
-        if self._complained:
+        if self._has_complained:
             return
-        self._complained = True
+        self._has_complained = True
         try:
             where = self.path or self._folder
             sys.stderr.write(f"elaswave: cannot write {where}, events may be lost: {error}\n")
@@ -152,7 +152,7 @@ class JsonlSink:
 
 
 CHUNK_BYTES = 1 << 20  # limit of bytes read from one file at a time
-LONG = re.compile(rb"(?<![.\d])\d{19}")  # matches every integer that may have more than 64 bits
+LONG_INTEGER = re.compile(rb"(?<![.\d])\d{19}")  # matches every integer that may have more than 64 bits
 
 
 class Follower:
@@ -210,9 +210,9 @@ class Follower:
 
     def _parse(self, data: bytes) -> list[dict[str, Any]]:
         events = []
-        has_no_long_integers = LONG.search(data) is None
+        has_no_long_integers = LONG_INTEGER.search(data) is None
         for line in filter(None, data.splitlines()):
-            event = _parsed(line, has_no_long_integers)
+            event = _parse_line(line, has_no_long_integers)
             if isinstance(event, dict):
                 events.append(event)
             else:
@@ -220,7 +220,7 @@ class Follower:
         return events
 
 
-def _parsed(line: bytes, may_use_fast_parser: bool) -> Any:
+def _parse_line(line: bytes, may_use_fast_parser: bool) -> Any:
     """The value in a line, None if it is not JSON; the fast parser refuses some text, such as half surrogate pairs."""
     if may_use_fast_parser:
         try:

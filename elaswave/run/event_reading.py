@@ -8,7 +8,7 @@ from typing import Any, TypeGuard, TypeVar, get_args, get_type_hints
 
 T = TypeVar("T")
 
-Raw = Mapping[str, Any]
+RawEvent = Mapping[str, Any]
 """An event as it was read from a file."""
 TIME_MAX_S = 1e11
 
@@ -18,25 +18,25 @@ def is_time(value: object) -> TypeGuard[float]:
     return isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value < TIME_MAX_S
 
 
-def time_of(event: Raw) -> float:
+def time_of(event: RawEvent) -> float:
     """Sort key; events without a time come first."""
     t = event.get("t")
     return float(t) if is_time(t) else 0.0
 
 
-def number(value: object) -> float | None:
+def as_number(value: object) -> float | None:
     return float(value) if isinstance(value, (int, float)) and not isinstance(value, bool) else None
 
 
-def integer(value: object) -> int | None:
+def as_integer(value: object) -> int | None:
     return value if isinstance(value, int) and not isinstance(value, bool) else None
 
 
-def mapping(value: object) -> Mapping[str, Any]:
+def as_mapping(value: object) -> Mapping[str, Any]:
     return value if isinstance(value, Mapping) else {}
 
 
-def read(kind: type[T], event: Raw) -> T:
+def read(kind: type[T], event: RawEvent) -> T:
     """An event as an object of its class; raises ValueError if a field is missing or impossible.
 
     Unknown fields are ignored, absent texts are empty.

@@ -76,7 +76,7 @@ class Kind(StrEnum):
     ERROR = "error"
 
 
-class Described(Protocol):
+class TypedEvent(Protocol):
     """An event as an object of its class in `event_fields`."""
 
     kind: ClassVar[Kind]
@@ -109,9 +109,9 @@ class Recorder:
         while self._deferred:
             self._deferred.pop(0)()
 
-    def emit(self, kind: Callable[P, Described], *_: P.args, **fields: P.kwargs) -> None:
+    def emit(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
         """Record an event; `kind` is its class in `event_fields`, so that the type checker can check `fields`."""
-        name = cast(type[Described], kind).kind
+        name = cast(type[TypedEvent], kind).kind
         if name is not Kind.SPAN:
             self.flush_deferred()
         event = {"t": self.clock.wall(), "kind": str(name), **self.identity, **fields}

@@ -22,24 +22,24 @@ from elaswave.base.formatting import bounded_integer
 from elaswave.base.spelling import did_you_mean
 from elaswave.errors import ConfigError, LaunchError
 
-VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launcher sets it for the workers
+RUN_FOLDER_VARIABLE = "ELASWAVE_RUN_FOLDER"  # the folder of this run; the launcher sets it for the workers
 PARENT_VARIABLE = "ELASWAVE_RUNS"  # where plain torchrun makes run folders
 RUNS = "runs"  # default parent of all run folders
 RUN_NAME = re.compile(r"(?P<began>\d{8}-\d{6})-(?P<name>.+)")  # the start in UTC, and the name that the user gave
-LATER = "-training-"
+LATER_TRAINING = "-training-"
 """Ends the names of the run folders of a script's later trainings, with their numbers; they lie beside the first."""
 
 CONFIG_FILE = "config.json"
 EVENTS_FOLDER = "events"
-BEGAN = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
-GOING_BACK = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
+BEGAN_FILE = "began"  # a file that marks that the job has committed a step, so that it never silently starts over
+GOING_BACK_FILE = "going_back.json"  # while the workers are started again, to repeat steps that may be wrong
 SPACE_BYTES = 64 * 2**20  # free space that a run's events, logs and reports may need
 
 
 # -- names -----------------------------------------------------------------------------------------------------
 
 
-def stamp(wall_s: float) -> str:
+def utc_stamp(wall_s: float) -> str:
     """UTC time as in the folders' names: `20260131-235959`."""
     return time.strftime("%Y%m%d-%H%M%S", time.gmtime(wall_s))
 
@@ -52,7 +52,7 @@ def name_of(folder: Path | None) -> str:
 
 def of_first_training(folder: Path) -> Path:
     """The run folder of a script's first training, from that of any of its trainings."""
-    return folder.parent / re.sub(rf"{LATER}\d+$", "", folder.name)
+    return folder.parent / re.sub(rf"{LATER_TRAINING}\d+$", "", folder.name)
 
 
 def parent_of_runs(environ: Mapping[str, str]) -> Path:
@@ -62,8 +62,8 @@ def parent_of_runs(environ: Mapping[str, str]) -> Path:
 
 def known_before_start(run_id: str, environ: Mapping[str, str]) -> Path | None:
     """The run folder that `elaswave launch` created, from the environment or the job's name; None for other jobs."""
-    if environ.get(VARIABLE):
-        return Path(environ[VARIABLE]).absolute()
+    if environ.get(RUN_FOLDER_VARIABLE):
+        return Path(environ[RUN_FOLDER_VARIABLE]).absolute()
     if RUN_NAME.fullmatch(run_id):
         return parent_of_runs(environ) / run_id
     return None
@@ -88,7 +88,7 @@ def create(
 
     `option` is the setting that chooses another parent, for the error; `space_bytes` must be free on the disk.
     """
-    started = stamp(SYSTEM.wall() if wall_s is None else wall_s)
+    started = utc_stamp(SYSTEM.wall() if wall_s is None else wall_s)
     try:
         parent.mkdir(parents=True, exist_ok=True)
         folder = _make_new(parent, f"{started}-{_safe_name(name)}")
@@ -104,7 +104,7 @@ def create(
 def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
     """Make a new job's folder; returns the start time in its name, some seconds later if other jobs have the first."""
     for later_s in range(60):
-        started = stamp(wall_s + later_s)
+        started = utc_stamp(wall_s + later_s)
         try:
             folder_of(started).mkdir(parents=True)
         except FileExistsError:
@@ -112,7 +112,7 @@ def reserve_start(wall_s: float, folder_of: Callable[[str], Path]) -> str:
         except OSError:
             break  # `ensure` tells the user
         return started
-    return stamp(wall_s)
+    return utc_stamp(wall_s)
 
 
 def ensure(folder: Path, node_index: int) -> Path:
@@ -167,7 +167,7 @@ def _check_writable(folder: Path) -> None:
 
 def current_run_folder() -> Path | None:
     """The run folder of this worker's training; None without a launcher."""
-    folder = os.environ.get(VARIABLE)
+    folder = os.environ.get(RUN_FOLDER_VARIABLE)
     return Path(folder) if folder else None
 
 
@@ -190,13 +190,13 @@ def find_run(name: str | Path, parent: str | Path = RUNS) -> Path:
     raise ConfigError("run", str(name), f"there is no such run here or in {parent}/; {remedy}")
 
 
-def trainings_of(folder: Path) -> str:
+def describe_trainings(folder: Path) -> str:
     """A line with the run folders of all trainings of the same script; empty if it has only this one."""
     first = of_first_training(folder.resolve())
-    last = next(n for n in count(1) if not first.with_name(f"{first.name}{LATER}{n + 1}").is_dir())
+    last = next(n for n in count(1) if not first.with_name(f"{first.name}{LATER_TRAINING}{n + 1}").is_dir())
     if last == 1 or not first.is_dir():
         return ""
-    names = f"{LATER}2" + (f" to {LATER}{last}" if last > 2 else "")
+    names = f"{LATER_TRAINING}2" + (f" to {LATER_TRAINING}{last}" if last > 2 else "")
     return f"one of {last} trainings of this script: {first.name}, and the same with {names}"
 
 
@@ -216,16 +216,16 @@ def write_config(folder: str | Path, config: Mapping[str, Any]) -> None:
     write_file(Path(folder) / CONFIG_FILE, json.dumps(config, indent=1) + "\n")
 
 
-def began(folder: Path | None) -> bool:
+def has_begun(folder: Path | None) -> bool:
     """Whether some worker of the job has committed a step; false when there is no run folder."""
-    return folder is not None and (folder / BEGAN).exists()
+    return folder is not None and (folder / BEGAN_FILE).exists()
 
 
 def goes_back(folder: Path | None) -> bool:
-    return folder is not None and (folder / GOING_BACK).exists()
+    return folder is not None and (folder / GOING_BACK_FILE).exists()
 
 
 def mark_begun(folder: Path | None) -> None:
     if folder is not None:
         with contextlib.suppress(OSError):  # a full disk must not stop a step
-            (folder / BEGAN).touch()
+            (folder / BEGAN_FILE).touch()

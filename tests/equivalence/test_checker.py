@@ -15,7 +15,7 @@ from support.training import MiniJob, Starter, fault
 from elaswave.cli import check as command
 from elaswave.errors import ConfigError
 from elaswave.faults.checker import Rule, RuleVerdict, check, digests, violations
-from elaswave.run.event_fields import FIELDS
+from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 
 Event = dict[str, Any]
@@ -46,7 +46,7 @@ def test_a_wounded_run_keeps_every_promise(wounded: Path, reference: dict[int, s
 def test_events_have_the_fields_that_the_manual_tells(wounded: Path) -> None:
     for path in wounded.glob("events/*.jsonl"):
         for event in map(json.loads, path.read_text().splitlines()):
-            fields = FIELDS[Kind(event["kind"])]
+            fields = EVENT_CLASSES[Kind(event["kind"])]
             assert fields.__required_keys__ <= event.keys(), event
             assert event.keys() <= {*fields.__annotations__, "t", "kind", "rank", "worker_id", "pid"}, event
 

@@ -22,7 +22,7 @@ from elaswave.cli.arguments import Parser
 from elaswave.cli.main import COMMANDS, module_of
 from elaswave.config import Config
 from elaswave.faults.fault import KINDS, Fault
-from elaswave.run.event_fields import FIELDS
+from elaswave.run.event_fields import EVENT_CLASSES
 from elaswave.run.events import Kind
 from elaswave.script.loop.evaluation import Evaluation
 from elaswave.script.loop.step import Step
@@ -157,7 +157,7 @@ def events_page() -> str:
     """Every kind of event with its fields."""
     parts = [EVENTS_HEAD]
     for kind in Kind:
-        fields = FIELDS[kind]
+        fields = EVENT_CLASSES[kind]
         told = _sentences(fields)
         rows = [
             f"| {f'`{name}`' if name in fields.__required_keys__ else f'*{name}*'} | {told.get(name, '')} |"

@@ -13,7 +13,7 @@ from typing import Any, ParamSpec
 from elaswave.base.topology import CUT_OFF, LOOPBACK_ONLY, View, ViewMember, is_loopback
 from elaswave.control.detector import Standing
 from elaswave.control.protocol.messages import Message, NodeEntry, Report, Terms, Vacancy, WorkerRecord
-from elaswave.run.events import Described
+from elaswave.run.events import TypedEvent
 
 P = ParamSpec("P")
 REASONS_SHOWN = 8  # of the changes in one view
@@ -182,7 +182,7 @@ class RecordEvent:
 
     __match_args__ = "kind", "fields"
 
-    def __init__(self, kind: Callable[P, Described], *_: P.args, **fields: P.kwargs) -> None:
+    def __init__(self, kind: Callable[P, TypedEvent], *_: P.args, **fields: P.kwargs) -> None:
         self.kind: Any = kind
         self.fields: Mapping[str, Any] = fields
 

@@ -130,7 +130,7 @@ class NodeService:
 
     def _reserve_run(self) -> Terms:
         if self.folder_of is None:
-            return Terms(max_nodes=self.max_nodes, started=run_folders.stamp(self.clock.wall()))
+            return Terms(max_nodes=self.max_nodes, started=run_folders.utc_stamp(self.clock.wall()))
         started = run_folders.reserve_start(self.clock.wall(), self.folder_of)
         return Terms(max_nodes=self.max_nodes, started=started, folder=str(self.folder_of(started)))
 

@@ -26,7 +26,7 @@ from elaswave.errors import DeadlineExceeded
 from elaswave.launch.bootstrap import EXIT_GOES_BACK
 from elaswave.run.event_fields import Reviewed, WentBack
 from elaswave.run.events import GOES_BACK
-from elaswave.run.run_folder import GOING_BACK
+from elaswave.run.run_folder import GOING_BACK_FILE
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.damage import report_damage
 
@@ -82,7 +82,7 @@ class GoingBack:
 
     def __init__(self, member: Member) -> None:
         self._member = member
-        self._path = member.run_folder / GOING_BACK if member.run_folder and not member.training_index else None
+        self._path = member.run_folder / GOING_BACK_FILE if member.run_folder and not member.training_index else None
         self.request = self._read_request()
         self.search = self.request.search if self.request else None
         self.digests = StepDigests(*self.request.digests) if self.request else StepDigests()

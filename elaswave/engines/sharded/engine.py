@@ -34,7 +34,7 @@ from elaswave.engines.sharded.whole_tensors import Gather, WholeTensors
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group, GroupSpec
 from elaswave.links.spans import Messages
-from elaswave.run.run_folder import began
+from elaswave.run.run_folder import has_begun
 from elaswave.script.kept import is_sharded
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.state import script_state_of
@@ -79,7 +79,7 @@ class ShardedEngine(LoopEngine):
         self._first_step = 0  # of this worker in the present loop
 
         # until the job has begun, the rows of a spare must be the right ones
-        member.client.wait_for_local_rank(until=lambda: began(member.run_folder))
+        member.client.wait_for_local_rank(until=lambda: has_begun(member.run_folder))
         rank, size = (int(torch_fsdp.launched(name)) for name in ("RANK", "WORLD_SIZE"))
         torch_fsdp.make_group(JobGroup(self, rank, size))
         if member.training_index == 0 and not isinstance(member.client, SoloClient):

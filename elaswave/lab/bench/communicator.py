@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from elaswave.base.clock import Deadline
 from elaswave.base.topology import View, lost_between
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Transport
 from elaswave.control.detector import Timeouts
 from elaswave.control.protocol.secret import job_secret
@@ -34,7 +34,9 @@ TIMEOUT_S = 60.0
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--ranks", type=int, nargs="+", default=list(GRIDS), help="sizes of the repaired job")
-    parser.add_argument("--repetitions", type=whole_from(1), default=9, help="of every contender, in turns (default 9)")
+    parser.add_argument(
+        "--repetitions", type=int_at_least(1), default=9, help="of every contender, in turns (default 9)"
+    )
     about = f"some of: {', '.join(PARTS)} (all)"
     parser.add_argument("--parts", nargs="+", choices=PARTS, default=PARTS, metavar="PART", help=about)
 

@@ -10,7 +10,7 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Precision
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import wrong_results
@@ -34,16 +34,16 @@ COUNTS = ("kills", "hangs", "in_recovery", "leaves", "joins", "unplanned")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--runs", type=whole_from(1), default=RUNS, help=f"runs at least (default {RUNS})")
+    parser.add_argument("--runs", type=int_at_least(1), default=RUNS, help=f"runs at least (default {RUNS})")
     parser.add_argument("--seed", type=int, default=1, help="of the first run, the next has the next (default 1)")
     about = f"more runs until so many workers were hurt (default {FAULTS})"
     parser.add_argument("--faults", type=int, default=FAULTS, help=about)
     about = f"runs in which a processor computes wrong results (default {WRONG})"
-    parser.add_argument("--wrong", type=whole_from(0), default=WRONG, help=about)
+    parser.add_argument("--wrong", type=int_at_least(0), default=WRONG, help=about)
     about = f"in which false alarms are counted (default {HEALTHY_STEPS})"
-    parser.add_argument("--healthy-steps", type=whole_from(0), default=HEALTHY_STEPS, help=about)
+    parser.add_argument("--healthy-steps", type=int_at_least(0), default=HEALTHY_STEPS, help=about)
     about = f"in which the cost of the checks is measured (default {COST_STEPS})"
-    parser.add_argument("--cost-steps", type=whole_from(0), default=COST_STEPS, help=about)
+    parser.add_argument("--cost-steps", type=int_at_least(0), default=COST_STEPS, help=about)
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -13,7 +13,7 @@ from elaswave.launch.launch_settings import SPARES, free_port
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import JsonlSink
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.runs import read_history
@@ -45,7 +45,7 @@ class ElasWaveJob(LoggedJob):
         variables[run_folder.PARENT_VARIABLE] = str(processes.folder / "runs")
         self._launch(processes, f"torchrun-{number}", workers, self._rendezvous, variables)
 
-    def _observe(self, event: Raw) -> None:
+    def _observe(self, event: RawEvent) -> None:
         self._spares += event["kind"] == Kind.SPARE and event["what"] == "ready"
         if event["kind"] == Kind.STEP_COMMITTED:
             is_same = self._epochs.get(event["rank"]) == event["epoch"]

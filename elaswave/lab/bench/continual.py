@@ -22,7 +22,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.errors import ConfigError
 from elaswave.lab.bench import perceptrons
 from elaswave.lab.bench.result import PROGRESS, Metrics, Result, as_table, at_least, at_most, gathered, summary
@@ -127,9 +127,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     usual = [name for name in PARTS if name not in GEM_PARTS]
     names = f"{'; '.join(PARTS)}; {GEM} for the last two, which need mlxtend (default: all but these)"
     add("--parts", nargs="+", default=usual, metavar="NAME", help=names)
-    add("--seeds", type=whole_from(SEEDS_MIN), default=10, help=f"judged seeds, from {FIRST_SEED} on (default 10)")
-    add("--model-seeds", type=whole_from(1), default=3, help="of language models and generators (default 3)")
-    add("--draws", type=whole_from(0), default=0, help="tune anew: so many settings beside the known (default 0)")
+    add("--seeds", type=int_at_least(SEEDS_MIN), default=10, help=f"judged seeds, from {FIRST_SEED} on (default 10)")
+    add("--model-seeds", type=int_at_least(1), default=3, help="of language models and generators (default 3)")
+    add("--draws", type=int_at_least(0), default=0, help="tune anew: so many settings beside the known (default 0)")
     add("--keep", type=Path, help="write the first generator, for configs/train/generator.toml")
     add("--page", type=Path, help="write all figures and the accuracies task by task as an HTML page")
 

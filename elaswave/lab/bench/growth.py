@@ -19,7 +19,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.errors import BenchError
 from elaswave.faults.kinds import Kill
 from elaswave.faults.scenario import scenario_toml
@@ -72,7 +72,7 @@ def _most_mib() -> float:
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--repetitions", type=whole_from(1), default=3, help="of every size, in turns (default 3)")
+    parser.add_argument("--repetitions", type=int_at_least(1), default=3, help="of every size, in turns (default 3)")
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -24,7 +24,7 @@ from elaswave.errors import BenchError
 from elaswave.lab.bench import train
 from elaswave.launch import bootstrap
 from elaswave.run.event_files import Follower
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 
 
 class FaultKind(StrEnum):
@@ -364,7 +364,7 @@ class LoggedJob:
         self._commits.sort(key=lambda commit: commit.t)
         return self._commits
 
-    def _observe(self, event: Raw) -> None:
+    def _observe(self, event: RawEvent) -> None:
         t = event["t"]
         commit = LoggedCommit(slot=event["rank"], pid=event["pid"], step=event["step"], begun=t - event["step_s"], t=t)
         self._commits.append(commit)

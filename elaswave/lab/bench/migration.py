@@ -17,7 +17,7 @@ from typing import Any
 
 import numpy as np
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, ZeroLayout, from_mapping
 from elaswave.control.detector import Timeouts
 from elaswave.core.recovery import rearrange
@@ -82,8 +82,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     about = f"of models, in turns; a layer has 12 * width^2 parameters (default {' '.join(map(str, WIDTHS))})"
     add("--widths", type=int, nargs="+", default=list(WIDTHS), help=about)
     add("--layer-ms", type=float, default=15.0, help="least time of a layer's forward (default 15)")
-    add("--copies", type=whole_from(0), default=0, help="of every shard on neighbours (default 0)")
-    add("--repetitions", type=whole_from(1), default=4, help="moves there and back, in turns (default 4)")
+    add("--copies", type=int_at_least(0), default=0, help="of every shard on neighbours (default 0)")
+    add("--repetitions", type=int_at_least(1), default=4, help="moves there and back, in turns (default 4)")
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -28,7 +28,7 @@ from rich.console import Console
 from rich.markdown import Markdown
 
 from elaswave.base.clock import SYSTEM
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
 from elaswave.faults.kinds import Kill
@@ -217,7 +217,7 @@ SEED = 7
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--workers", type=int, nargs="+", default=[4], help="worker processes, such as 4 8 16 (default 4)")
-    add("--repetitions", type=whole_from(1), default=3, help="of every fault and contender, in turns (default 3)")
+    add("--repetitions", type=int_at_least(1), default=3, help="of every fault and contender, in turns (default 3)")
     about = f"some of: {', '.join(CONTENDERS)} (default: the first, torchft and torchrun restart)"
     add("--contenders", nargs="+", choices=list(CONTENDERS), default=USUAL, metavar="NAME", help=about)
     about = f"some of: {', '.join(FaultKind)} (default: kill)"
@@ -231,7 +231,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(arguments: argparse.Namespace) -> Result:
     check(arguments)
     config = workload(arguments.config, max(arguments.workers))
-    folder = Path(arguments.folder or f"runs/{run_folder.stamp(SYSTEM.wall())}-mttr")
+    folder = Path(arguments.folder or f"runs/{run_folder.utc_stamp(SYSTEM.wall())}-mttr")
     rows: list[Row] = []
     PROGRESS.so_far = partial(_result, arguments, config, rows, {}, folder)
     for blow in map(FaultKind, arguments.faults):

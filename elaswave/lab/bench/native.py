@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, replace
 from typing import Any
 
-from elaswave.cli.estimate import amount
+from elaswave.cli.estimate import parse_amount
 from elaswave.config import Numerics
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, spread, summary
@@ -82,8 +82,8 @@ def _speed(word: str) -> float:
     try:
         value = float(word)
     except ValueError:
-        return amount(word)
-    return value if 0 < value < 1 else amount(word)
+        return parse_amount(word)
+    return value if 0 < value < 1 else parse_amount(word)
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -16,7 +16,7 @@ from functools import partial
 from statistics import median
 
 from elaswave.base.device import retain_freed_memory
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, from_mapping, load
 from elaswave.errors import BenchError, ConfigError
 from elaswave.lab.bench import trainers
@@ -98,9 +98,9 @@ NOTES_ON_PARTS = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=whole_from(2), default=2, help="processes of each contender, also stages (default 2)")
-    add("--repetitions", type=whole_from(1), default=15, help="blocks of every contender, in turns (default 15)")
-    add("--steps", type=whole_from(1), default=2, help="steps per block (default 2)")
+    add("--workers", type=int_at_least(2), default=2, help="processes of each contender, also stages (default 2)")
+    add("--repetitions", type=int_at_least(1), default=15, help="blocks of every contender, in turns (default 15)")
+    add("--steps", type=int_at_least(1), default=2, help="steps per block (default 2)")
     add("--contenders", nargs="+", type=_named, choices=CONTENDERS, metavar="NAME", help=", ".join(CONTENDERS))
     add("--parts", action="store_true", help="tell what the parts of a step take, of ElasWave and of DDP")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 6 layers of width 256)")

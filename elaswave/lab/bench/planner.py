@@ -8,7 +8,7 @@ from functools import partial
 
 import numpy as np
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
 from elaswave.core.profile import Profile
 from elaswave.engines.layers.planner.frequency import ClockProfile
@@ -66,7 +66,7 @@ GRIDS = (
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--repetitions", type=whole_from(1), default=25, help="plans of every grid, in turns (default 25)")
+    add("--repetitions", type=int_at_least(1), default=25, help="plans of every grid, in turns (default 25)")
 
 
 def run(arguments: argparse.Namespace) -> Result:

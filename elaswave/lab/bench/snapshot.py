@@ -4,7 +4,7 @@ import argparse
 from functools import partial
 from typing import Any
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Config, SnapshotMode, from_mapping, load
 from elaswave.job import layers_of
 from elaswave.lab.bench.result import Measured, Result, at_most, paired_ratios, spread, summary
@@ -17,9 +17,9 @@ GOAL = 1.02
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=whole_from(3), default=4, help="of each job, as two neighbours hold copies (default 4)")
-    add("--repetitions", type=whole_from(1), default=60, help="blocks of every job, in turns (default 60)")
-    add("--steps", type=whole_from(1), default=4, help="steps per block (default 4)")
+    add("--workers", type=int_at_least(3), default=4, help="of each job, as two neighbours hold copies (default 4)")
+    add("--repetitions", type=int_at_least(1), default=60, help="blocks of every job, in turns (default 60)")
+    add("--steps", type=int_at_least(1), default=4, help="steps per block (default 4)")
     add("--config", metavar="FILE", help="what to train (default: a GPT of 4 layers of width 128)")
 
 

@@ -191,7 +191,7 @@ class SoakJob:
         more = rendezvous(self._port, self.folder.name, f"{1 if self.nodes else NODES}:1000")
         environment = {
             **self._variables,
-            run_folder.VARIABLE: str(self.folder),
+            run_folder.RUN_FOLDER_VARIABLE: str(self.folder),
             launch_settings.SETTINGS: json.dumps(_ELASTICITY),
             launch_settings.SPARES: "1",
             launch_settings.GRACE: "0.05",

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.lab.bench.jobs import Processes
 from elaswave.lab.bench.result import PROGRESS, Result, at_most, complete, paired_ratios, spread, summary
 from elaswave.launch.launch_settings import free_port
@@ -66,8 +66,8 @@ package."""
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--workers", type=whole_from(1), default=4, help="worker processes (default 4)")
-    add("--repetitions", type=whole_from(1), default=5, help="starts of each contender, in turns (default 5)")
+    add("--workers", type=int_at_least(1), default=4, help="worker processes (default 4)")
+    add("--repetitions", type=int_at_least(1), default=5, help="starts of each contender, in turns (default 5)")
 
 
 def run(arguments: argparse.Namespace) -> Result:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from elaswave.cli.arguments import whole_from
+from elaswave.cli.arguments import int_at_least
 from elaswave.config import Schedule
 from elaswave.lab.bench.result import PROGRESS, Result, Target, at_least, at_most, paired_ratios, spread, summary
 from elaswave.lab.simulator.pipeline import PAPER, Grid, Overheads, compare
@@ -57,7 +57,7 @@ DEVIATION_GOAL = 0.03
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
-    add("--draws", type=whole_from(1), default=5, help="of lost ranks, for each grid but the largest (default 5)")
+    add("--draws", type=int_at_least(1), default=5, help="of lost ranks, for each grid but the largest (default 5)")
     add("--no-emulation", action="store_true", help="only what is simulated")
     add("--no-pacing", action="store_true", help="no check of the virtual against a wall clock")
     add("--schedule", choices=[str(each) for each in Schedule], default=str(Schedule.SPLIT))

@@ -18,7 +18,7 @@ OWN_MARK = "ELASWAVE_WORKER_MARK"  # path of this worker's mark, while its scrip
 
 
 def _path_of(worker_id: str) -> Path:
-    return Path(os.environ[run_folder.VARIABLE], FOLDER, worker_id)
+    return Path(os.environ[run_folder.RUN_FOLDER_VARIABLE], FOLDER, worker_id)
 
 
 # -- in the worker ---------------------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from elaswave.launch.bootstrap import WORKER_ID
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 ROUND_BEFORE = "ELASWAVE_ROUND_BEFORE"  # wall times at which the round before began, and this one
 FOLDER = "snapshots-read"
@@ -67,4 +67,4 @@ def snapshots_read(worker_ids: Iterable[str]) -> set[str]:
 
 
 def _digests_file_of(worker_id: str) -> Path:
-    return Path(os.environ[VARIABLE], FOLDER, worker_id)
+    return Path(os.environ[RUN_FOLDER_VARIABLE], FOLDER, worker_id)

@@ -10,20 +10,20 @@ from elaswave.run.events import Phase
 from elaswave.run.monitor import markup
 from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Axis, Markup, el, empty, figure, join, path, x_labels
 from elaswave.run.monitor.recoveries import MeasuredRecovery
-from elaswave.run.monitor.state import thin
+from elaswave.run.monitor.state import downsample
 from elaswave.run.monitor.steps import CommittedStep
 from elaswave.run.monitor.summary import RunReport
 from elaswave.run.monitor.timeline import BACKWARD, FORWARD, RECOVERY, SHARED, WEIGHTS, RankPlan, Window
 
-MOST_BARS = 24  # recoveries drawn as bars; the slowest, when there are more
+BARS_MAX = 24  # recoveries drawn as bars; the slowest, when there are more
 SEGMENTS = (*(str(phase) for phase in Phase), "redo")
 LEGEND = markup.legend("seg-", {name: name for name in SEGMENTS})
-MOST_TREADS = 400  # steps up to which throughput is drawn as a staircase, each step as wide as it lasted
+STAIRCASE_STEPS_MAX = 400  # steps up to which throughput is drawn as a staircase, each step as wide as it lasted
 
 
 @dataclass(frozen=True, slots=True)
 class Box:
-    """A part of a row, from `start` to `stop` on its axis; `css_class` is its class, `inset` what the row is higher."""
+    """A part of a row, from `start` to `stop` on its axis; `inset` is its distance from the row's top and bottom."""
 
     start: float
     stop: float
@@ -58,10 +58,9 @@ def _row(
 
 def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
     shown = [recovery for recovery in recoveries if recovery.mttr_s is not None]
-    if len(shown) > MOST_BARS:
-        shown = sorted(
-            sorted(shown, key=lambda recovery: -(recovery.mttr_s or 0))[:MOST_BARS], key=lambda recovery: recovery.epoch
-        )
+    if len(shown) > BARS_MAX:
+        slowest_first = sorted(shown, key=lambda recovery: -(recovery.mttr_s or 0))
+        shown = sorted(slowest_first[:BARS_MAX], key=lambda recovery: recovery.epoch)
     if not shown:
         return empty("no recovery has completed")
     row = 34.0
@@ -75,25 +74,25 @@ def mttr_chart(recoveries: Sequence[MeasuredRecovery]) -> Markup:
     bars = []
     for number, recovery in enumerate(shown):
         boxes = []
-        at = 0.0
+        start_s = 0.0
         for name, seconds in {**recovery.phases_s, "redo": recovery.redo_s or 0.0}.items():
             title = f"{name}: {duration(seconds)}"
-            boxes += [Box(at, at + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
-            at += seconds
+            boxes += [Box(start_s, start_s + seconds, f"seg-{name}", title, inset=6)] if seconds > 0 else []
+            start_s += seconds
         name = f"{_ranks(recovery)}, view {recovery.epoch}"
         bars.append(_row(name, boxes, x, top + row * number, row, note=duration(recovery.mttr_s)))
-    return figure(height, *lines, x_labels(x, height - bottom, _time, 6), *bars)
+    return figure(height, *lines, x_labels(x, height - bottom, _time_label, 6), *bars)
 
 
 def _ranks(recovery: MeasuredRecovery) -> str:
     return f"rank{'s' * (len(recovery.lost_ranks) > 1)} {', '.join(map(str, recovery.lost_ranks))}"
 
 
-def _whom(recovery: MeasuredRecovery) -> str:
+def _ranks_and_cause(recovery: MeasuredRecovery) -> str:
     return f"{_ranks(recovery)}: {recovery.cause}"
 
 
-def _time(seconds: float) -> str:
+def _time_label(seconds: float) -> str:
     return duration(seconds) if seconds else "0"
 
 
@@ -111,12 +110,12 @@ def loss_chart(report: RunReport) -> Markup:
     x = Axis(losses[0][0], max(losses[-1][0], report.target_steps or 0), LEFT, WIDTH - RIGHT)
     y = Axis(min(values) - pad, max(values) + pad, height - bottom, top)
     lines = [
-        el("path", d=path([(x(s), y(v)) for s, v in thin(points)]), class_=name, fill="none")
+        el("path", d=path([(x(s), y(v)) for s, v in downsample(points)]), class_=name, fill="none")
         for name, points in (("reference", reference), ("loss", losses))
         if points
     ]
     labels = x_labels(x, height - bottom, lambda v: f"{v:g}", 8, first="step ", whole=True)
-    marks = _marks(report.recoveries, x, top, height - bottom)
+    marks = _fault_marks(report.recoveries, x, top, height - bottom)
     return figure(height, markup.y_grid(x, y, lambda v: f"{v:g}"), labels, marks, *lines)
 
 
@@ -132,7 +131,7 @@ def members_chart(report: RunReport) -> Markup:
     height = top + row * len(ranks) + bottom
     x = _time_axis(report)
     start = history.started_t
-    windows = [_window(x, recovery, start, top, height - bottom) for recovery in report.recoveries]
+    windows = [_recovery_band(x, recovery, start, top, height - bottom) for recovery in report.recoveries]
     views = [
         el("line", x1=x(view.t - start), x2=x(view.t - start), y1=top - 4, y2=height - bottom, class_="view")
         for view in history.views
@@ -155,8 +154,8 @@ def members_chart(report: RunReport) -> Markup:
 def throughput_chart(report: RunReport) -> Markup:
     """Tokens per second over the same time as the members; in a short run every step keeps its rate while it lasted."""
     start = report.history.started_t
-    if len(report.rates) > MOST_TREADS:
-        points = thin([(rate.t - start, rate.tokens_per_s) for rate in report.rates])
+    if len(report.rates) > STAIRCASE_STEPS_MAX:
+        points = downsample([(rate.t - start, rate.tokens_per_s) for rate in report.rates])
     else:
         points = [(t - start, rate.tokens_per_s) for rate in report.rates for t in (rate.t - rate.seconds, rate.t)]
     if not points:
@@ -170,45 +169,50 @@ def throughput_chart(report: RunReport) -> Markup:
     area = f"{path(drawn)}L{drawn[-1][0]:.1f},{y(0):.1f}L{drawn[0][0]:.1f},{y(0):.1f}Z"
     return figure(
         height,
-        *(_window(x, recovery, start, top, height - bottom) for recovery in report.recoveries),
-        markup.y_grid(x, y, _short),
+        *(_recovery_band(x, recovery, start, top, height - bottom) for recovery in report.recoveries),
+        markup.y_grid(x, y, _with_si_prefix),
         el("path", d=area, class_="area"),
         el("path", d=path(drawn), class_="rate", fill="none"),
         _time_ticks(x, height - bottom),
     )
 
 
-def _marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
+def _fault_marks(recoveries: Sequence[MeasuredRecovery], x: Axis, top: float, bottom: float) -> Markup:
     """Faults in a chart over steps: one mark for all of a step, named where there is room."""
     by_step: dict[int, list[MeasuredRecovery]] = {}
     for recovery in recoveries:
         by_step.setdefault(recovery.step + 1, []).append(recovery)
     marks = []
-    taken_to = x.start
+    used_until_x = x.start
     positions = [*((x(step), group) for step, group in sorted(by_step.items())), (x.end + 6, [])]
-    for (at, group), (after, _) in pairwise(positions):
-        label = "; ".join(map(_whom, group))
+    for (at, group), (next_at, _) in pairwise(positions):
+        label = "; ".join(map(_ranks_and_cause, group))
         width = 7.5 * len(label) + 20
-        room = after - 6 - at
-        left = width > room and at - width >= taken_to
-        shown = left or width <= room
+        room = next_at - 6 - at
+        is_on_left = width > room and at - width >= used_until_x
+        is_shown = is_on_left or width <= room
         title = "; ".join(
-            f"{_whom(recovery)} at step {recovery.step + 1}, back in {duration(recovery.mttr_s)}" for recovery in group
+            f"{_ranks_and_cause(recovery)} at step {recovery.step + 1}, back in {duration(recovery.mttr_s)}"
+            for recovery in group
         )
         line = el("line", x1=at, x2=at, y1=top, y2=bottom, class_="fault")
-        attributes = {"x": at - 9 if left else at + 9, "y": top - 6, "class_": "tick bad end" if left else "tick bad"}
-        name = el("text", label if shown else "", **attributes)
+        attributes = {
+            "x": at - 9 if is_on_left else at + 9,
+            "y": top - 6,
+            "class_": "tick bad end" if is_on_left else "tick bad",
+        }
+        name = el("text", label if is_shown else "", **attributes)
         marks.append(el("g", el("title", title), line, markup.cross(at, top - 10, 4.0), name))
-        taken_to = at + (width if shown and not left else 6)
+        used_until_x = at + (width if is_shown and not is_on_left else 6)
     return join(marks)
 
 
-def _window(x: Axis, recovery: MeasuredRecovery, start_t: float, top: float, bottom: float) -> Markup:
+def _recovery_band(x: Axis, recovery: MeasuredRecovery, start_t: float, top: float, bottom: float) -> Markup:
     if recovery.fault_t is None:
         return Markup("")
     x0 = x(recovery.fault_t - start_t)
     x1 = x(recovery.committed_t - start_t) if recovery.committed_t is not None else x.end
-    title = el("title", f"{_whom(recovery)}, back in {duration(recovery.mttr_s)}")
+    title = el("title", f"{_ranks_and_cause(recovery)}, back in {duration(recovery.mttr_s)}")
     return el("rect", title, x=x0, y=top, width=max(2.0, x1 - x0), height=bottom - top, class_="window")
 
 
@@ -238,56 +242,61 @@ def _losses(steps: Sequence[CommittedStep]) -> list[tuple[float, float]]:
     return [(float(step.step), step.loss) for step in steps if step.loss is not None and math.isfinite(step.loss)]
 
 
-def _short(value: float) -> str:
+def _with_si_prefix(value: float) -> str:
     for size, letter in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
         if value >= size:
             return f"{value / size:g}{letter}"
     return f"{value:g}"
 
 
-MOST_LANES = 16  # ranks that are drawn: those that were lost, and the lowest of the others
-MOST_BLOCKS = 4000  # blocks of a picture; longer ones come first
+LANES_MAX = 16  # ranks that are drawn: those that were lost, and the lowest of the others
+BLOCKS_MAX = 4000  # blocks of a picture; longer ones come first
 STAGE_COLOURS = 6
 ROW = 22.0
 TOP = 26.0
 BOTTOM = 30.0
-NAMES = {
+BLOCK_NAMES = {
     FORWARD: "forward",
     BACKWARD: "backward",
     WEIGHTS: "gradients of weights, deferred",
     SHARED: "reduce to commit",
     RECOVERY: "recovery",
 }
-TIMELINE_LEGEND = markup.legend("t-", {**NAMES, "bubble": "waits"})
-TITLES = {"healthy": "the last healthy step", "hit": "the step that was hit", "after": "the first whole step after it"}
+TIMELINE_LEGEND = markup.legend("t-", {**BLOCK_NAMES, "bubble": "waits"})
+WINDOW_TITLES = {
+    "healthy": "the last healthy step",
+    "hit": "the step that was hit",
+    "after": "the first whole step after it",
+}
 
 
 def window_chart(window: Window) -> Markup:
     """A lane per rank over the time of one step; where nothing is drawn a rank waits."""
-    lanes = sorted(window.lanes, key=lambda lane: (lane.lost_s is None, lane.rank))[:MOST_LANES]
+    lanes = sorted(window.lanes, key=lambda lane: (lane.lost_s is None, lane.rank))[:LANES_MAX]
     lanes.sort(key=lambda lane: (lane.rank, lane.lost_s is None))
     height = TOP + ROW * len(lanes) + BOTTOM
     x = Axis(0.0, window.seconds, LEFT, WIDTH - RIGHT)
-    lasting = sorted((block.stop_s - block.start_s for lane in lanes for block in lane.blocks), reverse=True)
-    shortest = lasting[MOST_BLOCKS] if len(lasting) > MOST_BLOCKS else 0.0
+    durations_s = sorted((block.stop_s - block.start_s for lane in lanes for block in lane.blocks), reverse=True)
+    shortest_s = durations_s[BLOCKS_MAX] if len(durations_s) > BLOCKS_MAX else 0.0
     rows = []
     for number, lane in enumerate(lanes):
         boxes = [Box(0.0, window.seconds, "t-bubble", "waits")]
         for block in lane.blocks:
-            if (seconds := block.stop_s - block.start_s) >= shortest:
+            if (seconds := block.stop_s - block.start_s) >= shortest_s:
                 text = f"rank {lane.rank}: {block.name}, {duration(seconds)}"
                 boxes.append(Box(block.start_s, block.stop_s, f"t-{block.kind}", text))
         lost = None if lane.lost_s is None else min(lane.lost_s, x.high)
         rows.append(_row(f"rank {lane.rank}", boxes, x, TOP + ROW * number, ROW, lost=lost))
     more = f", {len(lanes)} of {len(window.lanes)} ranks" if len(lanes) < len(window.lanes) else ""
-    text = f"step {window.step}, {TITLES[window.name]}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
+    heading = f"step {window.step}, {WINDOW_TITLES[window.name]}"
+    text = f"{heading}: {duration(window.seconds)}, busy {percent(window.busy)}{more}"
     title = el("text", text, x=LEFT, y=TOP - 10, class_="value")
-    return figure(height, title, *rows, x_labels(x, height - BOTTOM, _time, 8))
+    return figure(height, title, *rows, x_labels(x, height - BOTTOM, _time_label, 8))
 
 
 def plan_chart(parts: Sequence[RankPlan]) -> Markup:
     """A row per rank over the layers: what it holds, what it held before, its micro-batches and its clock."""
-    shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:MOST_LANES]
+    shown = sorted(parts, key=lambda part: (not part.lost, part.rank))[:LANES_MAX]
     shown.sort(key=lambda part: (part.stage is None, part.stage or 0, part.rank))
     top = 12.0
     layers = max((stop for part in parts for _, stop in (*part.layers, *part.before)), default=1)
@@ -295,10 +304,14 @@ def plan_chart(parts: Sequence[RankPlan]) -> Markup:
     x = Axis(0.0, float(layers), LEFT + 40, WIDTH - 205.0)
     rows = []
     for number, part in enumerate(shown):
-        stage = "lost" if part.lost else "idle" if part.stage is None else f"stage {part.stage}"
+        stage = "idle" if part.stage is None else f"stage {part.stage}"
+        if part.lost:
+            stage = "lost"
         boxes = [Box(*layer_range, "p-before", "held before", inset=2) for layer_range in part.before]
-        look = f"p-stage{(part.stage or 0) % STAGE_COLOURS}"
-        boxes += [Box(a, b, look, f"rank {part.rank}, {stage}: layers {a} to {b - 1}", inset=4) for a, b in part.layers]
+        css_class = f"p-stage{(part.stage or 0) % STAGE_COLOURS}"
+        boxes += [
+            Box(a, b, css_class, f"rank {part.rank}, {stage}: layers {a} to {b - 1}", inset=4) for a, b in part.layers
+        ]
         clock = f", {part.mhz} MHz" if part.mhz is not None else ""
         note = "" if part.lost else f"{part.micro_batches} micro-batch{'' if part.micro_batches == 1 else 'es'}{clock}"
         lost = x.high if part.lost else None

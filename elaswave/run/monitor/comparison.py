@@ -9,8 +9,16 @@ from elaswave.config import settings_in
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.steps import CommittedStep, ledger, loss_bits
 
-IDENTITY = ("model", "data", "training", "optimizer")  # sections that determine the bits of a run; others must not
-SELDOM = ("training.denormals", "training.device")  # only told when the bits differ, as they seldom matter
+BIT_DETERMINING_SECTIONS = (
+    "model",
+    "data",
+    "training",
+    "optimizer",
+)  # sections that determine the bits of a run; others must not
+RARELY_RELEVANT_SETTINGS = (
+    "training.denormals",
+    "training.device",
+)  # only told when the bits differ, as they seldom matter
 
 
 class Verdict(StrEnum):
@@ -44,7 +52,7 @@ def compare(a: History, b: History) -> Comparison:
     common = sorted(steps_a.keys() & steps_b.keys())
     last = max(steps_a, default=0), max(steps_b, default=0)
     differing = _differing_settings(a.config, b.config)
-    settings = tuple(difference for difference in differing if difference.what not in SELDOM)
+    settings = tuple(difference for difference in differing if difference.what not in RARELY_RELEVANT_SETTINGS)
     mismatches = {
         number: differences for number in common if (differences := _step_differences(steps_a[number], steps_b[number]))
     }
@@ -85,7 +93,7 @@ def _differing_settings(a: Mapping[str, Any], b: Mapping[str, Any]) -> tuple[Dif
     right = settings_in(b)
     return tuple(
         Difference(what=f"{section}.{key}", a=repr(left[section].get(key)), b=repr(right[section].get(key)))
-        for section in IDENTITY
+        for section in BIT_DETERMINING_SECTIONS
         for key in sorted({*left[section], *right[section]})
         if left[section].get(key) != right[section].get(key)
     )

@@ -14,13 +14,13 @@ from rich.text import Text
 
 from elaswave.base.formatting import duration
 from elaswave.run.event_files import Follower
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind
 from elaswave.run.monitor.live_run import LiveRun
 from elaswave.run.monitor.recoveries import recoveries
 from elaswave.run.monitor.recovery_text import recovery_line, recovery_table
 from elaswave.run.monitor.runs import read_history
-from elaswave.run.monitor.sinks import Speaker
+from elaswave.run.monitor.sinks import LoggingWorker
 from elaswave.run.monitor.state import Line, RunState, RunStatus, Tone
 
 STYLES = {Tone.CALM: "dim", Tone.GOOD: "green", Tone.BAD: "yellow"}
@@ -43,20 +43,20 @@ class PlainProgress:
 
     def __init__(self, total_steps: int = 0, out: TextIO | None = None) -> None:
         self._run = RunState(total_steps=total_steps)
-        self._speaker = Speaker()
+        self._logging_worker = LoggingWorker()
         self._out = sys.stdout if out is None else out
-        self._broken = False
+        self._is_broken = False
 
-    def emit(self, event: Raw) -> None:
-        if self._broken:
+    def emit(self, event: RawEvent) -> None:
+        if self._is_broken:
             return
         try:
-            speaks = self._speaker.speaks(event)
+            is_logging_worker = self._logging_worker.is_writer_of(event)
             line = self._run.observe(event) or self._recovery(event)
-            if line is not None and speaks and event.get("kind") not in PRINTED_BY_WORKERS:
+            if line is not None and is_logging_worker and event.get("kind") not in PRINTED_BY_WORKERS:
                 self._write(f"{line}\n")
         except (OSError, ValueError, TypeError):  # a closed stream or a malformed event: print nothing more
-            self._broken = True
+            self._is_broken = True
 
     def _write(self, text: str) -> None:
         try:
@@ -66,9 +66,9 @@ class PlainProgress:
         self._out.flush()
 
     def close(self) -> None:
-        self._broken = True
+        self._is_broken = True
 
-    def _recovery(self, event: Raw) -> Line | None:
+    def _recovery(self, event: RawEvent) -> Line | None:
         """A line about a recovery; its phases begin when this worker notices the loss, in reports with the fault."""
         phases_s = event.get("phases_s")
         if event.get("kind") != Kind.RECOVERY or not event.get("lost") or not isinstance(phases_s, Mapping):
@@ -86,7 +86,7 @@ class Console:
     def __init__(self, follower: Follower, out: TextIO, total_steps: int = 0) -> None:
         self._follower = follower
         self._out = out
-        self._shown: object = None
+        self._shown_state: object = None
         self.run = LiveRun(total_steps=total_steps)
         self._live = Live(console=Terminal(file=out), auto_refresh=False, transient=True) if out.isatty() else None
 
@@ -97,9 +97,9 @@ class Console:
             self._show_event(event)
         run = self.run
         state = run.step, run.loss, run.ranks, run.epoch, run.paused, len(run.mttrs_s)
-        if self._live is not None and state != self._shown:
+        if self._live is not None and state != self._shown_state:
             self._live.start()  # hides the cursor: only from the first look on, as `finish` follows in any case
-            self._shown = state
+            self._shown_state = state
             self._live.update(self._display(), refresh=True)
         return events
 
@@ -121,15 +121,15 @@ class Console:
     def _width(self) -> int:
         return Terminal(file=self._out).width
 
-    def _show_event(self, event: Raw) -> None:
+    def _show_event(self, event: RawEvent) -> None:
         line = self.run.observe(event)
         if line is not None and not (self._live and event.get("kind") == Kind.STEP_COMMITTED):
-            self._say(line)
+            self._print_line(line)
         for recovery in self.run.measure(event):
             text = textwrap.fill(recovery_line(recovery), self._width() - INDENT, subsequent_indent=" " * INDENT)
-            self._say(Line(t=self.run.elapsed_s, text=text, tone=Tone.GOOD))
+            self._print_line(Line(t=self.run.elapsed_s, text=text, tone=Tone.GOOD))
 
-    def _say(self, line: Line) -> None:
+    def _print_line(self, line: Line) -> None:
         if self._live is not None:
             self._live.console.print(Text(str(line), style=STYLES[line.tone]), soft_wrap=True)
             return

@@ -13,7 +13,7 @@ from typing import Any
 
 from elaswave.run import event_fields
 from elaswave.run.event_fields import ClocksApplied, Commit, Death, Recovered, Span, ViewChange, WentBack, Wrong
-from elaswave.run.event_reading import Raw, integer, is_time, mapping, read, time_of
+from elaswave.run.event_reading import RawEvent, as_integer, as_mapping, is_time, read, time_of
 from elaswave.run.events import Kind
 from elaswave.run.monitor.state import RunState
 
@@ -79,17 +79,17 @@ class History:
     skipped: int = 0  # number of invalid events
 
     def setting(self, section: str, key: str) -> Any:
-        return mapping(self.config.get(section)).get(key)
+        return as_mapping(self.config.get(section)).get(key)
 
     def view_at(self, epoch: int) -> ViewChange | None:
         return next((view for view in self.views if view.epoch == epoch), None)
 
 
-def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None) -> History:
+def build_history(events: Iterable[RawEvent], config: Mapping[str, Any] | None = None) -> History:
     """Events must be in order of time unless they are a list; without `config`, the RUN event has the settings."""
     kinds = (Commit, ClocksApplied, ViewChange, Recovered, RecordedFault, Death, Span, Note, Wrong, WentBack)
     facts: dict[type, list[Any]] = {kind: [] for kind in kinds}
-    joins_and_leaves: dict[tuple[str, str], Raw] = {}  # by kind and worker, how it joined and left
+    joins_and_leaves: dict[tuple[str, str], RawEvent] = {}  # by kind and worker, how it joined and left
     run_event = {}
     ended_t = 0.0
     skipped = 0
@@ -119,12 +119,12 @@ def build_history(events: Iterable[Raw], config: Mapping[str, Any] | None = None
     for view in facts[ViewChange]:
         by_epoch.setdefault(view.epoch, view)
     views = [view for _, view in sorted(by_epoch.items())]
-    settings = config or mapping(run_event.get("config"))
-    last_step = integer(mapping(settings.get("training")).get("steps"))
+    settings = config or as_mapping(run_event.get("config"))
+    last_step = as_integer(as_mapping(settings.get("training")).get("steps"))
     return History(
         run=run,
         config=settings,
-        name=str(run_event.get("name") or mapping(settings.get("run")).get("name") or ""),
+        name=str(run_event.get("name") or as_mapping(settings.get("run")).get("name") or ""),
         command=str(run_event.get("command", "")),
         started_t=run.started_t,
         ended_t=ended_t,
@@ -151,16 +151,16 @@ def _valid_commits(
         commits = [commit for commit in commits if commit.step <= event.to or commit.epoch > event.epoch]
     for event in (event for event in wrong if event.what == "weights" and event.cause == "processor"):
         of_step = [commit for commit in commits if commit.step == event.step]
-        right = next((commit.digest for commit in of_step if commit.worker_id != event.target_worker_id), None)
+        right_digest = next((commit.digest for commit in of_step if commit.worker_id != event.target_worker_id), None)
         refuted = event.step, event.target_worker_id
         commits = [
-            replace(commit, digest=right) if (commit.step, commit.worker_id) == refuted else commit
+            replace(commit, digest=right_digest) if (commit.step, commit.worker_id) == refuted else commit
             for commit in commits
         ]
     return tuple(commits)
 
 
-JoinsAndLeaves = Mapping[tuple[str, str], Raw]  # by kind and worker, how it joined and left
+JoinsAndLeaves = Mapping[tuple[str, str], RawEvent]  # by kind and worker, how it joined and left
 
 
 def _memberships(
@@ -171,14 +171,14 @@ def _memberships(
     last_step: int | None,
 ) -> tuple[Membership, ...]:
     times = [commit.t for commit in commits]
-    newest = list(accumulate((commit.step for commit in commits), max))
-    last = newest[-1] if last_step is None and newest else last_step
-    finishers = {commit.worker_id for commit in commits if commit.step == last}  # their end is no loss
+    newest_steps = list(accumulate((commit.step for commit in commits), max))
+    final_step = newest_steps[-1] if last_step is None and newest_steps else last_step
+    finishers = {commit.worker_id for commit in commits if commit.step == final_step}  # their end is no loss
     death_of = {death.worker_id: death for death in reversed(deaths) if death.worker_id not in finishers}
 
     def step_at(t: float) -> int:
         index = bisect_right(times, t)
-        return newest[index - 1] if index else 0
+        return newest_steps[index - 1] if index else 0
 
     memberships = []
     for worker_id, (rank, pid, seen_t) in _ranks(joins_and_leaves, views).items():
@@ -193,7 +193,7 @@ def _memberships(
                 worker_id=worker_id,
                 pid=pid,
                 joined_t=joined_t,
-                joined_step=max(integer(start.get("step")) or 0, step_at(joined_t)),  # a newcomer's own step is 0
+                joined_step=max(as_integer(start.get("step")) or 0, step_at(joined_t)),  # a newcomer's own step is 0
                 left_t=left_t,
                 left_step=None if left_t is None else step_at(left_t),
                 reason=reason,
@@ -210,13 +210,13 @@ def _ranks(joins_and_leaves: JoinsAndLeaves, views: Sequence[ViewChange]) -> dic
         for rank, worker_id, pid in view.members:
             ranks.setdefault(worker_id, (rank, pid, view.t))
     for (kind, worker_id), event in joins_and_leaves.items():
-        if kind == Kind.JOINED and (rank := integer(event.get("rank"))) is not None:
-            ranks.setdefault(worker_id, (rank, integer(event.get("pid")), float(event["t"])))
+        if kind == Kind.JOINED and (rank := as_integer(event.get("rank"))) is not None:
+            ranks.setdefault(worker_id, (rank, as_integer(event.get("pid")), float(event["t"])))
     return ranks
 
 
 def _end_of(
-    worker_id: str, left: Raw | None, death: Death | None, views: Sequence[ViewChange]
+    worker_id: str, left: RawEvent | None, death: Death | None, views: Sequence[ViewChange]
 ) -> tuple[float | None, str, bool]:
     """When and why a worker stopped being a member, and whether it died; not if it died after a planned leave."""
     if left is not None:
@@ -228,16 +228,16 @@ def _end_of(
     return (first_without.t, first_without.reason, True) if first_without else (None, "", False)
 
 
-def _recovered(event: Raw) -> Recovered:
+def _recovered(event: RawEvent) -> Recovered:
     plan = event.get("plan")
-    stage = integer(event.get("stage"))
+    stage = as_integer(event.get("stage"))
     reason = str(plan.get("reason", "")) if isinstance(plan, Mapping) else str(plan or "")
     return read(Recovered, {**event, "plan": reason, "stage": None if stage is None or stage < 0 else stage})
 
 
-def _fault(event: Raw) -> RecordedFault:
+def _fault(event: RawEvent) -> RecordedFault:
     fault = read(event_fields.FaultInjected, event)
-    more = mapping(fault.more)
+    more = as_mapping(fault.more)
     where = fault.where or ""
     return RecordedFault(
         t=fault.t,
@@ -251,34 +251,34 @@ def _fault(event: Raw) -> RecordedFault:
     )
 
 
-def _note(event: Raw) -> Note:
+def _note(event: RawEvent) -> Note:
     t = float(event["t"])
     kind = event["kind"]
-    rank = integer(event.get("rank"))
+    rank = as_integer(event.get("rank"))
     match kind:
         case Kind.ERROR:
-            e = read(event_fields.Error, event)
-            return Note(t=t, kind="damage" if e.damaged else "error", rank=rank, text=e.message)
+            fields = read(event_fields.Error, event)
+            return Note(t=t, kind="damage" if fields.damaged else "error", rank=rank, text=fields.message)
         case Kind.SLOW:
-            e = read(event_fields.Slow, event)
-            return Note(t=t, kind="slow", rank=e.target_rank, text=e.message)
+            fields = read(event_fields.Slow, event)
+            return Note(t=t, kind="slow", rank=fields.target_rank, text=fields.message)
         case Kind.REVIEWED:
             return Note(t=t, kind="wrong result", rank=None, text=read(event_fields.Reviewed, event).message)
         case Kind.REST:
-            e = read(event_fields.Rest, event)
-            return Note(t=t, kind="rest", rank=None, text=f"node {e.node_id}: {e.message}")
+            fields = read(event_fields.Rest, event)
+            return Note(t=t, kind="rest", rank=None, text=f"node {fields.node_id}: {fields.message}")
         case Kind.SERVER:
-            e = read(event_fields.Server, event)
-            return Note(t=t, kind="server", rank=None, text=f"step {e.step}: {e.message}")
+            fields = read(event_fields.Server, event)
+            return Note(t=t, kind="server", rank=None, text=f"step {fields.step}: {fields.message}")
         case Kind.SCALES:
-            e = read(event_fields.Scales, event)
-            return Note(t=t, kind="scales", rank=None, text=f"step {e.step}: {e.message}")
+            fields = read(event_fields.Scales, event)
+            return Note(t=t, kind="scales", rank=None, text=f"step {fields.step}: {fields.message}")
         case _:
-            e = read(event_fields.Checkpoint, event)
-            return Note(t=t, kind="checkpoint", rank=rank, text=f"checkpoint of step {e.step}: {e.path}")
+            fields = read(event_fields.Checkpoint, event)
+            return Note(t=t, kind="checkpoint", rank=rank, text=f"checkpoint of step {fields.step}: {fields.path}")
 
 
-_READERS: dict[str, Callable[[Raw], object]] = {
+_READERS: dict[str, Callable[[RawEvent], object]] = {
     Kind.STEP_COMMITTED: partial(read, Commit),
     Kind.VIEW: partial(read, ViewChange),
     Kind.RECOVERY: _recovered,

@@ -11,14 +11,14 @@ from elaswave.run.monitor.markup import LEFT, RIGHT, WIDTH, Markup, document, el
 from elaswave.run.monitor.recovery_text import recovery_line
 from elaswave.run.monitor.state import RankState
 
-EVERY_MS = 1000
+REFRESH_MS = 1000
 HEIGHT = 190.0
 TOP = 12.0
 BOTTOM = 30.0
 CELL = 54.0  # width of a rank in the grid, which is as high as half of that
 GAP = 6.0
 RANKS_MAX = 1024  # ranks that are drawn
-NEWS = 12
+NEWS_MAX = 12
 
 SCRIPT = f"""
 async function look() {{
@@ -28,7 +28,7 @@ async function look() {{
     document.getElementById("live").innerHTML = await answer.text();
     document.body.classList.remove("lost");
   }} catch {{ document.body.classList.add("lost"); }}
-  setTimeout(look, {EVERY_MS});
+  setTimeout(look, {REFRESH_MS});
 }}
 look();
 """
@@ -44,14 +44,14 @@ def live_page(name: str) -> str:
 
 def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
     """The picture as it is now, as HTML; `over`: none of the run's processes is left."""
-    state = run.state(over=over)
+    state = run.status(over=over)
     headline = run.describe(state)
-    if not state.goes_on:
-        headline += datetime.fromtimestamp(run.heard_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
+    if not state.is_ongoing:
+        headline += datetime.fromtimestamp(run.newest_event_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
     sections = [
         el("p", headline[:1].upper() + headline[1:], class_="state bad" if state.is_bad else "state"),
-        _tiles(run, goes_on=state.goes_on),
-        section("Ranks", "", _grid(run, now_t, ended=not state.goes_on)),
+        _tiles(run, goes_on=state.is_ongoing),
+        section("Ranks", "", _grid(run, now_t, ended=not state.is_ongoing)),
         section("Loss", "", _curve(run.losses, lambda v: f"{v:g}", from_zero=False)),
         section("Tokens per second", "", _curve(run.rates, lambda v: f"{v:,.0f}", from_zero=True)),
     ]
@@ -59,17 +59,17 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
         last = el("p", recovery_line(run.recoveries[-1]), class_="note")
         sections.append(section("Recoveries", "", LEGEND, mttr_chart(tuple(run.recoveries)), last))
     if run.lines:
-        news = [el("li", str(line), class_=str(line.tone)) for line in list(run.lines)[: -NEWS - 1 : -1]]
+        news = [el("li", str(line), class_=str(line.tone)) for line in list(run.lines)[: -NEWS_MAX - 1 : -1]]
         sections.append(section("News", "", el("ul", *news, class_="news")))
     return join(sections)
 
 
 def _tiles(run: LiveRun, *, goes_on: bool) -> Markup:
-    of = f"of {run.total_steps:,}{', finished' if run.finished else ''}" if run.total_steps else ""
+    step_remark = f"of {run.total_steps:,}{', finished' if run.finished else ''}" if run.total_steps else ""
     tiles = [
-        ("Step", f"{run.step:,}", of),
+        ("Step", f"{run.step:,}", step_remark),
         ("Loss", "-" if run.loss is None else f"{run.loss:.4f}", ""),
-        ("Workers", f"{len(run.ranks)}", f"view {run.epoch}, {len(run.spares)} spares waiting")
+        ("Workers", f"{len(run.ranks)}", f"view {run.epoch}, {len(run.spare_pids)} spares waiting")
         if goes_on
         else ("Views", f"{run.epoch}", "memberships of the run"),
         ("A step takes", duration(run.step_s), ""),
@@ -80,7 +80,7 @@ def _tiles(run: LiveRun, *, goes_on: bool) -> Markup:
 
 
 def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
-    slots = sorted(run.slots.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
+    slots = sorted(run.rank_states.values(), key=lambda slot: (slot.stage or 0, slot.rank))[:RANKS_MAX]
     if not slots:
         return markup.empty("the workers import torch and find each other")
     across = int(WIDTH // (CELL + GAP))
@@ -94,7 +94,7 @@ def _grid(run: LiveRun, now_t: float, *, ended: bool) -> Markup:
             row = row + 1
             column = 0
             stage = slot.stage
-        cells.append(_cell(slot, run.state_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height))
+        cells.append(_cell(slot, run.activity_of(slot, now_t, ended=ended), column * (CELL + GAP), row * row_height))
         column += 1
     return figure((row + 1) * row_height, *cells)
 

@@ -4,22 +4,22 @@ from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from elaswave.run.event_reading import Raw
+from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import PHASES, Kind
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.recoveries import MeasuredRecovery, recoveries
 from elaswave.run.monitor.state import RunState
 
 RECOVERIES_MAX = 200
-CHANGES_MAX = 4_000  # limit of kept events, like the next
+CHANGES_MAX = 4_000  # limits of kept events: commits, and all others that matter
 COMMITS_MAX = 1_000
-CHANGES_EACH = 40
-COMMITS_EACH = 20
+CHANGES_PER_MEMBER = 40
+COMMITS_PER_MEMBER = 20
 MEMBERS_MIN = 8
 """A recovery is measured from this many of the newest events per member, counting at least `MEMBERS_MIN` members."""
 PATIENCE_STEPS = 3  # a recovery is measured after this many steps, even if some survivor has not committed one
 # no set: in a damaged event a list may stand here
-_UNUSED = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOCKS, Kind.CHECKPOINT)
+_IRRELEVANT_KINDS = (Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CLOCKS, Kind.CHECKPOINT)
 
 
 @dataclass(slots=True, kw_only=True)
@@ -28,46 +28,51 @@ class LiveRun(RunState):
 
     recoveries: deque[MeasuredRecovery] = field(default_factory=lambda: deque(maxlen=RECOVERIES_MAX))  # the newest
     mttrs_s: list[float] = field(default_factory=list)  # of all recoveries
-    awaited: dict[int, set[str]] = field(default_factory=dict)  # by epoch: survivors that have not committed since
-    _changes: deque[Raw] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
-    _commits: deque[Raw] = field(default_factory=lambda: deque(maxlen=COMMITS_MAX))
+    awaited_survivors: dict[int, set[str]] = field(
+        default_factory=dict
+    )  # by epoch: survivors that have not committed since
+    _changes: deque[RawEvent] = field(default_factory=lambda: deque(maxlen=CHANGES_MAX))
+    _commits: deque[RawEvent] = field(default_factory=lambda: deque(maxlen=COMMITS_MAX))
     _wait_until_step: int = 0
 
-    def observe_all(self, events: Iterable[Raw]) -> None:
+    def observe_all(self, events: Iterable[RawEvent]) -> None:
         for event in events:
             self.observe(event)
             self.measure(event)
 
-    def measure(self, event: Raw) -> list[MeasuredRecovery]:
+    def measure(self, event: RawEvent) -> list[MeasuredRecovery]:
         """The recoveries that an event completes; call it after `observe`."""
         kind = event.get("kind")
         epoch = event.get("epoch")
         worker_id = str(event.get("worker_id"))
         if kind == Kind.STEP_COMMITTED:
             self._commits.append(event)
-            return self._complete(worker_id) if self.awaited else []
-        if kind not in _UNUSED and (kind != Kind.SPAN or str(event.get("name")) in PHASES):
+            return self._measure_completed(worker_id) if self.awaited_survivors else []
+        if kind not in _IRRELEVANT_KINDS and (kind != Kind.SPAN or str(event.get("name")) in PHASES):
             self._changes.append(event)
         if kind == Kind.RECOVERY and event.get("lost") and isinstance(epoch, int):
-            self.awaited.setdefault(epoch, set()).add(worker_id)
+            self.awaited_survivors.setdefault(epoch, set()).add(worker_id)
             self._wait_until_step = self.step + 1 + PATIENCE_STEPS
         return []
 
-    def _complete(self, worker_id: str) -> list[MeasuredRecovery]:
+    def _measure_completed(self, worker_id: str) -> list[MeasuredRecovery]:
         """Recoveries after which all survivors have committed a step, or `PATIENCE_STEPS` have passed."""
-        for awaited in self.awaited.values():
+        for awaited in self.awaited_survivors.values():
             awaited.discard(worker_id)
         overdue = self.step > self._wait_until_step
-        done = [epoch for epoch, awaited in self.awaited.items() if overdue or not awaited]
+        done = [epoch for epoch, awaited in self.awaited_survivors.items() if overdue or not awaited]
         if not done:
             return []
         members = max(MEMBERS_MIN, len(self.ranks))
-        newest = [*list(self._changes)[-members * CHANGES_EACH :], *list(self._commits)[-members * COMMITS_EACH :]]
+        newest = [
+            *list(self._changes)[-members * CHANGES_PER_MEMBER :],
+            *list(self._commits)[-members * COMMITS_PER_MEMBER :],
+        ]
         measured = {
             recovery.epoch: recovery for recovery in recoveries(build_history(newest)) if recovery.mttr_s is not None
         }
         for epoch in done:
-            del self.awaited[epoch]
+            del self.awaited_survivors[epoch]
         completed = [measured[epoch] for epoch in done if epoch in measured]
         self.recoveries.extend(completed)
         self.mttrs_s.extend(recovery.mttr_s or 0.0 for recovery in completed)

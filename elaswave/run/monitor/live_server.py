@@ -38,8 +38,8 @@ class RunPages:
         if path not in ("/", "/live", "/status.json", "/metrics"):
             return None
         with self._lock:
-            if (now := self._run_folder.resolve()) != self._follower.run_folder:
-                self._open(now)
+            if (present_folder := self._run_folder.resolve()) != self._follower.run_folder:
+                self._open(present_folder)
             if path == "/":
                 return "text/html; charset=utf-8", live_page(self.name).encode()
             self._run.observe_all(self._follower.stream())
@@ -53,7 +53,7 @@ class RunPages:
 
 
 def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
-    state = run.state(over=over)
+    state = run.status(over=over)
     return {
         "state": str(state),
         "told": run.describe(state),
@@ -69,11 +69,11 @@ def status(run: LiveRun, now_t: float, *, over: bool = False) -> dict[str, Any]:
         "mttrs_s": run.mttrs_s,
         "ranks": {
             str(slot.rank): {
-                "state": run.state_of(slot, now_t, ended=not state.goes_on),
+                "state": run.activity_of(slot, now_t, ended=not state.is_ongoing),
                 "step": slot.step,
                 "pid": slot.pid,
             }
-            for slot in run.slots.values()
+            for slot in run.rank_states.values()
         },
     }
 
@@ -84,7 +84,7 @@ class LiveServer(ThreadingHTTPServer):
 
     def __init__(self, pages: RunPages, address: tuple[str, int]) -> None:
         self.pages = pages
-        self._free = threading.BoundedSemaphore(REQUESTS_MAX)
+        self._request_slots = threading.BoundedSemaphore(REQUESTS_MAX)
         try:
             super().__init__(address, _Handler)
         except (OSError, OverflowError) as error:
@@ -97,7 +97,7 @@ class LiveServer(ThreadingHTTPServer):
         self.server_port = self.server_address[1]
 
     def process_request(self, request: Any, client_address: Any) -> None:
-        if self._free.acquire(blocking=False):
+        if self._request_slots.acquire(blocking=False):
             super().process_request(request, client_address)
         else:
             self.shutdown_request(request)
@@ -106,7 +106,7 @@ class LiveServer(ThreadingHTTPServer):
         try:
             super().process_request_thread(request, client_address)
         finally:
-            self._free.release()
+            self._request_slots.release()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
         """A visitor who went away in the middle is no news."""

@@ -29,7 +29,7 @@ def join(children: Sequence[str], between: str = "") -> Markup:
     return Markup(between.join(c if isinstance(c, Markup) else html.escape(c) for c in children))
 
 
-MOST_ROWS = 200  # rows of a table on the page; `report.json` has all
+ROWS_MAX = 200  # rows of a table on the page; `report.json` has all
 
 
 def document(title: str, *body: str) -> str:
@@ -76,8 +76,12 @@ def table(
     body = [
         el("tr", *(el("td", cell, class_=classes[i].strip() or None) for i, cell in enumerate(row))) for row in rows
     ]
-    named = any(header)
-    return el("div", el("table", *([head] if named else []), *body, class_=None if named else "facts"), class_="scroll")
+    has_header = any(header)
+    return el(
+        "div",
+        el("table", *([head] if has_header else []), *body, class_=None if has_header else "facts"),
+        class_="scroll",
+    )
 
 
 WIDTH = 960.0

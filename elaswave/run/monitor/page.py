@@ -9,14 +9,14 @@ from elaswave.run.events import Phase
 from elaswave.run.monitor import charts
 from elaswave.run.monitor.comparison import Verdict
 from elaswave.run.monitor.history import config_toml, faults_toml
-from elaswave.run.monitor.markup import MOST_ROWS, Markup, collapsible, document, el, legend, section, table, tile
+from elaswave.run.monitor.markup import ROWS_MAX, Markup, collapsible, document, el, legend, section, table, tile
 from elaswave.run.monitor.recoveries import Healing, MeasuredRecovery
 from elaswave.run.monitor.state import RunStatus
 from elaswave.run.monitor.steps import rate_around
 from elaswave.run.monitor.summary import RunReport, carriers_text, devices_text, energy_text, rechecks_text
 from elaswave.run.monitor.timeline import rank_plans, windows
 
-MOST_PICTURES = 3  # recoveries whose steps and plan are drawn
+PICTURES_MAX = 3  # recoveries whose steps and plan are drawn
 _FAULT_SOURCE = {
     "fault": "as it was injected",
     "death": "from the first evidence of the death",
@@ -25,7 +25,11 @@ _FAULT_SOURCE = {
 }
 
 
-MEMBERS = {"own": "first worker of a rank", "later": "replacement", "window": "from a fault to the next committed step"}
+MEMBERS_LEGEND = {
+    "own": "first worker of a rank",
+    "later": "replacement",
+    "window": "from a fault to the next committed step",
+}
 
 
 def page(report: RunReport) -> str:
@@ -54,13 +58,13 @@ def _header(report: RunReport) -> Markup:
 
 
 def _headline(report: RunReport) -> str:
-    if report.state.is_bad:
-        return "The run has failed." if report.state is RunStatus.FAILED else "The run was lost."
+    if report.status.is_bad:
+        return "The run has failed." if report.status is RunStatus.FAILED else "The run was lost."
     if report.failures:
         return "A promise was broken."
-    if report.state.goes_on:
+    if report.status.is_ongoing:
         return "The run is in progress."
-    if report.state is RunStatus.STOPPED:
+    if report.status is RunStatus.STOPPED:
         return "Stopped as asked."
     if not report.recoveries:
         return "A quiet run."
@@ -71,7 +75,7 @@ def _headline(report: RunReport) -> str:
 
 def _lead(report: RunReport) -> str:
     died = sum(len(recovery.lost_ranks) for recovery in report.recoveries)
-    first = f"{report.last_step:,} steps on {_workers(report)} workers. "
+    first = f"{report.last_step:,} steps on {_first_worker_count(report)} workers. "
     if not died:
         return first + "No worker was lost."
     middle = f"{died} worker{'s' * (died != 1)} died"
@@ -98,7 +102,7 @@ def _tiles(report: RunReport) -> Markup:
     about = f"{ledger.samples:,} trained, {twice} twice"
     tiles.append(tile(f"{ledger.unit.capitalize()} lost", f"{lost:,}", about, "bad" if lost or twice else "good"))
     target = f"of {report.target_steps:,}" if report.target_steps else "no target known"
-    tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.state.is_bad else ""))
+    tiles.append(tile("Steps committed", f"{report.last_step:,}", target, "bad" if report.status.is_bad else ""))
     if (comparison := report.comparison) is not None:
         about = f"of {comparison.common_steps:,} steps, to the unharmed run"
         tone = "good" if comparison.verdict is Verdict.EQUAL else "bad"
@@ -126,7 +130,7 @@ def _members(report: RunReport) -> Markup:
     return section(
         "Members and throughput",
         "A rank is a slot; the worker is the process that holds it.",
-        legend("k-", MEMBERS),
+        legend("k-", MEMBERS_LEGEND),
         charts.members_chart(report),
         el("h3", "Tokens per second, step by step"),
         charts.throughput_chart(report),
@@ -140,36 +144,38 @@ def _recoveries(report: RunReport) -> Markup:
         "unknown."
     )
     header = ["view", "lost", "cause", "step", *(str(phase) for phase in Phase), "redo", "MTTR", "stall"]
-    times = []
-    taken = []
-    for recovery in report.recoveries[:MOST_ROWS]:
+    time_rows = []
+    cost_rows = []
+    for recovery in report.recoveries[:ROWS_MAX]:
         phases = (recovery.phases_s.get(str(phase)) for phase in Phase)
         spent = map(milliseconds, (*phases, recovery.redo_s, recovery.mttr_s, recovery.stall_s))
         lost = f"rank {', '.join(map(str, recovery.lost_ranks))}"
-        times.append([str(recovery.epoch), lost, recovery.cause, str(recovery.step + 1), *spent])
+        time_rows.append([str(recovery.epoch), lost, recovery.cause, str(recovery.step + 1), *spent])
         rates = ("-" if rate is None else f"{rate:,.0f}" for rate in rate_around(report.rates, recovery.epoch))
         plan = recovery.plan + (
             f" (overtaken by view {recovery.superseded_by})" if recovery.superseded_by is not None else ""
         )
         source = _FAULT_SOURCE.get(recovery.fault_time_source, "unknown")
-        taken.append([str(recovery.epoch), source, *rates, _again(recovery), size(recovery.bytes_moved), plan])
-    more = ["view", "time of fault", "tokens/s before", "after", "recomputed", "moved", "plan"]
+        cost_rows.append(
+            [str(recovery.epoch), source, *rates, _recomputed_text(recovery), size(recovery.bytes_moved), plan]
+        )
+    cost_header = ["view", "time of fault", "tokens/s before", "after", "recomputed", "moved", "plan"]
     return section(
         "Recoveries",
         note,
         charts.LEGEND,
         charts.mttr_chart(report.recoveries),
         el("h3", "In milliseconds"),
-        table(header, times, left=(1, 2), strong=(len(header) - 2,)),
+        table(header, time_rows, left=(1, 2), strong=(len(header) - 2,)),
         el("h3", "What it took"),
-        table(more, taken, left=(1, 6)),
+        table(cost_header, cost_rows, left=(1, 6)),
     )
 
 
 def _steps_around(report: RunReport) -> list[Markup]:
     """Who did what when, and the new plan: of the first recoveries that the events tell enough of."""
     pieces: list[Markup] = []
-    for recovery in report.recoveries[:MOST_PICTURES]:
+    for recovery in report.recoveries[:PICTURES_MAX]:
         shown = windows(report.history, recovery)
         planned = rank_plans(report.history, recovery)
         if shown or planned:
@@ -187,18 +193,25 @@ def _steps_around(report: RunReport) -> list[Markup]:
     return [section("Steps around a recovery", note, charts.TIMELINE_LEGEND, *pieces)] if pieces else []
 
 
-def _again(recovery: MeasuredRecovery | Healing) -> str:
+def _recomputed_text(recovery: MeasuredRecovery | Healing) -> str:
     return f"{percent(recovery.recomputed_share)} of a step, in {recovery.recomputed} micro-batches"
 
 
 def _healings(report: RunReport) -> Markup:
     start_t = report.history.started_t
     rows = []
-    for healing in report.healings[:MOST_ROWS]:
+    for healing in report.healings[:ROWS_MAX]:
         stall = milliseconds(healing.stall_s)
         damaged = "; ".join(healing.found) or "-"
         rows.append(
-            [f"{healing.t - start_t:.2f} s", str(healing.step + 1), healing.cause, stall, _again(healing), damaged]
+            [
+                f"{healing.t - start_t:.2f} s",
+                str(healing.step + 1),
+                healing.cause,
+                stall,
+                _recomputed_text(healing),
+                damaged,
+            ]
         )
     header = ["time", "from step", "found", "stall ms", "recomputed", "damaged"]
     note = "State with a wrong digest; the same members restored it from intact copies."
@@ -207,7 +220,7 @@ def _healings(report: RunReport) -> Markup:
 
 def _changes(report: RunReport) -> Markup:
     rows = []
-    for change in report.changes[:MOST_ROWS]:
+    for change in report.changes[:ROWS_MAX]:
         stall = milliseconds(change.stall_s)
         moved = size(change.bytes_moved)
         rows.append(
@@ -228,7 +241,7 @@ def _evidence(report: RunReport) -> Markup:
             str(len(view.members)),
             view.reason + ("; paused" if view.paused else ""),
         ]
-        for view in history.views[:MOST_ROWS]
+        for view in history.views[:ROWS_MAX]
     ]
     pieces = [
         table(["", ""], _totals(report), left=(0, 1)),
@@ -238,7 +251,7 @@ def _evidence(report: RunReport) -> Markup:
     if history.notes:
         notes = [
             [f"{note.t - start_t:.2f} s", note.kind, "-" if note.rank is None else str(note.rank), note.text]
-            for note in history.notes[:MOST_ROWS]
+            for note in history.notes[:ROWS_MAX]
         ]
         title = "Errors, damage, slow workers and checkpoints"
         pieces.append(collapsible(title, table(["time", "kind", "rank", ""], notes, left=(1, 3))))
@@ -252,7 +265,7 @@ def _totals(report: RunReport) -> list[list[str]]:
     last = ledger.steps[-1] if ledger.steps else None
     loss = "-" if last is None or last.loss is None else f"{last.loss!r} = {last.loss.hex()}"
     rows = [
-        ["State digest after the last step", last.digest or "not recorded" if last else "-"],
+        ["State digest after the last step", (last.digest or "not recorded") if last else "-"],
         ["Loss of the last step, exact", loss],
     ]
     if comparison is not None:
@@ -270,8 +283,8 @@ def _totals(report: RunReport) -> list[list[str]]:
     ]
     if report.devices:
         rows.append(["Devices", devices_text(report.devices)])
-    if by := carriers_text(report.history):
-        rows.append(["Sums of gradients by", by])
+    if carriers := carriers_text(report.history):
+        rows.append(["Sums of gradients by", carriers])
     if report.energy is not None:
         rows.append([report.energy.label.capitalize(), energy_text(report.energy)])
     return [*rows, ["Views", f"{len(report.history.views)}"], ["Invalid events", f"{report.history.skipped}"]]
@@ -282,7 +295,7 @@ def _table_of_workers(report: RunReport) -> Markup:
         name: column for name, column in COLUMNS.items() if any(name in figures for figures in report.figures.values())
     }
     rows = []
-    for member in report.history.members[:MOST_ROWS]:
+    for member in report.history.members[:ROWS_MAX]:
         figures = report.figures.get(member.worker_id, {})
         until = "-" if member.left_step is None else str(member.left_step)
         end = ("lost: " if member.lost else "") + (member.reason or "stayed to the end")
@@ -301,7 +314,9 @@ def _table_of_workers(report: RunReport) -> Markup:
 
 def _reproduce(report: RunReport) -> Markup:
     history = report.history
-    command = f"elaswave launch run.toml --workers {_workers(report)}" + " --faults faults.toml" * bool(history.faults)
+    command = f"elaswave launch run.toml --workers {_first_worker_count(report)}" + " --faults faults.toml" * bool(
+        history.faults
+    )
     pieces = [el("pre", history.command or command)]
     if history.config:
         pieces.append(collapsible("run.toml", el("pre", config_toml(history.config))))
@@ -310,6 +325,6 @@ def _reproduce(report: RunReport) -> Markup:
     return section("Run it again", "The same settings and the same faults.", *pieces)
 
 
-def _workers(report: RunReport) -> int:
+def _first_worker_count(report: RunReport) -> int:
     views = [len(view.members) for view in report.history.views if view.members]
     return views[0] if views else len({member.rank for member in report.history.members})

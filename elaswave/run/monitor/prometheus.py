@@ -48,7 +48,7 @@ def _counters(run: LiveRun) -> list[tuple[str, str, int]]:
 
 
 def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
-    copied = sum(run.slots[rank].copied_bytes for rank in run.ranks)
+    copied = sum(run.rank_states[rank].copied_bytes for rank in run.ranks)
     most = max((slot.device_bytes for slot in run.members if slot.device), default=None)
     totals = [slot.device_total for slot in run.members if slot.device_total]
     busy = [slot.device_busy for slot in run.members if slot.device_busy is not None]
@@ -56,7 +56,7 @@ def _gauges(run: LiveRun) -> list[tuple[str, str, float | None]]:
         ("members", "Workers in the newest view.", len(run.ranks)),
         ("view_epoch", "Number of the newest view.", run.epoch),
         ("paused", "1 while the job waits for workers.", float(run.paused)),
-        ("spares", "Spares that are ready.", len(run.spares)),
+        ("spares", "Spares that are ready.", len(run.spare_pids)),
         ("loss", "Loss of the newest step.", run.loss),
         ("tokens_per_second", "Tokens per second over the last steps.", run.tokens_per_s),
         ("step_seconds", "Usual step time.", run.step_s),

@@ -99,7 +99,7 @@ def changes(history: History) -> tuple[PlannedChange, ...]:
 def healings(history: History) -> tuple[Healing, ...]:
     commits_of = _by_worker(history.commits)
     result = []
-    repairs = chain.from_iterable(rounds[1:] for rounds in _rounds(history.recovered).values())
+    repairs = chain.from_iterable(rounds[1:] for rounds in _rounds_by_epoch(history.recovered).values())
     for group in repairs:
         start = min(report.t - sum(report.phases_s.values()) for report in group)
         end = max(report.t for report in group)
@@ -137,10 +137,10 @@ def _was_member(history: History, report: Recovered) -> bool:
 
 
 def _entries_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[Recovered]]:
-    return {epoch: rounds[0] for epoch, rounds in _rounds(recovered).items()}
+    return {epoch: rounds[0] for epoch, rounds in _rounds_by_epoch(recovered).items()}
 
 
-def _rounds(recovered: Iterable[Recovered]) -> dict[int, list[list[Recovered]]]:
+def _rounds_by_epoch(recovered: Iterable[Recovered]) -> dict[int, list[list[Recovered]]]:
     """By view, the recoveries that entered it, followed by those that repaired damage in it."""
     groups: dict[int, list[list[Recovered]]] = {}
     seen: dict[tuple[int, str], int] = {}
@@ -255,20 +255,20 @@ def _fault_time(
     survivors: Sequence[Recovered],
     phases: Phases,
 ) -> tuple[float | None, str]:
-    until = min(report.t for report in survivors)
-    if faults := _faults(history, lost_ranks, lost, until):
+    until_t = min(report.t for report in survivors)
+    if faults := _faults(history, lost_ranks, lost, until_t):
         return min(fault.t for fault in faults), "fault"
     workers = {member.worker_id for member in lost}
-    if (silent_t := _silent_since(history, workers)) is not None:
+    if (silent_t := _silence_start_t(history, workers)) is not None:
         return silent_t, "silence"
-    if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until]:
+    if deaths := [death.t for death in history.deaths if death.worker_id in workers and death.t <= until_t]:
         return min(deaths), "death"
     epochs = {report.epoch for report in survivors}
     starts = [span.t0 for spans in phases.values() for span in spans if span.epoch in epochs]
     return (min(starts), "phase") if starts else (None, "unknown")
 
 
-def _silent_since(history: History, workers: set[str]) -> float | None:
+def _silence_start_t(history: History, workers: set[str]) -> float | None:
     """The last commit before a view has left these workers out for their node's silence; None if none has.
 
     Nothing records when a host was cut off or lost power. If that commit is long ago, the script did something else
@@ -322,18 +322,18 @@ def _split_into_phases(
     """
     phases_s = {str(phase): 0.0 for phase in Phase}
     end = committed_t if committed_t is not None else _NEVER
-    inside = [
+    recovery_spans = [
         span
         for span in spans
         if fault_t is not None and span.t1 > fault_t and span.t0 < end and span.name != Phase.DETECT
     ]
-    if fault_t is None or not inside:
+    if fault_t is None or not recovery_spans:
         phases_s.update({name: reported_s[name] for name in phases_s if name in reported_s})
         left_s = None if committed_t is None or fault_t is None else committed_t - fault_t - sum(phases_s.values())
         return phases_s, left_s
-    last_t = min(end, inside[-1].t1)
-    starts = [fault_t, *(max(fault_t, span.t0) for span in inside), last_t]
-    names = [str(Phase.DETECT), *(span.name for span in inside)]
+    last_t = min(end, recovery_spans[-1].t1)
+    starts = [fault_t, *(max(fault_t, span.t0) for span in recovery_spans), last_t]
+    names = [str(Phase.DETECT), *(span.name for span in recovery_spans)]
     for name, start, stop in zip(names, starts[:-1], starts[1:], strict=True):
         phases_s[name] += stop - start
     return phases_s, None if committed_t is None else committed_t - last_t

@@ -34,12 +34,12 @@ def is_over(run: "RunState") -> bool:
     are_running = [_is_running(agent) for agent in run.agents.values()]
     if any(are_running):
         return False
-    return None not in are_running or SYSTEM.wall() - run.heard_t > SILENT_S
+    return None not in are_running or SYSTEM.wall() - run.newest_event_t > SILENT_S
 
 
 def _is_running(agent: "Agent") -> bool | None:
     """Whether an agent's process is running; None if it is on another machine."""
-    handle = processes.open_process(agent.pid, agent.ticks)
+    handle = processes.open_process(agent.pid, agent.started_ticks)
     if handle is None:
         here = agent.host == processes.host_id() if agent.host else agent.address in LOOPBACK
         return False if here else None

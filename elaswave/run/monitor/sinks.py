@@ -11,17 +11,20 @@ from typing import Any, Protocol, runtime_checkable
 
 from elaswave.config import Config
 from elaswave.errors import ConfigError
-from elaswave.run.event_reading import Raw, number
+from elaswave.run.event_reading import RawEvent, as_number
 from elaswave.run.events import PHASES, Kind, Sink
 
-NEEDED = {"tensorboard": "tensorboard", "opentelemetry": "opentelemetry.exporter.otlp.proto.http"}  # by key of `[run]`
-SHOWN = ("loss", "lr", "norm", "step_s", "energy_j")  # fields of a committed step that loggers get, if present
-STAMPS = frozenset({"t", "kind", "step", "rank", "worker_id", "pid"})  # fields that are no numbers of the script
+REQUIRED_MODULES = {
+    "tensorboard": "tensorboard",
+    "opentelemetry": "opentelemetry.exporter.otlp.proto.http",
+}  # by key of `[run]`
+LOGGED_FIELDS = ("loss", "lr", "norm", "step_s", "energy_j")  # fields of a committed step that loggers get, if present
+COMMON_FIELDS = frozenset({"t", "kind", "step", "rank", "worker_id", "pid"})  # fields that are no numbers of the script
 
 
 def check_packages(config: Config) -> None:
     """Raise ConfigError when the package for a configured sink is missing."""
-    for key, module in NEEDED.items():
+    for key, module in REQUIRED_MODULES.items():
         if getattr(config.run, key) and not _installed(module):
             raise ConfigError(f"run.{key}", True, "needs packages that are missing: pip install 'elaswave[viz]'")
 
@@ -39,14 +42,14 @@ class SafeSink:
     def __init__(self, sink: Sink) -> None:
         self._sink: Sink | None = sink
 
-    def emit(self, event: Raw) -> None:
+    def emit(self, event: RawEvent) -> None:
         self._call("emit", event)
 
     def close(self) -> None:
         self._call("close")
         self._sink = None
 
-    def _call(self, method: str, *arguments: Raw) -> None:
+    def _call(self, method: str, *arguments: RawEvent) -> None:
         try:
             if self._sink is not None:
                 getattr(self._sink, method)(*arguments)
@@ -56,16 +59,16 @@ class SafeSink:
             sys.stderr.write(f"elaswave: {name} has failed and gets no more events: {error!r}\n")
 
 
-class Speaker:
+class LoggingWorker:
     """Selects the worker that logs for the whole job: the one with the lowest rank in each view."""
 
     def __init__(self) -> None:
-        self._lowest = 0
+        self._lowest_rank = 0
 
-    def speaks(self, event: Raw) -> bool:
+    def is_writer_of(self, event: RawEvent) -> bool:
         if event.get("kind") == Kind.RECOVERY:
-            self._lowest = event.get("lowest_rank", self._lowest)
-        return event.get("rank") == self._lowest
+            self._lowest_rank = event.get("lowest_rank", self._lowest_rank)
+        return event.get("rank") == self._lowest_rank
 
 
 @runtime_checkable
@@ -83,21 +86,21 @@ class LoggerSink:
 
     def __init__(self, logger: Logger | Callable[[], Any]) -> None:
         ready = isinstance(logger, Logger) and not isinstance(logger, type)
-        self._make: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
-        self._speaker = Speaker()
+        self._create_logger: Callable[[], Any] = (lambda: logger) if ready else logger  # type: ignore[assignment]
+        self._logging_worker = LoggingWorker()
         self._logger: Any = None
 
-    def emit(self, event: Raw) -> None:
-        if not self._speaker.speaks(event):
+    def emit(self, event: RawEvent) -> None:
+        if not self._logging_worker.is_writer_of(event):
             return
         if event["kind"] == Kind.STEP_COMMITTED:
-            values = {name: event[name] for name in SHOWN if event.get(name) is not None}
+            values = {name: event[name] for name in LOGGED_FIELDS if event.get(name) is not None}
         elif event["kind"] == Kind.METRICS:
-            values = {name: value for name, value in event.items() if name not in STAMPS}
+            values = {name: value for name, value in event.items() if name not in COMMON_FIELDS}
         else:
             return
         if self._logger is None:
-            self._logger = self._make()
+            self._logger = self._create_logger()
         self._logger.log(values, step=event["step"])
 
     def close(self) -> None:
@@ -111,7 +114,7 @@ class CallbackSink:
     def __init__(self, callback: object) -> None:
         self._callback = callback
 
-    def emit(self, event: Raw) -> None:
+    def emit(self, event: RawEvent) -> None:
         if call := getattr(self._callback, f"on_{event['kind']}", None):
             call(event)
 
@@ -119,7 +122,7 @@ class CallbackSink:
         """Does nothing."""
 
 
-FOLDER = "tensorboard"
+TENSORBOARD_FOLDER = "tensorboard"
 
 
 class TensorBoard:
@@ -129,12 +132,12 @@ class TensorBoard:
     """
 
     def __init__(self, run_folder: str | Path) -> None:
-        self._folder = Path(run_folder) / FOLDER
-        self._speaker = Speaker()
+        self._folder = Path(run_folder) / TENSORBOARD_FOLDER
+        self._logging_worker = LoggingWorker()
         self._writer: Any = None
 
-    def emit(self, event: Raw) -> None:
-        if not self._speaker.speaks(event):
+    def emit(self, event: RawEvent) -> None:
+        if not self._logging_worker.is_writer_of(event):
             self.close()
             return
         scalars = _scalars(event)
@@ -153,18 +156,18 @@ class TensorBoard:
             self._writer = None
 
 
-def _scalars(event: Raw) -> dict[str, float]:
+def _scalars(event: RawEvent) -> dict[str, float]:
     """Scalars by name; the part before the slash is their group in TensorBoard."""
     kind = event.get("kind")
     if kind == Kind.STEP_COMMITTED:
-        scalars = {f"train/{name}": number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
-        seconds = number(event.get("step_s"))
-        tokens = number(event.get("tokens"))
+        scalars = {f"train/{name}": as_number(event.get(name)) for name in ("loss", "norm", "lr", "step_s")}
+        seconds = as_number(event.get("step_s"))
+        tokens = as_number(event.get("tokens"))
         scalars["train/tokens_per_s"] = tokens / seconds if seconds and tokens else None
     elif kind == Kind.RECOVERY and event.get("lost"):
-        scalars = {f"recovery/{name}_s": number(value) for name, value in event["phases_s"].items()}
+        scalars = {f"recovery/{name}_s": as_number(value) for name, value in event["phases_s"].items()}
     elif kind == Kind.METRICS:
-        scalars = {f"logged/{name}": number(value) for name, value in event.items() if name not in STAMPS}
+        scalars = {f"logged/{name}": as_number(value) for name, value in event.items() if name not in COMMON_FIELDS}
     else:
         return {}
     return {name: value for name, value in scalars.items() if value is not None}
@@ -181,9 +184,9 @@ class OpenTelemetry:
         self._owns_provider = provider is None
         self._provider = _provider(run) if provider is None else provider
         self._tracer = self._provider.get_tracer("elaswave")
-        self._phases: list[Raw] = []
+        self._phases: list[RawEvent] = []
 
-    def emit(self, event: Raw) -> None:
+    def emit(self, event: RawEvent) -> None:
         kind = event.get("kind")
         if kind == Kind.SPAN and event["name"] in PHASES:
             self._phases.append(event)
@@ -198,20 +201,20 @@ class OpenTelemetry:
         if self._owns_provider:
             self._provider.shutdown()
 
-    def _recovery(self, event: Raw) -> None:
+    def _recovery(self, event: RawEvent) -> None:
         from opentelemetry import trace
 
         phases = self._phases
         self._phases = []
         start = min((phase["t0"] for phase in phases), default=event["t"])
         details = {"step": event["step"], "lost": list(event["lost"]), "cause": event["cause"], "plan": event["plan"]}
-        whole = self._span("recovery", start, event, details)
-        inside = trace.set_span_in_context(whole)
+        recovery_span = self._span("recovery", start, event, details)
+        context = trace.set_span_in_context(recovery_span)
         for phase in phases:
-            self._span(phase["name"], phase["t0"], phase, {}, inside).end(_ns(phase["t1"]))
-        whole.end(_ns(event["t"]))
+            self._span(phase["name"], phase["t0"], phase, {}, context).end(_ns(phase["t1"]))
+        recovery_span.end(_ns(event["t"]))
 
-    def _span(self, name: str, t0: float, event: Raw, details: Mapping[str, Any], context: Any = None) -> Any:
+    def _span(self, name: str, t0: float, event: RawEvent, details: Mapping[str, Any], context: Any = None) -> Any:
         values = {**{key: event.get(key) for key in ("rank", "worker_id", "pid", "epoch")}, **details}
         attributes = {f"elaswave.{key}": value for key, value in values.items() if value is not None}
         return self._tracer.start_span(name, context, start_time=_ns(t0), attributes=attributes)
@@ -239,7 +242,7 @@ AFTER_STEPS = 2  # number of steps that are recorded in full after an unusual ev
 SILENT_S = 5.0
 """After this time without a recorded event, the next span is recorded, so that a slow worker shows its progress."""
 HELD_MAX = 10_000  # limit of held spans; the oldest are dropped first
-ORDINARY = frozenset({Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CHECKPOINT, Kind.CLOCKS})
+ORDINARY_KINDS = frozenset({Kind.STEP_COMMITTED, Kind.BALLOT, Kind.COSTS, Kind.METRICS, Kind.CHECKPOINT, Kind.CLOCKS})
 
 
 class DetailFilter:
@@ -250,44 +253,48 @@ class DetailFilter:
 
     def __init__(self, sink: Sink, steps: int) -> None:
         self._sink = sink
-        self._steps = steps
-        self._held: deque[Raw] = deque(maxlen=HELD_MAX)
-        self._committed = 0
+        self._detailed_until_step = steps
+        self._held_spans: deque[RawEvent] = deque(maxlen=HELD_MAX)
+        self._committed_step = 0
         self._last_passed_t = 0.0
         self._lock = threading.Lock()
 
-    def emit(self, event: Raw) -> None:
+    def emit(self, event: RawEvent) -> None:
         with self._lock:
             self._filter(event)
 
     def close(self) -> None:
         """Pass on the held spans, as they are of the last steps."""
         with self._lock:
-            self._release()
+            self._release_held_spans()
         self._sink.close()
 
-    def _filter(self, event: Raw) -> None:
+    def _filter(self, event: RawEvent) -> None:
         kind = event["kind"]
         if kind == Kind.SPAN and event["name"] not in PHASES:
             step = event.get("step") or 0
-            if step <= self._steps or step % EVERY_STEPS == 0 or event["t"] > self._last_passed_t + SILENT_S:
+            if (
+                step <= self._detailed_until_step
+                or step % EVERY_STEPS == 0
+                or event["t"] > self._last_passed_t + SILENT_S
+            ):
                 self._pass_on(event)
             else:
-                self._held.append(event)
+                self._held_spans.append(event)
             return
-        if kind not in ORDINARY:
-            self._release()
-            self._steps = max(self._steps, self._committed + 1 + AFTER_STEPS)
+        if kind not in ORDINARY_KINDS:
+            self._release_held_spans()
+            self._detailed_until_step = max(self._detailed_until_step, self._committed_step + 1 + AFTER_STEPS)
         self._pass_on(event)
         if kind == Kind.STEP_COMMITTED:
-            self._committed = event["step"]
-            while self._held and self._held[0]["step"] < self._committed:
-                self._held.popleft()
+            self._committed_step = event["step"]
+            while self._held_spans and self._held_spans[0]["step"] < self._committed_step:
+                self._held_spans.popleft()
 
-    def _release(self) -> None:
-        while self._held:
-            self._pass_on(self._held.popleft())
+    def _release_held_spans(self) -> None:
+        while self._held_spans:
+            self._pass_on(self._held_spans.popleft())
 
-    def _pass_on(self, event: Raw) -> None:
+    def _pass_on(self, event: RawEvent) -> None:
         self._last_passed_t = event["t"]
         self._sink.emit(event)

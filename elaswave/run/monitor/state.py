@@ -9,7 +9,7 @@ from enum import StrEnum
 from statistics import median
 
 from elaswave.config import ENDLESS
-from elaswave.run.event_reading import Raw, is_time, mapping
+from elaswave.run.event_reading import RawEvent, as_mapping, is_time
 from elaswave.run.events import BY_SCRIPT, GOES_BACK, PHASES, Kind
 
 LEFT_AT_THE_END = frozenset(("finished", BY_SCRIPT))  # reasons of workers that leave a finished job
@@ -17,13 +17,13 @@ STOPPED_BY_SIGNAL = 128  # higher exit statuses mean that a signal stopped the j
 LINES_MAX = 50  # limit of kept messages
 POINTS_MAX = 4000  # limit of points per curve; above it the curve is reduced to half, without losing its peaks
 ERRORS_MAX = 32  # number of last errors that are not repeated
-EVERY_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
+STEP_LINE_INTERVAL_S = 1.0  # minimum time between two lines about steps, by the events' timestamps
 RATE_STEPS = 8  # number of recent steps over which the shown rate is measured
 USUAL_STEPS = 50  # number of recent steps whose median is the usual step time
 SILENT_STEPS = 10.0
 SILENT_S = 5.0
 """A worker is shown as silent after this many usual step times and this many seconds without a commit."""
-_KIND_OF_ERROR = re.compile(r"^[A-Z]\w*: ")
+_ERROR_CLASS_PREFIX = re.compile(r"^[A-Z]\w*: ")
 
 
 class RunStatus(StrEnum):
@@ -36,7 +36,7 @@ class RunStatus(StrEnum):
     LOST = "lost"  # its processes have ended without an error message
 
     @property
-    def goes_on(self) -> bool:
+    def is_ongoing(self) -> bool:
         return self in (RunStatus.STARTING, RunStatus.RUNNING, RunStatus.WAITING)
 
     @property
@@ -64,10 +64,10 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Agent:
-    """The agent of a node. Its id and start time `ticks` identify the process; `host` may be empty."""
+    """The agent of a node. Its id and start time `started_ticks` identify the process; `host` may be empty."""
 
     pid: int
-    ticks: int
+    started_ticks: int
     host: str = ""
     address: str = ""
 
@@ -77,16 +77,16 @@ class RankState:
     rank: int
     worker_id: str = ""
     pid: int | None = None
-    ticks: int = 0  # start time of the process; 0: unknown
+    started_ticks: int = 0  # start time of the process; 0: unknown
     node_id: str = ""
-    member: bool = False  # the worker is in the newest view
+    is_member: bool = False  # the worker is in the newest view
     step: int = 0  # last committed step, at `committed_t`; 0 before its first
     committed_t: float | None = None
     step_s: float | None = None
     stage: int | None = None  # this and the next two: from the newest plan
     layers: tuple[tuple[int, int], ...] = ()  # ranges: start, stop
     micro_batches: int | None = None
-    keeps: frozenset[int] = frozenset()  # ranks of whose shards it has copies
+    copied_ranks: frozenset[int] = frozenset()  # ranks of whose shards it has copies
     copied_bytes: int = 0
     mhz: int | None = None  # its clock; None when no clocks are set
     device: str = ""  # its accelerator; empty for the CPU
@@ -105,19 +105,19 @@ class RunState:
 
     total_steps: int = 0  # of the whole run, 0 when unknown
     started_t: float = 0.0  # time of the first event; 0 before it
-    heard_t: float = 0.0  # time of the newest event
+    newest_event_t: float = 0.0  # time of the newest event
     step: int = 0  # newest committed step
     loss: float | None = None
     epoch: int = 0  # of the newest view; also the next two. Views of workers that leave after the last step don't count
     ranks: tuple[int, ...] = ()
     paused: bool = False
-    slots: dict[int, RankState] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
+    rank_states: dict[int, RankState] = field(default_factory=dict)  # by rank, all ranks that ever had a worker
     agents: dict[str, Agent] = field(default_factory=dict)  # by node id
-    leader: str = ""  # the primary's node, which has published the newest view
-    spares: set[int] = field(default_factory=set)  # process ids of waiting spares
+    primary_node_id: str = ""  # the primary's node, which has published the newest view
+    spare_pids: set[int] = field(default_factory=set)  # process ids of waiting spares
     lost_servers: set[str] = field(default_factory=set)  # URLs of generation servers
     awaits_server: bool = False  # all of them are lost
-    seen: Counter[str] = field(default_factory=Counter)  # number of events of each kind
+    event_counts: Counter[str] = field(default_factory=Counter)  # number of events of each kind
     error: str = ""  # that ended the job, or the last error of a node
     checkpoint_step: int = 0  # of the newest checkpoint, 0 for none
     lines: deque[Line] = field(default_factory=lambda: deque(maxlen=LINES_MAX))  # without those about steps
@@ -125,37 +125,39 @@ class RunState:
     rates: list[tuple[float, float]] = field(default_factory=list)  # the same, in tokens per second
     rechecked: int = 0  # batches that a second worker has computed, with the same result
     wrong_results: int = 0  # that were found, whatever their cause
-    left_out: list[str] = field(default_factory=list)  # workers whose processors are faulty: rank, host and device
+    faulty_workers: list[str] = field(
+        default_factory=list
+    )  # workers whose processors are faulty: rank, host and device
     first_wrong_step: int | None = None  # that going back has found
     doubtful_from: int | None = None  # the first step that may be wrong
     _replaced_until_epoch: int = 0  # steps that were committed in views up to this one are being repeated
     _is_reviewing: bool = False  # `doubtful_from` only holds until the repeated steps have been compared
-    _ended: bool = False
-    _status: int | None = None
+    _has_node_ended_job: bool = False
+    _exit_status: int | None = None
     _num_members: int | None = None
     _newest_epoch: int = 0
     _leave_reasons: set[str] = field(default_factory=set)
-    _dead: set[str] = field(default_factory=set)
-    _errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
-    _tokens: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
+    _dead_workers: set[str] = field(default_factory=set)
+    _recent_errors: deque[str] = field(default_factory=lambda: deque(maxlen=ERRORS_MAX))
+    _recent_tokens: deque[tuple[float, int]] = field(default_factory=lambda: deque(maxlen=RATE_STEPS + 1))
     _step_times_s: deque[float] = field(default_factory=lambda: deque(maxlen=USUAL_STEPS))
-    _first_commit: tuple[int, float] | None = None
+    _first_commit: tuple[int, float] | None = None  # step and time
     _last_commit_t: float = 0.0
     _last_line_t: float = float("-inf")
 
-    def observe_all(self, events: Iterable[Raw]) -> None:
+    def observe_all(self, events: Iterable[RawEvent]) -> None:
         for event in events:
             self.observe(event)
 
-    def observe(self, event: Raw) -> Line | None:
+    def observe(self, event: RawEvent) -> Line | None:
         """Process an event; returns a line if it is worth one. Ignores invalid events."""
         t = event.get("t")
         kind = event.get("kind")
         if not is_time(t) or not isinstance(kind, str):
             return None
         self.started_t = self.started_t or float(t)
-        self.heard_t = max(self.heard_t, float(t))
-        self.seen[kind] += 1
+        self.newest_event_t = max(self.newest_event_t, float(t))
+        self.event_counts[kind] += 1
         try:
             handle = getattr(self, f"_on_{kind}", None)
             text_and_tone = handle(event) if handle else None
@@ -163,20 +165,21 @@ class RunState:
             return None
         if text_and_tone is None:
             return None
-        line = Line(t=max(0.0, t - self.started_t), text=text_and_tone[0], tone=text_and_tone[1])
+        text, tone = text_and_tone
+        line = Line(t=max(0.0, t - self.started_t), text=text, tone=tone)
         if kind != Kind.STEP_COMMITTED:
             self.lines.append(line)
         return line
 
-    def state(self, *, over: bool) -> RunStatus:
+    def status(self, *, over: bool) -> RunStatus:
         """State of the run; `over`: all of its processes have ended."""
-        if self._status is not None:
-            if self._status > STOPPED_BY_SIGNAL:
+        if self._exit_status is not None:
+            if self._exit_status > STOPPED_BY_SIGNAL:
                 return RunStatus.STOPPED
-            return RunStatus.FAILED if self._status else RunStatus.FINISHED
+            return RunStatus.FAILED if self._exit_status else RunStatus.FINISHED
         if self._leave_reasons & LEFT_AT_THE_END:
             return RunStatus.FINISHED
-        if self._ended:
+        if self._has_node_ended_job:
             return RunStatus.FAILED
         if self._num_members == 0 and self._leave_reasons:
             return RunStatus.STOPPED
@@ -195,7 +198,7 @@ class RunState:
             case RunStatus.STARTING:
                 return "starting: the workers import torch and find each other"
             case RunStatus.RUNNING | RunStatus.WAITING:
-                return (f"{state}, {step} is done" if self.step else str(state)) + self._about_servers()
+                return (f"{state}, {step} is done" if self.step else str(state)) + self._describe_servers()
             case RunStatus.FINISHED if self.total_steps > self.step:
                 return f"finished by the script {after}"
             case RunStatus.FAILED if self.error:
@@ -205,7 +208,7 @@ class RunState:
             case _:
                 return f"{state} {after}"
 
-    def _about_servers(self) -> str:
+    def _describe_servers(self) -> str:
         if not self.lost_servers:
             return ""
         what = "waits for a generation server" if self.awaits_server else "lost generation servers"
@@ -227,15 +230,15 @@ class RunState:
 
     @property
     def elapsed_s(self) -> float:
-        return self.heard_t - self.started_t
+        return self.newest_event_t - self.started_t
 
     @property
     def tokens_per_s(self) -> float | None:
         """Rate over the last steps of the current view; None before the second step, or if tokens are not reported."""
-        if len(self._tokens) < 2:
+        if len(self._recent_tokens) < 2:
             return None
-        seconds = self._tokens[-1][0] - self._tokens[0][0]
-        tokens = sum(n for _, n in list(self._tokens)[1:])
+        seconds = self._recent_tokens[-1][0] - self._recent_tokens[0][0]
+        tokens = sum(n for _, n in list(self._recent_tokens)[1:])
         return tokens / seconds if seconds > 0 and tokens else None
 
     @property
@@ -247,20 +250,20 @@ class RunState:
         """The time of all steps at the usual pace, as a share of the time since the first; None before two steps."""
         if self._first_commit is None or self.step_s is None or self._last_commit_t <= self._first_commit[1]:
             return None
-        return min(
-            1.0, (self.step - self._first_commit[0]) * self.step_s / (self._last_commit_t - self._first_commit[1])
-        )
+        first_step, first_t = self._first_commit
+        return min(1.0, (self.step - first_step) * self.step_s / (self._last_commit_t - first_t))
 
     @property
     def members(self) -> list[RankState]:
-        return [slot for _, slot in sorted(self.slots.items()) if slot.member]
+        return [slot for _, slot in sorted(self.rank_states.items()) if slot.is_member]
 
-    def state_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
+    def activity_of(self, slot: RankState, now_t: float, *, ended: bool = False) -> str:
+        """What the worker of a rank is doing, in words; `ended`: the run has ended."""
         if 0 < self.total_steps <= slot.step:
             return "done"
         if ended:
             return "ended"
-        if not slot.member:
+        if not slot.is_member:
             return "free"
         if slot.phase:
             return f"recovering: {slot.phase}"
@@ -273,69 +276,69 @@ class RunState:
             return f"no step for {silent_s:.0f} s"
         return "slow" if slot.slowdown > 1 else "training"
 
-    def _slot(self, rank: object) -> RankState:
+    def _rank_state(self, rank: object) -> RankState:
         if not isinstance(rank, int):
             raise TypeError("not a rank")
-        return self.slots.setdefault(rank, RankState(rank=rank))
+        return self.rank_states.setdefault(rank, RankState(rank=rank))
 
-    def _slot_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
-        """The slot of a rank, which is a new one if another worker has held it."""
-        slot = self._slot(rank)
+    def _rank_state_held_by(self, rank: object, worker_id: str, pid: int) -> RankState:
+        """The state of a rank, which is a new one if another worker has held the rank."""
+        slot = self._rank_state(rank)
         if slot.worker_id != worker_id or slot.pid != pid:
             slot = RankState(rank=slot.rank, worker_id=worker_id, pid=pid, remark=slot.remark)
-            self.slots[slot.rank] = slot
-        slot.member = True
+            self.rank_states[slot.rank] = slot
+        slot.is_member = True
         return slot
 
     # -- one method per kind of event, named after it, which returns the text and tone of a line ---------------
 
-    def _on_node(self, event: Raw) -> None:
+    def _on_node(self, event: RawEvent) -> None:
         host = str(event.get("host", ""))
         address = str((event.get("address") or [""])[0])
         self.agents[str(event["node_id"])] = Agent(int(event["pid"]), int(event.get("started_ticks", 0)), host, address)
 
-    def _on_run(self, event: Raw) -> tuple[str, Tone]:
-        steps = int(mapping(mapping(event.get("config")).get("training")).get("steps") or 0)
+    def _on_run(self, event: RawEvent) -> tuple[str, Tone]:
+        steps = int(as_mapping(as_mapping(event.get("config")).get("training")).get("steps") or 0)
         self.total_steps = (steps if steps < ENDLESS else 0) or self.total_steps
         of = f", {self.total_steps} steps" if self.total_steps else ""
         return f"run {event.get('name', '')}: {event.get('workers', '?')} workers{of}", Tone.CALM
 
-    def _on_view(self, event: Raw) -> tuple[str, Tone] | None:
+    def _on_view(self, event: RawEvent) -> tuple[str, Tone] | None:
         epoch = int(event["epoch"])
         members = [(int(rank), str(who), int(pid)) for rank, who, pid in event["members"]]
         if epoch <= self._newest_epoch:
             return None
         self._newest_epoch = epoch
         self._num_members = len(members)
-        self.leader = str(event.get("node_id", ""))
-        for slot in self.slots.values():
-            slot.member = False
+        self.primary_node_id = str(event.get("node_id", ""))
+        for slot in self.rank_states.values():
+            slot.is_member = False
         for member in members:
-            self._slot_held_by(*member)
+            self._rank_state_held_by(*member)
         if self.finished:
             return None
         fewer = len(members) < len(self.ranks)
         self.epoch = epoch
         self.ranks = tuple(rank for rank, *_ in members)
         self.paused = bool(event.get("paused"))
-        self._tokens.clear()
+        self._recent_tokens.clear()
         state = _count_workers(self.ranks) + (", paused" if self.paused else "")
         return f"view {epoch}: {state}; {event.get('reason', '')}", Tone.BAD if self.paused or fewer else Tone.CALM
 
-    def _on_step_committed(self, event: Raw) -> tuple[str, Tone] | None:
+    def _on_step_committed(self, event: RawEvent) -> tuple[str, Tone] | None:
         step = int(event["step"])
         t = float(event["t"])
         if self._replaced_until_epoch and int(event.get("epoch", 0)) <= self._replaced_until_epoch:
             return None
         self.error = ""  # it was that of a node which others have gone on without
-        self._ended = False
+        self._has_node_ended_job = False
         is_new = step > self.step
         if is_new:
             self.step = step
             self.rechecked += int(event.get("rechecked") or 0)
             self.total_steps = int(event.get("last") or self.total_steps)
             self.loss = None if event.get("loss") is None else float(event["loss"])
-            self._tokens.append((t, int(event.get("tokens") or 0)))
+            self._recent_tokens.append((t, int(event.get("tokens") or 0)))
             self._first_commit = self._first_commit or (step, t)
             self._last_commit_t = t
             if not self._newest_epoch:  # inside a worker there are no views
@@ -345,13 +348,13 @@ class RunState:
             if (rate := self.tokens_per_s) is not None:
                 self.rates = _appended(self.rates, (float(step), rate))
         if isinstance(event.get("rank"), int):
-            self._worker_committed(self._slot(event["rank"]), event)
-        if not is_new or (step != self.total_steps and t - self._last_line_t < EVERY_S):
+            self._worker_committed(self._rank_state(event["rank"]), event)
+        if not is_new or (step != self.total_steps and t - self._last_line_t < STEP_LINE_INTERVAL_S):
             return None
         self._last_line_t = t
         return self.summary(), Tone.CALM
 
-    def _worker_committed(self, slot: RankState, event: Raw) -> None:
+    def _worker_committed(self, slot: RankState, event: RawEvent) -> None:
         slot.step = int(event["step"])
         slot.committed_t = float(event["t"])
         slot.phase = ""
@@ -365,30 +368,30 @@ class RunState:
         if slot.step == self.step and slot.step_s is not None:
             self._step_times_s.append(slot.step_s)
 
-    def _on_recovery(self, event: Raw) -> None:
-        slot = self._slot(event["rank"])
+    def _on_recovery(self, event: RawEvent) -> None:
+        slot = self._rank_state(event["rank"])
         stage = event.get("stage")
         slot.phase = ""
-        slot.keeps = frozenset(event.get("keeps") or ())
+        slot.copied_ranks = frozenset(event.get("keeps") or ())
         slot.stage = None if stage is None or int(stage) < 0 else int(stage)
         slot.layers = tuple((int(start), int(stop)) for start, stop in event.get("layers") or ())
         slot.micro_batches = None if event.get("micro_batches") is None else int(event["micro_batches"])
 
-    def _on_span(self, event: Raw) -> None:
+    def _on_span(self, event: RawEvent) -> None:
         if event["name"] in PHASES:
-            self._slot(event["rank"]).phase = str(event["name"])
+            self._rank_state(event["rank"]).phase = str(event["name"])
 
-    def _on_joined(self, event: Raw) -> tuple[str, Tone] | None:
-        slot = self._slot_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
+    def _on_joined(self, event: RawEvent) -> tuple[str, Tone] | None:
+        slot = self._rank_state_held_by(event["rank"], str(event.get("worker_id", "")), int(event["pid"]))
         slot.node_id = str(event.get("node_id", ""))
-        slot.ticks = int(event.get("started_ticks", 0))
+        slot.started_ticks = int(event.get("started_ticks", 0))
         if not self.step:  # the line about the first view covers them
             return None
         slot.remark = f"joined after step {self.step}"
         step = max(self.step, int(event.get("step") or 0))  # a newcomer has not committed any step yet
         return f"rank {slot.rank} joined after step {step} (pid {slot.pid})", Tone.GOOD
 
-    def _on_left(self, event: Raw) -> tuple[str, Tone] | None:
+    def _on_left(self, event: RawEvent) -> tuple[str, Tone] | None:
         if event.get("reason") == GOES_BACK:
             return None
         self._leave_reasons.add(str(event.get("reason", "")))
@@ -400,26 +403,26 @@ class RunState:
             Tone.CALM,
         )
 
-    def _on_death(self, event: Raw) -> tuple[str, Tone] | None:
-        self.spares.discard(event.get("pid", 0))
+    def _on_death(self, event: RawEvent) -> tuple[str, Tone] | None:
+        self.spare_pids.discard(event.get("pid", 0))
         rank = event.get("rank")
         evidence = event.get("evidence", "")
-        if rank is not None and not self._slot(rank).is_faulty:
-            self._slot(rank).remark = f"lost: {evidence}"
-        if event["worker_id"] in self._dead or self.finished:
+        if rank is not None and not self._rank_state(rank).is_faulty:
+            self._rank_state(rank).remark = f"lost: {evidence}"
+        if event["worker_id"] in self._dead_workers or self.finished:
             return None
-        self._dead.add(event["worker_id"])
+        self._dead_workers.add(event["worker_id"])
         return f"{'a worker' if rank is None else f'rank {rank}'} died: {evidence}", Tone.BAD
 
-    def _on_spare(self, event: Raw) -> tuple[str, Tone] | None:
+    def _on_spare(self, event: RawEvent) -> tuple[str, Tone] | None:
         if event["what"] == "ready":
-            self.spares.add(int(event["pid"]))
+            self.spare_pids.add(int(event["pid"]))
             return None
-        self.spares.discard(int(event["pid"]))
+        self.spare_pids.discard(int(event["pid"]))
         return f"spare activated (pid {event['pid']})", Tone.CALM
 
-    def _on_fault(self, event: Raw) -> tuple[str, Tone]:
-        more = mapping(event.get("more"))
+    def _on_fault(self, event: RawEvent) -> tuple[str, Tone]:
+        more = as_mapping(event.get("more"))
         rank = event.get("target_rank")
         where = f" in {event['phase']}" if event.get("phase") else ""
         pid = f" (pid {event['target_pid']})" if event.get("target_pid") else ""
@@ -430,11 +433,11 @@ class RunState:
             return f"fault ended: {more.get('what')}{whom} at step {event.get('step')}", Tone.GOOD
         return f"fault: {event['what']}{whom} at step {event.get('step')}{where}", Tone.BAD
 
-    def _on_slow(self, event: Raw) -> tuple[str, Tone]:
-        self._slot(event["target_rank"]).slowdown = float(event["factor"]) if event["slow"] else 1.0
+    def _on_slow(self, event: RawEvent) -> tuple[str, Tone]:
+        self._rank_state(event["target_rank"]).slowdown = float(event["factor"]) if event["slow"] else 1.0
         return str(event["message"]), Tone.BAD if event["slow"] else Tone.GOOD
 
-    def _on_server(self, event: Raw) -> tuple[str, Tone] | None:
+    def _on_server(self, event: RawEvent) -> tuple[str, Tone] | None:
         """Only the first worker's line when all find the same."""
         what = event["what"]
         message = str(event["message"])
@@ -450,20 +453,21 @@ class RunState:
             return None
         return message, Tone.GOOD if what == "back" else Tone.BAD
 
-    def _on_scales(self, event: Raw) -> tuple[str, Tone]:
+    def _on_scales(self, event: RawEvent) -> tuple[str, Tone]:
         return f"step {event.get('step')}: {event['message']}", Tone.CALM
 
-    def _on_wrong(self, event: Raw) -> tuple[str, Tone]:
+    def _on_wrong(self, event: RawEvent) -> tuple[str, Tone]:
         self.wrong_results += 1
         if event["cause"] == "processor":
-            slot = self._slot(event["target_rank"])
+            slot = self._rank_state(event["target_rank"])
             slot.is_faulty = True
             slot.remark = f"{event['host']} {event['device']} left out: wrong results"
-            self.left_out.append(f"rank {slot.rank}, {event['host']} {event['device']}")
+            self.faulty_workers.append(f"rank {slot.rank}, {event['host']} {event['device']}")
         return str(event["message"]), Tone.BAD
 
-    def _on_went_back(self, event: Raw) -> tuple[str, Tone]:
-        self.step = self.checkpoint_step = int(event["to"])
+    def _on_went_back(self, event: RawEvent) -> tuple[str, Tone]:
+        self.step = int(event["to"])
+        self.checkpoint_step = self.step
         self._replaced_until_epoch = int(event["epoch"])
         self._is_reviewing = self._is_reviewing or self.doubtful_from is None
         if self._is_reviewing:
@@ -472,7 +476,7 @@ class RunState:
         self.rates = [point for point in self.rates if point[0] <= self.step]
         return str(event["message"]), Tone.BAD
 
-    def _on_reviewed(self, event: Raw) -> tuple[str, Tone]:
+    def _on_reviewed(self, event: RawEvent) -> tuple[str, Tone]:
         doubts = [event.get("doubtful_from"), None if self._is_reviewing else self.doubtful_from]
         self.doubtful_from = min((int(step) for step in doubts if step is not None), default=None)
         self._is_reviewing = False
@@ -480,24 +484,24 @@ class RunState:
             self.first_wrong_step = int(event["first_wrong"])
         return str(event["message"]), Tone.GOOD if self.doubtful_from is None else Tone.BAD
 
-    def _on_checkpoint(self, event: Raw) -> tuple[str, Tone]:
+    def _on_checkpoint(self, event: RawEvent) -> tuple[str, Tone]:
         self.checkpoint_step = max(self.checkpoint_step, int(event["step"]))
         return f"checkpoint of step {event['step']}: {event.get('path', '')}", Tone.CALM
 
-    def _on_error(self, event: Raw) -> tuple[str, Tone] | None:
-        """Only the first worker's line when all find the same, and none of the node that ends the job for it."""
+    def _on_error(self, event: RawEvent) -> tuple[str, Tone] | None:
+        """One line if all workers have the same error, and none from the node that ends the job for it."""
         message = str(event.get("message", ""))
         if event.get("rank") is None and event.get("worker_id") is None:
             self.error = message
-            self._ended = self._ended or bool(event.get("ended"))
-        if (same := _KIND_OF_ERROR.sub("", message)) in self._errors:
+            self._has_node_ended_job = self._has_node_ended_job or bool(event.get("ended"))
+        if (same := _ERROR_CLASS_PREFIX.sub("", message)) in self._recent_errors:
             return None
-        self._errors.append(same)
+        self._recent_errors.append(same)
         who = "" if event.get("rank") is None else f"rank {event['rank']}: "
         return f"error: {who}{message}", Tone.BAD
 
-    def _on_ended(self, event: Raw) -> None:
-        self._status = int(event["status"])
+    def _on_ended(self, event: RawEvent) -> None:
+        self._exit_status = int(event["status"])
 
 
 def _count_workers(ranks: tuple[int, ...]) -> str:
@@ -506,10 +510,10 @@ def _count_workers(ranks: tuple[int, ...]) -> str:
 
 def _appended(points: list[tuple[float, float]], point: tuple[float, float]) -> list[tuple[float, float]]:
     points.append(point)
-    return thin(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points
+    return downsample(points, POINTS_MAX // 2) if len(points) > POINTS_MAX else points
 
 
-def thin(points: Sequence[tuple[float, float]], most: int = 1200) -> list[tuple[float, float]]:
+def downsample(points: Sequence[tuple[float, float]], most: int = 1200) -> list[tuple[float, float]]:
     """At most `most` points that still show every peak: the lowest and highest of each stretch."""
     if len(points) <= most:
         return list(points)

@@ -20,9 +20,9 @@ class CommittedStep:
     step: int
     t: float  # when its last rank committed, wall seconds
     epoch: int  # newest view in which a rank committed it
-    loss: float | None  # of the lowest rank; `agreed` says whether all ranks have the same bits
+    loss: float | None  # of the lowest rank; `do_ranks_agree` says whether all ranks have the same bits
     digest: str | None
-    agreed: bool
+    do_ranks_agree: bool
     tokens: int
     micro_batches: int
     duplicates: tuple[int, ...]  # micro-batch ids that several ranks counted, or that the step does not have
@@ -60,7 +60,7 @@ class Ledger:
 
     @property
     def disagreements(self) -> tuple[int, ...]:
-        return tuple(step.step for step in self.steps if not step.agreed)
+        return tuple(step.step for step in self.steps if not step.do_ranks_agree)
 
 
 def ledger(history: History) -> Ledger:
@@ -84,25 +84,28 @@ def ledger(history: History) -> Ledger:
 
 def _step(history: History, number: int, commits: Sequence[Commit], expected: int | None) -> CommittedStep:
     expected = next((commit.of for commit in commits if commit.of is not None), expected)
-    kept = _final_attempt(commits, expected)
-    counts = Counter(m for commit in kept for m in commit.micro_batches)
-    wanted = set(counts) if expected is None else set(range(expected))
-    absent = tuple(sorted(wanted - counts.keys()))
-    vouched = expected is not None and any(commit.counted == expected for commit in kept)
-    silent = bool(absent) and not vouched and _has_silent_member(history, number, kept)
-    first = min(kept, key=lambda commit: (commit.rank, commit.t))
+    final_commits = _final_attempt(commits, expected)
+    counts = Counter(micro_batch for commit in final_commits for micro_batch in commit.micro_batches)
+    expected_ids = set(counts) if expected is None else set(range(expected))
+    absent = tuple(sorted(expected_ids - counts.keys()))
+    is_counted_by_vote = expected is not None and any(commit.counted == expected for commit in final_commits)
+    has_silent_member = bool(absent) and not is_counted_by_vote and _has_silent_member(history, number, final_commits)
+    first = min(final_commits, key=lambda commit: (commit.rank, commit.t))
     return CommittedStep(
         step=number,
-        t=max(commit.t for commit in kept),
-        epoch=max(commit.epoch for commit in kept),
+        t=max(commit.t for commit in final_commits),
+        epoch=max(commit.epoch for commit in final_commits),
         loss=first.loss,
         digest=first.digest,
-        agreed=len({(loss_bits(commit.loss), commit.digest) for commit in kept}) == 1,
-        tokens=max(commit.tokens for commit in kept),
-        micro_batches=len(wanted & counts.keys()) + (len(absent) if vouched or silent else 0),
-        duplicates=tuple(sorted(m for m, count in counts.items() if count > 1 or m not in wanted)),
-        missing=() if vouched or silent else absent,
-        unconfirmed=absent if silent else (),
+        do_ranks_agree=len({(loss_bits(commit.loss), commit.digest) for commit in final_commits}) == 1,
+        tokens=max(commit.tokens for commit in final_commits),
+        micro_batches=len(expected_ids & counts.keys())
+        + (len(absent) if is_counted_by_vote or has_silent_member else 0),
+        duplicates=tuple(
+            sorted(micro_batch for micro_batch, count in counts.items() if count > 1 or micro_batch not in expected_ids)
+        ),
+        missing=() if is_counted_by_vote or has_silent_member else absent,
+        unconfirmed=absent if has_silent_member else (),
         attempts=len({commit.epoch for commit in commits}),
     )
 
@@ -120,10 +123,10 @@ def _final_attempt(commits: Sequence[Commit], expected: int | None) -> list[Comm
     """
     newest_epoch = max(commit.epoch for commit in commits)
     newest = _newest_by_worker(commit for commit in commits if commit.epoch == newest_epoch)
-    ids = {m for commit in newest for m in commit.micro_batches}
-    earlier = {m for commit in commits for m in commit.micro_batches}
-    whole = len(ids) >= expected if expected is not None else ids >= earlier
-    return newest if whole else _newest_by_worker(commits)
+    ids = {micro_batch for commit in newest for micro_batch in commit.micro_batches}
+    all_ids = {micro_batch for commit in commits for micro_batch in commit.micro_batches}
+    is_complete = len(ids) >= expected if expected is not None else ids >= all_ids
+    return newest if is_complete else _newest_by_worker(commits)
 
 
 def _newest_by_worker(commits: Iterable[Commit]) -> list[Commit]:
@@ -132,16 +135,16 @@ def _newest_by_worker(commits: Iterable[Commit]) -> list[Commit]:
     )
 
 
-def _has_silent_member(history: History, number: int, kept: Sequence[Commit]) -> bool:
+def _has_silent_member(history: History, number: int, final_commits: Sequence[Commit]) -> bool:
     """Whether a member of the view in which a step was computed has not reported it.
 
     That is the oldest view in which a rank committed it, or the one before a recovery that found it complete.
     """
-    epoch = min(commit.epoch for commit in kept)
+    epoch = min(commit.epoch for commit in final_commits)
     if any(recovered.epoch == epoch and recovered.step >= number for recovered in history.recovered):
         epoch = max((view.epoch for view in history.views if view.epoch < epoch), default=epoch)
     view = history.view_at(epoch)
-    return view is not None and not view.worker_ids() <= {commit.worker_id for commit in kept}
+    return view is not None and not view.worker_ids() <= {commit.worker_id for commit in final_commits}
 
 
 RATE_STEPS = 20  # steps on each side of a change whose median rate is compared

@@ -19,7 +19,7 @@ from elaswave.run.monitor.steps import Ledger, Rate, ledger, rates
 from elaswave.run.monitor.timeline import Utilization, busy_steps, rank_plans
 
 SCHEMA = 1  # version of `report.json`; raised when a key changes its meaning
-MOST_ERRORS = 3  # how many of its last errors a failed run shows
+ERRORS_MAX = 3  # how many of its last errors a failed run shows
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,9 +95,8 @@ def devices(history: History) -> tuple[Device, ...]:
 
 def devices_text(devices: tuple[Device, ...]) -> str:
     """One line, such as `4 ranks on cuda; one worker used at most 12.1 GiB of 80 GiB; busy for 93% of the time`."""
-    kinds = list(
-        {device.rank: device.name.partition(":")[0] for device in devices}.values()
-    )  # ranks outlive their workers
+    kind_by_rank = {device.rank: device.name.partition(":")[0] for device in devices}  # ranks outlive their workers
+    kinds = kind_by_rank.values()
     fullest = max(devices, key=lambda device: device.bytes_most)
     counts = ", ".join(f"{count} rank{'s' * (count > 1)} on {kind}" for kind, count in Counter(kinds).items())
     of = f" of {size(fullest.bytes_all)}" if fullest.bytes_all else ""
@@ -121,13 +120,13 @@ def rechecks_text(history: History) -> str:
         return ""
     text = f"{run.rechecked:,} batches compared, {len(history.wrong)} wrong"
     causes = dict.fromkeys(f"cause: {event.cause}" for event in history.wrong if event.cause != "processor")
-    if findings := [*run.left_out, *causes]:
+    if findings := [*run.faulty_workers, *causes]:
         text += f": {'; '.join(findings)}"
     return text + (f"; step {run.first_wrong_step} was the first wrong one" if run.first_wrong_step else "")
 
 
 def figures(history: History) -> Mapping[str, Mapping[str, float]]:
-    """By worker and field of its commits what has a `Column`; workers and fields without any value are left out."""
+    """By worker, a summary of each field of its commits that has a `Column`; what has no value is left out."""
     values: dict[str, dict[str, list[float]]] = {}
     for commit in history.commits:
         for name in COLUMNS:
@@ -156,8 +155,8 @@ class RunReport:
     over: bool = True  # none of the run's processes is left
 
     @property
-    def state(self) -> RunStatus:
-        return self.history.run.state(over=self.over)
+    def status(self) -> RunStatus:
+        return self.history.run.status(over=self.over)
 
     @property
     def target_steps(self) -> int | None:
@@ -176,18 +175,18 @@ class RunReport:
     @property
     def failures(self) -> tuple[str, ...]:
         failures = []
-        accounts = self.ledger
-        if self.state.is_bad:
-            state_text = self.history.run.describe(self.state)
+        step_ledger = self.ledger
+        if self.status.is_bad:
+            state_text = self.history.run.describe(self.status)
             failures.append(state_text)
             errors = [note.text for note in self.history.notes if note.kind == "error" and note.text not in state_text]
-            failures.extend(list(dict.fromkeys(reversed(errors)))[:MOST_ERRORS])
-        if accounts.samples_lost:
-            failures.append(f"{accounts.samples_lost} {accounts.unit} were never trained")
-        if accounts.duplicate_samples:
-            failures.append(f"{accounts.duplicate_samples} {accounts.unit} were trained twice")
-        if accounts.disagreements:
-            failures.append(f"ranks disagree about step {accounts.disagreements[0]}")
+            failures.extend(list(dict.fromkeys(reversed(errors)))[:ERRORS_MAX])
+        if step_ledger.samples_lost:
+            failures.append(f"{step_ledger.samples_lost} {step_ledger.unit} were never trained")
+        if step_ledger.duplicate_samples:
+            failures.append(f"{step_ledger.duplicate_samples} {step_ledger.unit} were trained twice")
+        if step_ledger.disagreements:
+            failures.append(f"ranks disagree about step {step_ledger.disagreements[0]}")
         if (doubtful_from := self.history.run.doubtful_from) is not None:
             failures.append(f"doubtful from step {doubtful_from}")
         if self.comparison is not None and self.comparison.verdict is not Verdict.EQUAL:
@@ -201,11 +200,11 @@ class RunReport:
 
 def build_report(history: History, reference: History | None = None, *, over: bool = True) -> RunReport:
     """Compute all results of a run; `over`: none of its processes is left. The reference must be bitwise equal."""
-    accounts = ledger(history)
+    step_ledger = ledger(history)
     return RunReport(
         history=history,
-        ledger=accounts,
-        rates=rates(accounts.steps),
+        ledger=step_ledger,
+        rates=rates(step_ledger.steps),
         recoveries=recoveries(history),
         changes=changes(history),
         healings=healings(history),
@@ -253,7 +252,7 @@ def as_json(report: RunReport) -> dict[str, Any]:
         "name": history.name,
         "started_utc": datetime.fromtimestamp(history.started_t, UTC).isoformat(timespec="seconds"),
         "wall_s": history.ended_t - history.started_t,
-        "state": str(report.state),
+        "state": str(report.status),
         "ok": not report.failures,
         "failures": report.failures,
         "config": history.config,
@@ -294,23 +293,23 @@ def as_json(report: RunReport) -> dict[str, Any]:
 
 
 def _steps(report: RunReport) -> dict[str, Any]:
-    accounts = report.ledger
+    step_ledger = report.ledger
     return {
-        "number": len(accounts.steps),
+        "number": len(step_ledger.steps),
         "last": report.last_step,
         "target": report.target_steps,
-        "final_loss": accounts.steps[-1].loss if accounts.steps else None,
-        "samples": accounts.samples,
-        "duplicate_samples": accounts.duplicate_samples,
-        "missing_samples": accounts.samples_lost,
-        "unconfirmed_samples": accounts.unconfirmed_samples,
-        "missing_steps": accounts.gaps,
-        "disagreeing_steps": accounts.disagreements,
-        "attempted_again": [step.step for step in accounts.steps if step.attempts > 1],
+        "final_loss": step_ledger.steps[-1].loss if step_ledger.steps else None,
+        "samples": step_ledger.samples,
+        "duplicate_samples": step_ledger.duplicate_samples,
+        "missing_samples": step_ledger.samples_lost,
+        "unconfirmed_samples": step_ledger.unconfirmed_samples,
+        "missing_steps": step_ledger.gaps,
+        "disagreeing_steps": step_ledger.disagreements,
+        "attempted_again": [step.step for step in step_ledger.steps if step.attempts > 1],
         "tokens_per_s": median([rate.tokens_per_s for rate in report.rates]) if report.rates else None,
         "tokens_per_s_by_epoch": steps.median_rate_by_epoch(report.rates),
-        "losses": [step.loss for step in accounts.steps],
-        "digests": [step.digest for step in accounts.steps],
+        "losses": [step.loss for step in step_ledger.steps],
+        "digests": [step.digest for step in step_ledger.steps],
     }
 
 

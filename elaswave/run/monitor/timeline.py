@@ -4,21 +4,22 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from dataclasses import dataclass
 from statistics import median
+from typing import NamedTuple
 
 from elaswave.run.event_fields import ClocksApplied, Recovered, Span
 from elaswave.run.events import PHASES, StepPart
 from elaswave.run.monitor.history import History
 from elaswave.run.monitor.recoveries import MeasuredRecovery
 
-UTILISATION_STEPS = 20  # steps before and after a recovery whose utilization is compared
+UTILIZATION_STEPS = 20  # steps before and after a recovery whose utilization is compared
 FORWARD = "forward"
 BACKWARD = "backward"
 WEIGHTS = "weights"
 SHARED = "shared"
 RECOVERY = "recovery"
 """Kinds of blocks; `shared` is the end of a step, which all do together: reduction, vote, update, commit."""
-_COMPUTES = (StepPart.FORWARD, StepPart.BACKWARD)
-_SHOWN = PHASES | frozenset(map(str, StepPart))
+_COMPUTING_PARTS = (StepPart.FORWARD, StepPart.BACKWARD)
+_SHOWN_SPANS = PHASES | frozenset(map(str, StepPart))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -80,7 +81,7 @@ def _window(history: History, recovery: MeasuredRecovery, name: str, step: int, 
         return None
     rows: dict[tuple[int, str], list[TimeBlock]] = {}
     for span in history.spans:
-        if span.rank is None or span.t1 <= start_t or span.t0 >= end_t or span.name not in _SHOWN:
+        if span.rank is None or span.t1 <= start_t or span.t0 >= end_t or span.name not in _SHOWN_SPANS:
             continue
         block = TimeBlock(
             kind=_kind(span),
@@ -109,25 +110,31 @@ def _kind(span: Span) -> str:
     return FORWARD if span.name == StepPart.FORWARD else SHARED
 
 
+class StepUtilization(NamedTuple):
+    step: int
+    busy: float  # share of the time in which workers computed
+    epoch: int | None  # None if the step was committed in several views
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Utilization:
-    # in order: the share of time in which workers computed, and the only view, or else None
-    steps: tuple[tuple[int, float, int | None], ...]
+    steps: tuple[StepUtilization, ...]  # in order
 
     def around(self, recovery: MeasuredRecovery) -> tuple[float | None, float | None]:
+        """The median share of time in which workers computed, before a recovery and after it."""
         numbers = [step for step, *_ in self.steps]
         first = bisect_right(numbers, recovery.step)
         second = bisect_right(numbers, recovery.step + 1)
-        earliest = recovery.step - UTILISATION_STEPS
-        before = [busy for step, busy, _ in self.steps[:first][-UTILISATION_STEPS:] if step > earliest]
-        after = [busy for _, busy, epoch in self.steps[second:][:UTILISATION_STEPS] if epoch == recovery.epoch]
+        earliest = recovery.step - UTILIZATION_STEPS
+        before = [busy for step, busy, _ in self.steps[:first][-UTILIZATION_STEPS:] if step > earliest]
+        after = [busy for _, busy, epoch in self.steps[second:][:UTILIZATION_STEPS] if epoch == recovery.epoch]
         return (median(before) if before else None, median(after) if after else None)
 
 
 def busy_steps(history: History) -> Utilization:
     computed_s: dict[tuple[int, str], float] = {}
     for span in history.spans:
-        if span.name in _COMPUTES and span.step is not None:
+        if span.name in _COMPUTING_PARTS and span.step is not None:
             key = span.step, span.worker_id
             computed_s[key] = computed_s.get(key, 0.0) + span.t1 - span.t0
     busy_s = dict[int, float]()
@@ -140,7 +147,7 @@ def busy_steps(history: History) -> Utilization:
             lasted_s[commit.step] = lasted_s.get(commit.step, 0.0) + (commit.step_s or 0.0)
     return Utilization(
         steps=tuple(
-            (step, busy_s[step] / lasted_s[step], next(iter(epochs[step])) if len(epochs[step]) == 1 else None)
+            StepUtilization(step, busy_s[step] / lasted_s[step], min(epochs[step]) if len(epochs[step]) == 1 else None)
             for step in sorted(busy_s)
             if lasted_s[step] > 0
         )

@@ -14,9 +14,9 @@ from elaswave.run.monitor.state import RankState
 
 OTHER_LINES = 12  # lines of the screen that don't show ranks
 RANKS_MIN = 4
-NEWS = 5  # number of shown messages
+NEWS_MAX = 5  # number of shown messages
 COLUMNS = ("rank", "state", "step", "time", "stage", "layers", "parts", "device", "clock", "pid", "last news")
-LEFT = ("state", "layers", "device", "last news")  # left-aligned columns
+LEFT_ALIGNED = ("state", "layers", "device", "last news")  # left-aligned columns
 OMITTED_FIRST = ("parts", "clock", "layers", "stage", "device", "time")  # omitted on a narrow screen, in this order
 NO_CLOCK = "-"  # shown for a worker whose clock isn't set; the column is omitted if there are no others
 NEWS_WIDTH = 16  # minimum width of the last column
@@ -24,18 +24,20 @@ NEWS_WIDTH = 16  # minimum width of the last column
 
 def screen(run: LiveRun, name: str, now_t: float, height: int, width: int = 120, *, over: bool = False) -> Group:
     """The display of a run, for a screen of this size; `over`: all agents of the run have ended."""
-    state = run.state(over=over)
-    room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS, len(run.lines)))
+    state = run.status(over=over)
+    room = max(RANKS_MIN, height - OTHER_LINES - min(NEWS_MAX, len(run.lines)))
     news = [Text(str(line), style=STYLES[line.tone], no_wrap=True, overflow="ellipsis") for line in run.lines]
     last = [Text(recovery_line(run.recoveries[-1]), style="green")] if run.recoveries else []
     title = Text(f"{name}  ", style="bold").append(run.describe(state), style=STATE_STYLES[state])
-    rows = [(slot, run.state_of(slot, now_t, ended=not state.goes_on)) for _, slot in sorted(run.slots.items())]
+    rows = [
+        (slot, run.activity_of(slot, now_t, ended=not state.is_ongoing)) for _, slot in sorted(run.rank_states.items())
+    ]
     facts = Text("   ".join(_facts(run, over)), style="dim")
-    return Group(title, headline(run, 30), facts, Text(), _grid(rows, room, width), Text(), *last, *news[-NEWS:])
+    return Group(title, headline(run, 30), facts, Text(), _grid(rows, room, width), Text(), *last, *news[-NEWS_MAX:])
 
 
 def _facts(run: LiveRun, over: bool) -> list[str]:
-    facts = [] if over else [f"workers {len(run.ranks)}", f"spares waiting {len(run.spares)}"]
+    facts = [] if over else [f"workers {len(run.ranks)}", f"spares waiting {len(run.spare_pids)}"]
     facts.append(f"view {run.epoch}")
     if run.step_s is not None:
         facts.append(f"a step takes {duration(run.step_s)}")
@@ -57,7 +59,7 @@ def _grid(rows: Sequence[tuple[RankState, str]], room: int, width: int) -> Group
     table = Table(box=None, padding=(0, GAP, 0, 0), header_style="dim")
     columns = _columns_that_fit(cells, width)
     for column, needed in columns.items():
-        side = "left" if column in LEFT else "right"
+        side = "left" if column in LEFT_ALIGNED else "right"
         table.add_column(column, justify=side, no_wrap=True, overflow="ellipsis", width=needed)
     for row in cells:
         table.add_row(*(row[column] for column in columns))

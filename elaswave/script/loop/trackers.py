@@ -46,7 +46,7 @@ class Trackers:
 
     def take_over(self) -> None:
         """This worker logs from now on: let its trackers continue the known runs."""
-        by_launcher = Path(os.environ.get(run_folder.VARIABLE, "")).name  # set for W&B by `session`
+        by_launcher = Path(os.environ.get(run_folder.RUN_FOLDER_VARIABLE, "")).name  # set for W&B by `session`
         for name in self.run_ids.keys() - self.find_run_ids().keys():
             if os.environ.get(VARIABLES[name], by_launcher) == by_launcher:
                 os.environ[VARIABLES[name]] = self.run_ids[name]

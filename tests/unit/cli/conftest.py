@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.events import NO_PIDS
 
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 
 class Torchrun:
@@ -27,7 +27,7 @@ class Torchrun:
 
     def start(self, command: list[str], environment: dict[str, str]) -> Any:
         self.commands.append(command)
-        folder = Path(environment[VARIABLE])
+        folder = Path(environment[RUN_FOLDER_VARIABLE])
         return SimpleNamespace(pid=NO_PIDS, wait=lambda: self.run(folder), send_signal=lambda number: None)
 
 

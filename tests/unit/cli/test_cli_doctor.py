@@ -12,42 +12,42 @@ from pathlib import Path
 import pytest
 
 from elaswave.cli.doctor import Level, judge
-from elaswave.cli.machine import GROUPS, Machine
+from elaswave.cli.machine import CGROUP_ROOT, Machine
 from elaswave.cli.main import main
 
 GOOD = Machine(
     platform="linux",
     python=(3, 11),
     torch="2.13.0",
-    torch_too_old=None,
-    torch_lacks=(),
+    torch_problem=None,
+    missing_torch_names=(),
     has_gloo=True,
     has_nccl=False,
     accelerators=(),
     loads=(),
-    compiled=True,
+    has_compiled_loops=True,
     handlers=("c10d", "elaswave"),
-    pidfd=True,
-    memfd=True,
-    peers_read=True,
-    loopback="",
-    address="",
+    has_pidfd=True,
+    has_memfd=True,
+    can_read_peer_memory=True,
+    loopback_problem="",
+    host_name_problem="",
     families=("IPv4", "IPv6"),
-    endpoint=(("pod-0:29400", ""), ("pod-1:29400", "")),
-    secret="",
+    endpoint_problems=(("pod-0:29400", ""), ("pod-1:29400", "")),
+    secret_problem="",
     port=29500,
     port_problem="",
     huge_pages="madvise",
     clock_source="tsc",
-    synchronized=True,
+    is_clock_synchronized=True,
     open_files=65536,
-    processes=None,
+    process_limit=None,
     memory_bytes=64 << 30,
     shared_bytes=1 << 30,
     locked_bytes=None,
     cores=2,
-    quota=2.0,
-    temporary="",
+    cpu_quota=2.0,
+    temporary_problem="",
     folder="/runs",
     free_bytes=1 << 40,
 )
@@ -66,40 +66,40 @@ def test_a_good_machine_has_nothing_to_mend():
         ("python", Level.FAILURE, {"python": (3, 10)}),
         ("python", Level.WARNING, {"python": (3, 14)}),
         ("torch", Level.FAILURE, {"torch": None}),
-        ("torch", Level.FAILURE, {"torch": None, "torch_too_old": "libstdc++.so.6: cannot open shared object file"}),
-        ("torch", Level.FAILURE, {"torch_too_old": "install torch 2.7 or newer"}),
+        ("torch", Level.FAILURE, {"torch": None, "torch_problem": "libstdc++.so.6: cannot open shared object file"}),
+        ("torch", Level.FAILURE, {"torch_problem": "install torch 2.7 or newer"}),
         ("torchrun plug-in", Level.FAILURE, {"handlers": ("c10d",)}),
-        ("torchrun's agent", Level.WARNING, {"torch_lacks": ("TailLog is gone",)}),
-        ("inner loops", Level.WARNING, {"compiled": False}),
-        ("accelerator", Level.FAILURE, {"unseen": "the driver is too old"}),
+        ("torchrun's agent", Level.WARNING, {"missing_torch_names": ("TailLog is gone",)}),
+        ("inner loops", Level.WARNING, {"has_compiled_loops": False}),
+        ("accelerator", Level.FAILURE, {"gpu_problem": "the driver is too old"}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 1 << 34), ("cuda, B", 1 << 34))}),
         ("accelerator", Level.WARNING, {"accelerators": (("cuda, A", 80 << 30),), "loads": ((30 << 30, 97),)}),
         ("system", Level.FAILURE, {"platform": "darwin"}),
-        ("pidfd", Level.FAILURE, {"pidfd": False}),
-        ("shared memory", Level.FAILURE, {"memfd": False}),
-        ("workers' memory", Level.WARNING, {"peers_read": False}),
+        ("pidfd", Level.FAILURE, {"has_pidfd": False}),
+        ("shared memory", Level.FAILURE, {"has_memfd": False}),
+        ("workers' memory", Level.WARNING, {"can_read_peer_memory": False}),
         ("huge pages", Level.WARNING, {"huge_pages": "never"}),
         ("huge pages", Level.WARNING, {"huge_pages": None}),
         ("clock", Level.WARNING, {"clock_source": "hpet"}),
-        ("wall clock", Level.WARNING, {"synchronized": False}),
-        ("loopback", Level.FAILURE, {"loopback": "Network is unreachable"}),
-        ("host name", Level.WARNING, {"address": "Name or service not known"}),
+        ("wall clock", Level.WARNING, {"is_clock_synchronized": False}),
+        ("loopback", Level.FAILURE, {"loopback_problem": "Network is unreachable"}),
+        ("host name", Level.WARNING, {"host_name_problem": "Name or service not known"}),
         ("network", Level.WARNING, {"families": ()}),
-        ("node a:1", Level.FAILURE, {"endpoint": (("a:1", "its name has no address"),)}),
-        ("node a:1", Level.WARNING, {"endpoint": (("a:1", "its name has no address"), ("b:1", ""))}),
-        ("secret", Level.FAILURE, {"secret": "others may read it"}),
+        ("node a:1", Level.FAILURE, {"endpoint_problems": (("a:1", "its name has no address"),)}),
+        ("node a:1", Level.WARNING, {"endpoint_problems": (("a:1", "its name has no address"), ("b:1", ""))}),
+        ("secret", Level.FAILURE, {"secret_problem": "others may read it"}),
         ("port 29500", Level.FAILURE, {"port_problem": "Address already in use"}),
         ("open files", Level.WARNING, {"open_files": 1024}),
         ("open files", Level.FAILURE, {"open_files": 64}),
-        ("processes", Level.WARNING, {"processes": 500}),
-        ("processes", Level.FAILURE, {"processes": 50}),
+        ("processes", Level.WARNING, {"process_limit": 500}),
+        ("processes", Level.FAILURE, {"process_limit": 50}),
         ("memory", Level.WARNING, {"memory_bytes": 1 << 30}),
         ("memory", Level.FAILURE, {"memory_bytes": 256 << 20}),
         ("/dev/shm", Level.WARNING, {"shared_bytes": 64 << 20}),
         ("/dev/shm", Level.WARNING, {"shared_bytes": None}),
         ("locked memory", Level.WARNING, {"accelerators": (("cuda, A", 1 << 34),), "locked_bytes": 8 << 20}),
-        ("cores", Level.WARNING, {"quota": 0.5}),
-        ("temporary files", Level.FAILURE, {"temporary": "No usable temporary directory found"}),
+        ("cores", Level.WARNING, {"cpu_quota": 0.5}),
+        ("temporary files", Level.FAILURE, {"temporary_problem": "No usable temporary directory found"}),
         ("run folder", Level.FAILURE, {"free_bytes": None}),
         ("run folder", Level.WARNING, {"free_bytes": 1 << 20}),
     ],
@@ -148,14 +148,14 @@ LIMITS = {
     "cpu": {"cpu.cfs_quota_us": "50000", "cpu.max": "50000 100000"},
     "pids": {"pids.max": "70"},
 }
-LOOK = "from elaswave.cli import machine as a; print(a.memory_bytes(), a.cores(), a.processes())"
+LOOK = "from elaswave.cli import machine as a; print(a.memory_limit(), a.cpu_quota(), a.process_limit())"
 
 
 def test_limits_of_a_container_are_found(tmp_path: Path):
     made = []
     try:
         for controller, files in LIMITS.items():
-            top = next((one for one in (GROUPS / controller, GROUPS) if one.is_dir()), None)
+            top = next((one for one in (CGROUP_ROOT / controller, CGROUP_ROOT) if one.is_dir()), None)
             group = Path(f"{top}/elaswave-test-{os.getpid()}-{controller}")
             try:
                 group.mkdir()

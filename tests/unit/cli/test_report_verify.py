@@ -8,7 +8,7 @@ from support.events import CONFIG, Kill, MadeUpRun, write_run
 from elaswave.cli.main import main
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
-from elaswave.run.run_folder import find_run, trainings_of
+from elaswave.run.run_folder import describe_trainings, find_run
 
 
 @pytest.fixture
@@ -45,13 +45,13 @@ def test_all_trainings_of_a_script_are_named(runs, capsys, monkeypatch):
     began = runs / "20260101-000000-sweep"
     for end in ("", "-training-2"):
         write_run(began.with_name(began.name + end), MadeUpRun().events, CONFIG)
-    assert trainings_of(began).partition(": ")[2] == "20260101-000000-sweep, and the same with -training-2"
+    assert describe_trainings(began).partition(": ")[2] == "20260101-000000-sweep, and the same with -training-2"
     began.with_name(f"{began.name}-training-3").mkdir()
     for folder in (began, began.with_name(f"{began.name}-training-2")):
         for command in (["report"], ["check"], ["top", "--once"]):
             main([*command, str(folder)])
             assert "one of 3 trainings of this script: 20260101-000000-sweep, and" in capsys.readouterr().out
-    assert trainings_of(runs / "hurt") == ""
+    assert describe_trainings(runs / "hurt") == ""
 
 
 def test_report_prints_json(runs, capsys):

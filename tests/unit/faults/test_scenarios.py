@@ -99,7 +99,9 @@ def _values(limits: Limits) -> dict[str, Any]:
 # -- who ----------------------------------------------------------------------------------------------------------
 
 ROLES = [
-    RankState(rank=rank, node_id="ab"[rank // 2], stage=rank % 2, keeps=frozenset({(rank + 1) % 4, (rank + 2) % 4}))
+    RankState(
+        rank=rank, node_id="ab"[rank // 2], stage=rank % 2, copied_ranks=frozenset({(rank + 1) % 4, (rank + 2) % 4})
+    )
     for rank in range(4)
 ]
 

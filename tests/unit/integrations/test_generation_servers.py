@@ -18,7 +18,7 @@ from support.lazy import Lazy, needs
 import elaswave as ew
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.integrations.trl import calls
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 pytestmark = needs("dev", "trl")
 pools, vllm = Lazy("elaswave.integrations.trl.pool"), Lazy("vllm")
@@ -266,7 +266,7 @@ def test_an_update_that_a_lost_worker_has_begun_is_ended_and_sent_again(only):
 
 
 def test_of_workers_that_need_a_server_one_sends_and_the_first_sender_connects_anew(only, tmp_path, monkeypatch):
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path))
     main, *others = (Worker(only) for _ in range(4))
     main.ask()
     only.restart()
@@ -279,7 +279,7 @@ def test_of_workers_that_need_a_server_one_sends_and_the_first_sender_connects_a
 
 
 def test_the_lock_of_a_frozen_worker_is_passed(only, tmp_path, monkeypatch):
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path))
     worker = Worker(only)
     worker.ask()
     worker.learn()
@@ -314,7 +314,7 @@ def test_a_worker_whose_device_waits_for_a_dead_server_ends(only, monkeypatch):
 def test_a_new_run_sends_even_the_same_weights(only, tmp_path, monkeypatch):
     for name in ("first", "first-training-2", "second"):
         (tmp_path / name).mkdir()
-        monkeypatch.setenv(VARIABLE, str(tmp_path / name))
+        monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path / name))
         Worker(only).ask()
     assert only.count("/update_weights") == 2
 

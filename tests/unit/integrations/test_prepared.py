@@ -9,7 +9,7 @@ from support.lazy import Lazy
 
 from elaswave.errors import DeadlineExceeded
 from elaswave.integrations import launched
-from elaswave.run.run_folder import VARIABLE
+from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 
 transformers = Lazy("transformers")
 elastic_accelerate, elastic_transformers = (
@@ -19,7 +19,7 @@ elastic_accelerate, elastic_transformers = (
 
 @pytest.fixture(autouse=True)
 def _in_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setenv(VARIABLE, str(tmp_path))
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, str(tmp_path))
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from elaswave.run import run_folder
 def test_the_wait_for_the_first_step_ends_with_it_with_the_seal_or_with_a_remedy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setenv(run_folder.VARIABLE, f"{tmp_path}{run_folder.LATER}2")
+    monkeypatch.setenv(run_folder.RUN_FOLDER_VARIABLE, f"{tmp_path}{run_folder.LATER_TRAINING}2")
     monkeypatch.setattr(Deadline, "passed", lambda _: True)
     arrival.wait_for_first_step()  # not sealed: it is one of the workers that have to compute that step
     monkeypatch.setattr(seal, "is_sealed", lambda: True)

@@ -66,7 +66,7 @@ def test_the_folder_of_a_launched_job_is_known_by_variable_or_name(tmp_path: Pat
     environ = {run_folder.PARENT_VARIABLE: str(tmp_path)}
     name = "20260101-000000-run"
     assert run_folder.known_before_start(name, environ) == tmp_path / name
-    environ[run_folder.VARIABLE] = str(tmp_path / "other")
+    environ[run_folder.RUN_FOLDER_VARIABLE] = str(tmp_path / "other")
     assert run_folder.known_before_start(name, environ) == tmp_path / "other"
 
 

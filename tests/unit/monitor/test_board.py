@@ -25,10 +25,10 @@ def run_of(run: MadeUpRun, until: float = float("inf")) -> LiveRun:
 def test_every_rank_has_its_state():
     run = MadeUpRun(steps=20, kills=KILLS)
     seen = run_of(run, run.now - 0.01)
-    states = {slot.rank: seen.state_of(slot, run.now) for slot in seen.slots.values()}
+    states = {slot.rank: seen.activity_of(slot, run.now) for slot in seen.rank_states.values()}
     assert states == {0: "training", 1: "free", 2: "training", 3: "training"}
-    assert seen.slots[1].remark == "lost: robust mutex"
-    assert seen.slots[2].remark == "joined after step 11"
+    assert seen.rank_states[1].remark == "lost: robust mutex"
+    assert seen.rank_states[2].remark == "joined after step 11"
     assert [one.lost_ranks for one in seen.recoveries] == [(2,), (1,)]
     assert len(seen.mttrs_s) == 2
     assert seen.step_s == pytest.approx(0.1)
@@ -41,7 +41,7 @@ def test_clocks_have_a_column_where_the_job_sets_any():
     shown.print(screen(seen, "run", run.now, 40))
     assert "device" in shown.file.getvalue()
     assert "clock" not in shown.file.getvalue()
-    seen.slots[1].mhz = 1100
+    seen.rank_states[1].mhz = 1100
     shown.print(screen(seen, "run", run.now, 40))
     assert "clock" in shown.file.getvalue()
     assert "1100 MHz" in shown.file.getvalue()
@@ -50,13 +50,13 @@ def test_clocks_have_a_column_where_the_job_sets_any():
 def test_a_rank_in_trouble_is_pointed_out():
     run = MadeUpRun(steps=20)
     seen = run_of(run, run.now - 0.01)
-    slot = seen.slots[3]
-    assert seen.state_of(slot, run.now + 60) == "no step for 60 s"
+    slot = seen.rank_states[3]
+    assert seen.activity_of(slot, run.now + 60) == "no step for 60 s"
     who = {"t": run.now, "rank": 3, "worker_id": slot.worker_id, "pid": slot.pid}
     seen.observe({**who, "kind": "slow", "target_rank": 3, "slow": True, "factor": 2.1, "message": "slow"})
-    assert (seen.state_of(slot, run.now), slot.slowdown) == ("slow", 2.1)
+    assert (seen.activity_of(slot, run.now), slot.slowdown) == ("slow", 2.1)
     seen.observe({**who, "kind": "span", "name": "restore", "t0": run.now, "t1": run.now})
-    assert seen.state_of(slot, run.now) == "recovering: restore"
+    assert seen.activity_of(slot, run.now) == "recovering: restore"
 
 
 def test_finished_ranks_are_done_and_nonsense_is_passed_over():
@@ -65,7 +65,7 @@ def test_finished_ranks_are_done_and_nonsense_is_passed_over():
     for event in ({}, {"kind": "view", "t": "x"}, {"kind": "death", "t": 1.0}, {"kind": "span", "t": 1.0, "name": []}):
         seen.observe(event)
     assert seen.finished
-    assert {seen.state_of(slot, run.now + 999) for slot in seen.slots.values()} == {"done"}
+    assert {seen.activity_of(slot, run.now + 999) for slot in seen.rank_states.values()} == {"done"}
 
 
 def test_curves_keep_their_ends_and_have_a_bound():

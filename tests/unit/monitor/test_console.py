@@ -99,7 +99,7 @@ def test_a_recovery_without_an_end_is_not_waited_for_forever(tmp_path):
     run.events = [e for e in run.events if not (e["kind"] == "step_committed" and e["step"] > 7 and e["rank"] == 3)]
     console = Console(Feed(tmp_path, run), io.StringIO(), 20)
     console.finish()
-    assert not console.run.awaited
+    assert not console.run.awaited_survivors
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from elaswave.faults.scenario import Scenario
 from elaswave.run.monitor.history import RecordedFault, build_history, config_toml, faults_toml
 from elaswave.run.monitor.markup import Markup, el, join, nice_ticks
 from elaswave.run.monitor.page import page
-from elaswave.run.monitor.state import thin
+from elaswave.run.monitor.state import downsample
 from elaswave.run.monitor.summary import as_json, build_report
 from elaswave.run.monitor.trace import trace
 
@@ -146,7 +146,7 @@ def test_ticks_are_round_and_inside():
 
 def test_thinning_keeps_the_peaks():
     points = [(float(i), float(i == 777)) for i in range(10_000)]
-    kept = thin(points, 100)
+    kept = downsample(points, 100)
     assert len(kept) <= 110
     assert (777.0, 1.0) in kept
     assert kept == sorted(kept)

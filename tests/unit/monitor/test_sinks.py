@@ -10,7 +10,7 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.run.monitor import sinks
-from elaswave.run.monitor.sinks import FOLDER, OpenTelemetry, SafeSink, TensorBoard
+from elaswave.run.monitor.sinks import TENSORBOARD_FOLDER, OpenTelemetry, SafeSink, TensorBoard
 
 
 def events_of(run: MadeUpRun, rank: int):
@@ -26,7 +26,7 @@ def test_tensorboard_has_every_step_once_although_the_speaker_died(tmp_path):
         if rank in run.holders:
             sink.emit({"t": run.now, "kind": "metrics", "rank": rank, "step": 20, "accuracy": 0.5})
         sink.close()
-    curves = EventAccumulator(str(tmp_path / FOLDER))
+    curves = EventAccumulator(str(tmp_path / TENSORBOARD_FOLDER))
     curves.Reload()
     assert [scalar.step for scalar in curves.Scalars("train/loss")] == list(range(1, 21))
     assert [scalar.value for scalar in curves.Scalars("logged/accuracy")] == [0.5]
@@ -38,9 +38,9 @@ def test_a_worker_that_speaks_again_begins_a_new_file(tmp_path):
     steps = [event for event in events_of(run, 1) if event["kind"] == "step_committed"]
     for event, lowest in zip(steps, (1, 0, 1), strict=True):
         sink.emit({"t": run.now, "kind": "recovery", "rank": 1, "lowest_rank": lowest, "lost": []})
-        before = len(list((tmp_path / FOLDER).glob("*")))
+        before = len(list((tmp_path / TENSORBOARD_FOLDER).glob("*")))
         sink.emit(event)
-        assert len(list((tmp_path / FOLDER).glob("*"))) == before + (lowest == 1)
+        assert len(list((tmp_path / TENSORBOARD_FOLDER).glob("*"))) == before + (lowest == 1)
     sink.close()
 
 
@@ -94,7 +94,7 @@ def test_a_broken_sink_is_told_of_once_and_left_alone(capsys):
 
 def test_a_missing_package_is_named_before_anything_starts(monkeypatch):
     sinks.check_packages(from_mapping({"run": {"tensorboard": True, "opentelemetry": True}}))
-    monkeypatch.setitem(sinks.NEEDED, "tensorboard", "no_such.package")
+    monkeypatch.setitem(sinks.REQUIRED_MODULES, "tensorboard", "no_such.package")
     sinks.check_packages(from_mapping({}))
     with pytest.raises(ConfigError, match=r"run\.tensorboard.*elaswave\[viz\]"):
         sinks.check_packages(from_mapping({"run": {"tensorboard": True}}))

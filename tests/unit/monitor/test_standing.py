@@ -53,12 +53,12 @@ EMPTY = {"kind": "view", "epoch": 2, "members": [], "paused": True}
 )
 def test_states(events, alive, gone):
     found = standing(*events)
-    assert (found.state(over=False), found.state(over=True)) == (alive, gone)
+    assert (found.status(over=False), found.status(over=True)) == (alive, gone)
 
 
 def test_nonsense_is_passed_over():
     found = standing({"kind": "view"}, {"kind": "node", "node_id": 3}, {"kind": "ended", "status": "x"}, {"t": "x"})
-    assert found.state(over=False) is RunStatus.STARTING
+    assert found.status(over=False) is RunStatus.STARTING
 
 
 def told_by(pid: int, ticks: int, **more: object) -> RunState:
@@ -72,7 +72,7 @@ def test_processes_are_looked_up_where_they_ran():
     assert not is_over(told_by(*own, host="a network of its own"))
     other = told_by(own[0], own[1] + 1, host="another machine")
     assert is_over(other)  # silent since 1970
-    other.heard_t = time.time()
+    other.newest_event_t = time.time()
     assert not is_over(other)
     ended = subprocess.Popen([sys.executable, "-c", ""])
     ticks = processes.started_ticks(ended.pid)

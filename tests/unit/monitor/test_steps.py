@@ -94,7 +94,7 @@ def test_a_replay_replaces_the_attempt_that_was_rolled_back():
     found = accounts(run)
     assert (found.steps[5].duplicates, found.steps[5].missing) == ((), ())
     assert found.steps[5].loss != 9.9
-    assert found.steps[5].agreed
+    assert found.steps[5].do_ranks_agree
 
 
 @pytest.mark.parametrize(("key", "value"), [("loss", 1.0), ("digest", "0" * 16)])

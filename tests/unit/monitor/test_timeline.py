@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from support.events import CONFIG, Kill, MadeUpRun, worker_id
 
-from elaswave.run.monitor.charts import MOST_LANES
+from elaswave.run.monitor.charts import LANES_MAX
 from elaswave.run.monitor.history import build_history
 from elaswave.run.monitor.page import page
 from elaswave.run.monitor.summary import RunReport, as_json, build_report
@@ -94,5 +94,5 @@ def test_the_plan_is_told_rank_by_rank(report: RunReport) -> None:
 def test_of_many_ranks_some_are_drawn() -> None:
     run = MadeUpRun(workers=20, micro_batches=20, kills=[Kill(rank=19, step=STEP)])
     healthy, *_ = pictures(build_report(build_history(with_operations(run), CONFIG)))
-    assert drawn(healthy)["t-bubble"] == MOST_LANES
-    assert f"{MOST_LANES} of 20 ranks" in healthy
+    assert drawn(healthy)["t-bubble"] == LANES_MAX
+    assert f"{LANES_MAX} of 20 ranks" in healthy
