@@ -65,7 +65,7 @@ def _regions(job: "LayersEngine", fault: Flip) -> list[Region]:
 def _shards(job: "LayersEngine") -> list[Region]:
     from elaswave.state.zero.optimizer import DeviceOptimizer
 
-    for held in job.state.holdings():
+    for held in job.state.kept_shards():
         if held.optimizer.versions:
             optimizer = held.optimizer
             newest = max(held.optimizer.versions)
@@ -82,8 +82,8 @@ def _copies(job: "LayersEngine") -> list[Region]:
     Copies of a new layout are not waited for: others send them when they have their own shards, which may be after a
     reduction that waits for this worker.
     """
-    for held in job.state.holdings():
-        if not job.migration.pending:
+    for held in job.state.kept_shards():
+        if not job.migration.is_pending:
             held.pool.finish()
         regions = [
             Region(f"copy of shard {shard}", shard, newest, copy.state(newest).tensors)

@@ -103,7 +103,7 @@ class Injector:
 def roles(job: Member) -> list[RankState]:
     """What every member does; empty while that is being decided."""
     from elaswave.engines.layers.engine import LayersEngine  # few jobs have faults that need it
-    from elaswave.engines.layers.holding import holders_of
+    from elaswave.engines.layers.sharded_state import holders_of
     from elaswave.state.zero import ring
 
     view = job.view

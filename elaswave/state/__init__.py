@@ -26,7 +26,7 @@ EXPORTS = {
     "zero.adamw": "AdamW",
     "zero.layout": "Bucket Layout Range addends count cut diff route supply",
     "zero.optimizer": "DeviceOptimizer FRESH ShardedOptimizer as_float make_shard",
-    "zero.pool": "Copy DeviceExchange Pool",
+    "zero.pool": "DeviceExchange Pool ShardCopy",
     "zero.remap": "Part Remap",
     "zero.ring": "LostState RestorePlan ShardOffer at_risk choose holders",
     "zero.schema": "Choose Groups MASTER Make Options Schema UpdateRule by_choice by_decay discover grouped maker_of "

@@ -160,7 +160,7 @@ def test_new_weights_reach_the_device_while_others_are_gathered(told: list[str],
         device=DEVICE, weights=weights, refresh_device_weights=lambda: shown.refresh(weights), bind=lambda: None
     )
     job = SimpleNamespace(
-        holding=SimpleNamespace(layout=layout, index=0, optimizer=None),
+        shards=SimpleNamespace(layout=layout, index=0, optimizer=None),
         stage=stage,
         buckets=lambda: [(0, key, group)],
         member=SimpleNamespace(carrier=SimpleNamespace(is_on=False)),

@@ -16,7 +16,7 @@ from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.layout import Layout, cut, route
 from elaswave.state.zero.optimizer import ShardedOptimizer
-from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
 
@@ -47,9 +47,9 @@ class Held:
         table = holders(["one"] * group.size, 2)
         self.pool = Pool(group, layout_epoch=self.epoch, holders=table, make_copy=self.copy)
 
-    def copy(self, shard: int) -> Copy:
+    def copy(self, shard: int) -> ShardCopy:
         ranges = self.layout.ranges(shard)
-        return Copy(ranges, RULE.schema.kinds, RULE)
+        return ShardCopy(ranges, RULE.schema.kinds, RULE)
 
     def catch_up(self) -> None:
         for copy in self.pool.copies.values():
@@ -63,7 +63,7 @@ class Held:
             )
             for v in self.optimizer.versions
         ]
-        return [*own, *self.pool.holdings(())]
+        return [*own, *self.pool.offers(())]
 
     def parts(self, version: int) -> dict[int, Part]:
         found = {
@@ -96,7 +96,7 @@ def restore(group: Group, old: Held | None) -> tuple[Held, int]:
     remap.finish()
     scalars = next(row["scalars"][key] for row in rows for key in row["scalars"] if int(key) == decision.version)
     held.optimizer.adopt(decision.version, scalars)
-    held.pool.start(held.optimizer.state())
+    held.pool.start_state(held.optimizer.state())
     held.pool.finish()
     return held, remap.bytes_received
 
@@ -116,7 +116,7 @@ def train(me: Rank, held: Held, last: int, *, repeat: bool) -> None:
         if repeat:
             held.catch_up()
         else:
-            held.pool.start(held.optimizer.state())
+            held.pool.start_state(held.optimizer.state())
         me.mesh.poll()
         held.pool.finish()
 
@@ -145,7 +145,7 @@ def body(me: Rank, *, repeat: bool) -> dict:
         group = me.enter()
         held = Held(group)
         held.optimizer.initialise(pick(torch.linspace(-1, 1, SIZE), held.optimizer.ranges))
-        held.pool.start(held.optimizer.state())
+        held.pool.start_state(held.optimizer.state())
         held.pool.finish()
         with pytest.raises(PeerLost):
             train_until_lost(me, held, repeat=repeat)

@@ -16,7 +16,7 @@ from elaswave.links.group import Group
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout, route
-from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.schema import MASTER
 
@@ -169,14 +169,14 @@ class KeptLayout:
     layout: Layout
     epoch: int
     rank: int
-    own_shard: Copy
+    own_shard: ShardCopy
     pool: Pool
     scalars: dict[int, Any] = field(default_factory=dict)
     digests: dict[int, int] = field(default_factory=dict)
 
     def offers(self) -> tuple[ring.ShardOffer, ...]:
         """Every complete shard that this worker can serve: its own, and copies."""
-        return self.pool.holdings([version for version in self.own_shard.versions if version in self.scalars])
+        return self.pool.offers([version for version in self.own_shard.versions if version in self.scalars])
 
     def part(self, shard: int, version: int) -> Part:
         copy = self.own_shard if shard == self.rank else self.pool.copies[shard]
@@ -323,7 +323,7 @@ class EngineState:
     def send_copies(self, step: int) -> None:
         """Start to send this worker's part to its holders, during the next step."""
         kept = self.layouts[0]
-        kept.pool.start(kept.own_shard.state(step))
+        kept.pool.start_state(kept.own_shard.state(step))
 
     def restore(self, view: View, group: Group, *, has_begun: bool) -> RestoredStep | None:
         """Restore the newest complete state into a new engine; every member calls it. None when there is no state yet.
@@ -343,14 +343,14 @@ class EngineState:
         older = {version: buffers for version, buffers in self._buffers.items() if version < newest.version}
         self._buffers = older | {newest.version: self._copy_buffers()}
         self.layouts = [new, *(source for source in self.layouts if source.epoch == newest.epoch)]
-        new.pool.start(slot)
+        new.pool.start_state(slot)
         return RestoredStep(step=newest.version, loss=newest.scalars["loss"], digest=new.digests[newest.version])
 
     def _new_layout(self, kinds: Any, view: View, group: Group) -> KeptLayout:
         layout = layout_of(self._engine.zero, group.size)
 
-        def make_copy(shard: int) -> Copy:
-            return Copy(layout.ranges(shard), kinds)
+        def make_copy(shard: int) -> ShardCopy:
+            return ShardCopy(layout.ranges(shard), kinds)
 
         holders = ring.holders(failure_domains(view.members), self._num_copies)
         pool = Pool(group, layout_epoch=view.epoch, holders=holders, make_copy=make_copy)

@@ -11,7 +11,6 @@ EXPORTS = {
     "dvfs.build": "NOMINAL_MHZ Simulated",
     "engine": "LayersEngine operations_of",
     "handles": "Attempt ModelHandle OptimizerHandle",
-    "holding": "holders_of",
     "models.build": "adapt build_model penalty",
     "models.shape": "shape_of",
     "models.transformer": "GPT KeyedDropout LayerSpec MaskSource StreamUser set_streams use_keyed_dropouts",
@@ -27,4 +26,5 @@ EXPORTS = {
     "planner.plan": "Leg PASSES Plan Task buckets cut fractions",
     "planner.scheduler": "POLICIES Policy check_stages describe_changes make_plan",
     "planner.timetable": "Op plan_timetable",
+    "sharded_state": "holders_of",
 }

@@ -59,7 +59,7 @@ class MicroBatches:
         self._split: Split = getattr(dataset, "inputs_and_targets", _next_token)
         self._dataset_batch: Callable[[Sequence[int]], Batch] | None = getattr(dataset, "batch", None)
         self._loading = SeededLoading(never=getattr(dataset, "repeatable", False))
-        self._last: tuple[Sequence[int], Batch] | None = None
+        self._last_batch: tuple[Sequence[int], Batch] | None = None
 
     def work(self, ids: Sequence[int]) -> float:
         """A number that the time to compute these samples is proportional to; by default how many there are."""
@@ -92,9 +92,9 @@ class MicroBatches:
         return SampleIds((first_sample + index for index in indices), seed, first)
 
     def batch(self, ids: Sequence[int]) -> Batch:
-        if self._last is None or not _same_samples(self._last[0], ids):
-            self._last = (ids, self._load(ids))
-        return self._last[1]
+        if self._last_batch is None or not _same_samples(self._last_batch[0], ids):
+            self._last_batch = (ids, self._load(ids))
+        return self._last_batch[1]
 
     def _load(self, ids: Sequence[int]) -> Batch:
         return self._loading.load(ids, partial(self._make_batch, ids))
@@ -170,22 +170,22 @@ def _check_options(
     parameters = inspect.signature(kind).parameters
     if any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         return
-    free = sorted(parameters.keys() - {"params", "lr"} - settings)
+    known_options = sorted(parameters.keys() - {"params", "lr"} - settings)
     for name, value in options.items():
-        if name not in free:
-            raise ConfigError(f"optimizer.options.{name}", value, f"unknown option; known here: {', '.join(free)}")
+        if name not in known_options:
+            raise ConfigError(
+                f"optimizer.options.{name}", value, f"unknown option; known here: {', '.join(known_options)}"
+            )
 
 
 Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler
 """A function that makes an optimizer's scheduler, or a scheduler made for the optimizer that is sharded."""
 
 STEPS_KEPT = 64  # steps whose options are remembered, as a recovery may go back by a few steps
-STEPS_TRIED = (
-    1000  # steps that are tried before training begins, so that a schedule that ends too early is refused at once
-)
+STEPS_TRIED = 1000  # before training begins, so that a schedule that ends too early is refused at once
 
 
-class Scheduled:
+class ScheduledOptions:
     """The options that a scheduler gives an optimizer's groups, found by running it on a tiny optimizer."""
 
     def __init__(
@@ -193,13 +193,13 @@ class Scheduled:
         make: Callable[[], torch.optim.Optimizer],
         schedule: Callable[[torch.optim.Optimizer], Any],
         steps: int,
-        without: Collection[str] = (),
+        excluded_options: Collection[str] = (),
     ) -> None:
         self._make = make
         self._schedule = schedule
         self._steps = steps
-        self._without = without
-        self._begin()
+        self._excluded_options = excluded_options
+        self._restart()
         total = getattr(self._scheduler, "total_steps", None)
         if isinstance(total, int) and total + 1 < steps:
             raise self._refuse(f"ends after {total} steps; make it for training.steps = {steps}")
@@ -207,17 +207,17 @@ class Scheduled:
 
     def at(self, step: int) -> Options:
         if step <= self._step - len(self._recent):
-            self._begin()
+            self._restart()
         if hasattr(self._scheduler, "jump") and step > self._step + 1:  # then it needn't go through all steps before
             self._scheduler.jump(step - 1)
             self._step = step - 1
             self._recent.clear()
         while self._step < step:
             self._advance()
-            self._recent.append(options_of(self._optimizer, self._without))
+            self._recent.append(options_of(self._optimizer, self._excluded_options))
         return self._recent[step - self._step - 1]
 
-    def _begin(self) -> None:
+    def _restart(self) -> None:
         self._optimizer = self._make()
         _disable_step(self._optimizer)
         try:
@@ -230,7 +230,7 @@ class Scheduled:
         if isinstance(self._scheduler, ReduceLROnPlateau):
             raise self._refuse("waits for a metric; use one that depends on the step alone, such as CosineAnnealingLR")
         self._step = 1
-        self._recent = deque([options_of(self._optimizer, self._without)], maxlen=STEPS_KEPT)
+        self._recent = deque([options_of(self._optimizer, self._excluded_options)], maxlen=STEPS_KEPT)
 
     def _advance(self) -> None:
         try:
@@ -259,13 +259,16 @@ def is_scheduler(schedule: object) -> "TypeIs[LRScheduler]":
 
 
 def scheduler_copier(
-    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, like: torch.optim.Optimizer
+    scheduler: LRScheduler, optimizer: torch.optim.Optimizer, stand_in: torch.optim.Optimizer
 ) -> Callable[[torch.optim.Optimizer], LRScheduler]:
-    """A function that gives an optimizer a copy of this scheduler of `own`; `like` is a spare one with its groups."""
+    """A function that gives any optimizer a copy of the scheduler of `optimizer`.
+
+    `stand_in` is a tiny optimizer with the same groups, so that the copies don't include the model's parameters.
+    """
     if scheduler.optimizer is not optimizer:
         raise ConfigError("schedule", type(scheduler).__name__, "was made for another optimizer than the one given")
-    kept = copy.deepcopy(scheduler, {id(optimizer): like})
-    return lambda optimizer: copy.deepcopy(kept, {id(like): optimizer})
+    kept = copy.deepcopy(scheduler, {id(optimizer): stand_in})
+    return lambda optimizer: copy.deepcopy(kept, {id(stand_in): optimizer})
 
 
 ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
@@ -274,7 +277,9 @@ ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
 def schedule_of(config: Config) -> ConfigSchedule:
     settings = config.optimizer
     return (
-        _named(settings) if settings.scheduler else partial(WarmupCosine, config=settings, steps=config.training.steps)
+        _named_schedule(settings)
+        if settings.scheduler
+        else partial(WarmupCosine, config=settings, steps=config.training.steps)
     )
 
 
@@ -287,9 +292,9 @@ def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:
                 f"learning rates stay those of the config (optimizer.lr = {settings.lr:g}), as this training began so"
             )
             sys.stderr.write(f"elaswave: {text}; for others, give job.shard a schedule\n")
-        return partial(_of_config, config=config)
+        return partial(_schedule_with_config_rates, config=config)
     if settings.scheduler:
-        return _named(settings)
+        return _named_schedule(settings)
     set_fields = settings.model_fields_set
     if not set_fields & {"warmup_steps", "schedule", "min_lr"}:
         return None
@@ -318,7 +323,7 @@ def began_with_config_rates(config: Config) -> bool:
     return False
 
 
-def _of_config(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":
+def _schedule_with_config_rates(optimizer: torch.optim.Optimizer, config: Config) -> "WarmupCosine":
     for group in optimizer.param_groups:
         group["lr"] = config.optimizer.lr
     return WarmupCosine(optimizer, config.optimizer, config.training.steps)
@@ -339,11 +344,11 @@ class WarmupCosine:
         self._steps = steps
         self._rates = [float(group["lr"]) for group in self._groups]
         peak = max(self._rates)
-        falls = config.schedule is Rates.COSINE
-        if falls and ends_at_min_lr and peak < config.min_lr:
+        decays = config.schedule is Rates.COSINE
+        if decays and ends_at_min_lr and peak < config.min_lr:
             raise ConfigError("optimizer.min_lr", config.min_lr, f"must not exceed the optimizer's own rate, {peak}")
-        whole = (peak if ends_at_min_lr else config.lr) or 1.0
-        self._ends = [config.min_lr * (rate / whole) if falls else None for rate in self._rates]
+        reference_rate = (peak if ends_at_min_lr else config.lr) or 1.0
+        self._ends = [config.min_lr * (rate / reference_rate) if decays else None for rate in self._rates]
         self.jump(1)
 
     def jump(self, step: int) -> None:
@@ -356,7 +361,7 @@ class WarmupCosine:
         self.jump(self._step + 1)
 
 
-def _named(config: Optimizer) -> ConfigSchedule:
+def _named_schedule(config: Optimizer) -> ConfigSchedule:
     kind = import_named("optimizer.scheduler", config.scheduler, ())
 
     def make_scheduler(optimizer: torch.optim.Optimizer) -> Any:

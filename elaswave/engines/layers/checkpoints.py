@@ -13,8 +13,8 @@ from elaswave.base.device import ShardSlot, Wait
 from elaswave.core.carrier import gather_rows
 from elaswave.core.member import Member
 from elaswave.engines.layers.build import began_with_config_rates
-from elaswave.engines.layers.holding import ShardedState
 from elaswave.engines.layers.pipeline.layers import Layers
+from elaswave.engines.layers.sharded_state import ShardedState
 from elaswave.state.checkpoint.folders import CONFIG_RATES
 from elaswave.state.numerics.digests import combine
 
@@ -86,7 +86,7 @@ class ShardSaver:
         step = self._member.step
         timeout_s = self._member.config.elasticity.leave_timeout_s / 2
         has_started = checkpoints.started_step == step or self._arriving is not None
-        if not checkpoints.are_on or step < 1 or has_started or self._state.migration.pending:
+        if not checkpoints.are_on or step < 1 or has_started or self._state.migration.is_pending:
             return
         checkpoints.wait(timeout_s)
         if self.is_busy:
@@ -119,16 +119,16 @@ class ShardSaver:
     def _save(self, step: int) -> None:
         from elaswave.state.checkpoint.tensors import CheckpointPart
 
-        holding = self._state.holding
+        shards = self._state.shards
         layers = self._layers()
-        shard, arrived = holding.optimizer.committed_slot()
-        manifest = self._checkpoints.manifest(self._member, step, combine(holding.digests[step]), layers.table.shapes())
+        shard, arrived = shards.optimizer.committed_slot()
+        manifest = self._checkpoints.manifest(self._member, step, combine(shards.digests[step]), layers.table.shapes())
         part = CheckpointPart(
-            index=holding.index,
-            epoch=holding.number,
+            index=shards.index,
+            epoch=shards.layout_number,
             spans=layers.table.named_spans(),
-            ranges=holding.layout.ranges(holding.index),
-            manifest=replace(manifest, num_parts=holding.layout.num_shards, scalars=shard.scalars, rates=self._rates),
+            ranges=shards.layout.ranges(shards.index),
+            manifest=replace(manifest, num_parts=shards.layout.num_shards, scalars=shard.scalars, rates=self._rates),
             buffers=layers.listed.buffers(),
         )
         if arrived is None:

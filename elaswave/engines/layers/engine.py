@@ -16,7 +16,6 @@ from elaswave.core.member import Member
 from elaswave.core.step import record_commit
 from elaswave.engines.layers.checkpoints import ShardSaver
 from elaswave.engines.layers.governor import Governor, location_of
-from elaswave.engines.layers.holding import Holding, Migration, ShardedState, make_thread
 from elaswave.engines.layers.pacing import Pacing
 from elaswave.engines.layers.pipeline.executor import Operation, Passes, operations, passes_of
 from elaswave.engines.layers.pipeline.stage import Stage
@@ -26,6 +25,7 @@ from elaswave.engines.layers.planner.scheduler import POLICIES
 from elaswave.engines.layers.planner.timetable import plan_timetable
 from elaswave.engines.layers.rechecks import LayersRechecks
 from elaswave.engines.layers.restore import Restored, restore
+from elaswave.engines.layers.sharded_state import LocalShards, Migration, ShardedState, make_thread
 from elaswave.engines.layers.step import LayersStep
 from elaswave.errors import ConfigError, ElasWaveError, PeerLost
 from elaswave.links.group import Group, GroupSpec
@@ -44,8 +44,8 @@ class OpenStep:
 
     Attributes:
         micro_batches: ids of which this worker computes some part now: its share of the step, or of what is left.
-        spent: what is known to have been computed of the step, kept or lost.
-        resumed: this worker keeps its gradient sums of an earlier attempt.
+        computed_passes: what is known to have been computed of the step, kept or lost.
+        is_resumed: this worker keeps its gradient sums of an earlier attempt.
         scales: of the gradient sums. They are those of the last committed step, unless the step is computed again
             because some gradient did not fit.
     """
@@ -54,28 +54,30 @@ class OpenStep:
         self._clock = clock
         self._plan = EMPTY_PLAN
         self._tasks = tuple[Task, ...]()
-        self._began_s = self.busy_s = 0.0
+        self._began_s = 0.0
+        self.busy_s = 0.0
         self.operations: tuple[Operation, ...] = ()
-        self.spent = Passes()
-        self.computing = self.resumed = False
+        self.computed_passes = Passes()
+        self.is_computing = False
+        self.is_resumed = False
         self.scales: Scales = FIRST
         self.micro_batches: tuple[int, ...] = ()
 
     def set_tasks(
-        self, plan: Plan, tasks: tuple[Task, ...], member: int, how: Parallelism, costs: Sequence[float]
+        self, plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
     ) -> None:
         if plan is not self._plan or tasks is not self._tasks:
             self._plan = plan
             self._tasks = tasks
             self.micro_batches = micro_batches(tasks, len(plan.worker_ids))[member]
-            self.operations = operations_of(plan, tasks, member, how, costs)
+            self.operations = operations_of(plan, tasks, member, parallelism, costs)
 
     def begin(self, stage: Stage) -> None:
         self._began_s = self._clock.monotonic()
         self.busy_s = 0.0
-        self.computing = True
-        stage.meter.begin(is_whole_step=not self.resumed)
-        if not self.resumed:
+        self.is_computing = True
+        stage.meter.begin(is_whole_step=not self.is_resumed)
+        if not self.is_resumed:
             stage.gradients.begin()
 
     def age_s(self) -> float:
@@ -83,25 +85,25 @@ class OpenStep:
 
     def interrupt(self, alive: Sequence[str]) -> None:
         """Only these workers are left; count as computed, but lost, what the others were doing."""
-        if self.computing:
+        if self.is_computing:
             gone = {member for member, worker_id in enumerate(self._plan.worker_ids) if worker_id not in alive}
-            self.spent |= passes_of(self._tasks, gone)
+            self.computed_passes |= passes_of(self._tasks, gone)
 
-    def resume(self, spent: Passes, *, keeps_sums: bool) -> None:
-        self.computing = False
-        self.resumed = keeps_sums
-        self.spent = spent
+    def resume(self, computed_passes: Passes, *, keeps_sums: bool) -> None:
+        self.is_computing = False
+        self.is_resumed = keeps_sums
+        self.computed_passes = computed_passes
 
     def close(self) -> None:
         self.resume(Passes(), keeps_sums=False)
 
 
 def operations_of(
-    plan: Plan, tasks: tuple[Task, ...], member: int, how: Parallelism, costs: Sequence[float]
+    plan: Plan, tasks: tuple[Task, ...], member: int, parallelism: Parallelism, costs: Sequence[float]
 ) -> tuple[Operation, ...]:
     if not tasks:
         return ()
-    order = plan_timetable(plan, tasks, costs, how.schedule, how.virtual_stages, member=member)
+    order = plan_timetable(plan, tasks, costs, parallelism.schedule, parallelism.virtual_stages, member=member)
     return operations(tasks, order.ops[member])
 
 
@@ -115,7 +117,8 @@ class LayersEngine(Engine):
 
     def __init__(self, member: Member) -> None:
         self.policy = POLICIES[member.config.planner.policy]
-        config = member.config = self.policy.config(member.config)
+        member.config = self.policy.config(member.config)
+        config = member.config
         self.member = member
         self.model: ModelHandle | None = None
         self.optimizer: OptimizerHandle | None = None
@@ -126,7 +129,7 @@ class LayersEngine(Engine):
         self.governor = Governor(config, member.recorder)
         self.pacing = Pacing(config, self.governor)
         self.open_step = OpenStep(member.recorder.clock)
-        self.thread = make_thread()
+        self.background_thread = make_thread()
         self._at_risk: tuple[int, ...] = ()
 
     def identity(self) -> dict[str, str]:
@@ -150,17 +153,17 @@ class LayersEngine(Engine):
         return self.pacing.present_plan
 
     @property
-    def trainee(self) -> "ModelHandle":
+    def model_handle(self) -> "ModelHandle":
         assert self.model is not None, "call job.pipeline(model, dataset) first"
         return self.model
 
     @property
     def stage(self) -> Stage:
-        return self.trainee.stage
+        return self.model_handle.stage
 
     @property
-    def holding(self) -> Holding:
-        return self.state.holding
+    def shards(self) -> LocalShards:
+        return self.state.shards
 
     @property
     def migration(self) -> Migration:
@@ -170,18 +173,20 @@ class LayersEngine(Engine):
         """This worker's buckets with their groups, ordered so that neighbouring stages don't wait in a chain."""
         member = self.member
         plan = self.plan
-        own_buckets = [(number, bucket) for number, bucket in enumerate(plan.buckets) if member.index in bucket.members]
-        return [
-            (number, bucket.units, member.world() if is_all else member.mesh.group(bucket_group(number)))
-            for number, bucket in sorted(own_buckets, key=lambda item: (item[0] % 2, item[0] % 4, item[0]))
-            for is_all in [len(bucket.members) == len(plan.worker_ids)]
-        ]
+        buckets = []
+        for number in sorted(range(len(plan.buckets)), key=lambda number: (number % 2, number % 4, number)):
+            bucket = plan.buckets[number]
+            if member.index in bucket.members:
+                has_all_members = len(bucket.members) == len(plan.worker_ids)
+                group = member.world() if has_all_members else member.mesh.group(bucket_group(number))
+                buckets.append((number, bucket.units, group))
+        return buckets
 
     def poll(self) -> None:
         """Called between operations: make progress on messages, and detect lost members."""
         self.member.mesh.poll()
         self.migration.progress()
-        self.holding.pool.progress()
+        self.shards.pool.progress()
         self.saver.poll_arrival()
         self.member.keep_pace()
         self.pacing.choose_clocks()
@@ -199,9 +204,9 @@ class LayersEngine(Engine):
         member = self.member
         return operations_of(self.plan, tasks, member.index, member.config.parallelism, self.pacing.costs)
 
-    def layers_in(self, plan: Plan) -> tuple[int, ...]:
-        me = self.member.client.worker_id
-        return plan.layers[plan.index_of(me)] if me in plan.worker_ids else ()
+    def own_layers_in(self, plan: Plan) -> tuple[int, ...]:
+        own_id = self.member.client.worker_id
+        return plan.layers[plan.index_of(own_id)] if own_id in plan.worker_ids else ()
 
     # -- a step ------------------------------------------------------------------------------------------------
 
@@ -240,7 +245,7 @@ class LayersEngine(Engine):
             why = f"cannot go on with ranks {ranks} ({error}); 'elaswave' goes on as long as the state is whole"
             raise ConfigError("planner.policy", str(name), why) from error
         self.open_step.interrupt(view.worker_ids())
-        if self.layers_in(plan) != self.layers_in(self.plan):
+        if self.own_layers_in(plan) != self.own_layers_in(self.plan):
             self.member.liveness.forget_step_times()
         self.pacing.present_plan = plan
         return self._groups(plan)
@@ -249,12 +254,12 @@ class LayersEngine(Engine):
         return self.plan.reason
 
     def _groups(self, plan: Plan) -> Mapping[str, GroupSpec]:
-        me = plan.index_of(self.member.client.worker_id)
-        everyone = len(plan.worker_ids)
+        own_index = plan.index_of(self.member.client.worker_id)
+        num_members = len(plan.worker_ids)
         return {
             bucket_group(number): GroupSpec(tuple(plan.worker_ids[member] for member in bucket.members))
             for number, bucket in enumerate(plan.buckets)
-            if me in bucket.members and len(bucket.members) < everyone
+            if own_index in bucket.members and len(bucket.members) < num_members
         }
 
     def costs_version(self) -> list[int]:
@@ -273,9 +278,11 @@ class LayersEngine(Engine):
                 # usually only started here: it continues in the background
                 restored.migration.progress()
                 if not member.config.elasticity.background_migration:
-                    restored.migration.arrive()
+                    restored.migration.await_shard()
                 # a step counts as committed only with all its copies, so that further workers may be lost after it
-                digests = self._await_layout(restored.holding, restored.migration) if restored.commits else None
+                digests = None
+                if restored.commits_step:
+                    digests = self._await_layout(restored.shards, restored.migration)
             with member.phase(Phase.RESUME, times):
                 if not restored.is_intact:
                     member.world().barrier()
@@ -288,12 +295,12 @@ class LayersEngine(Engine):
             restored.migration.abandon()
             raise
         self._warn_at_risk(restored)
-        return self._outcome(restored)
+        return self._recovery_fields(restored)
 
-    def _await_layout(self, holding: Holding, migration: Migration) -> tuple[int, ...]:
+    def _await_layout(self, shards: LocalShards, migration: Migration) -> tuple[int, ...]:
         """Wait until all members have their shards and copies in a new layout; returns the digests of the shards."""
-        migration.arrive()
-        holding.pool.finish()
+        migration.await_shard()
+        shards.pool.finish()
         return tuple(unsigned(row[0]) for row in gather_rows(self.member.world(), [signed(migration.digest)]))
 
     def _await_device_state(self) -> None:
@@ -301,23 +308,23 @@ class LayersEngine(Engine):
         wait = self.member.mesh.await_device
         self.saver.await_arrival(wait)
         self.stage.weights.await_arrival(wait)
-        for holding in self.state.holdings():
-            holding.optimizer.await_arrival(wait)
+        for shards in self.state.kept_shards():
+            shards.optimizer.await_arrival(wait)
 
     def _warn_at_risk(self, restored: Restored) -> None:
         view = self.member.view
         plan = self.plan
         assert view is not None
         wanted = self.member.config.snapshot.copies and len(machines(view.members)) > 1
-        members_at_risk = at_risk(plan.domains, restored.holding.pool.holders) if wanted else ()
+        members_at_risk = at_risk(plan.domains, restored.shards.pool.holders) if wanted else ()
         before = self._at_risk
         self._at_risk = members_at_risk
-        if members_at_risk and members_at_risk != before and restored.holding.index == 0:
+        if members_at_risk and members_at_risk != before and restored.shards.index == 0:
             ranks = ", ".join(str(view.members[member].rank) for member in members_at_risk)
             text = f"the state of ranks {ranks} is on one machine alone: the others have too few workers to hold copies"
             self.member.recorder.emit(Error, message=f"{text}; spread the workers, or set checkpoint.every_steps")
 
-    def _outcome(self, restored: Restored) -> RecoveryFields:
+    def _recovery_fields(self, restored: Restored) -> RecoveryFields:
         view = self.member.view
         plan = self.plan
         assert view is not None
@@ -325,14 +332,14 @@ class LayersEngine(Engine):
             "recomputed": restored.salvage.recomputed,
             "recomputed_share": restored.salvage.recomputed_share,
             "bytes_moved": restored.bytes_moved,
-            "keeps": sorted(view.members[shard].rank for shard in restored.holding.pool.copies),
+            "keeps": sorted(view.members[shard].rank for shard in restored.shards.pool.copies),
             **_describe_share(plan, self.member.index),
         }
 
     # -- between two steps -------------------------------------------------------------------------------------
 
     def wait_for_copies(self) -> None:
-        self.holding.pool.finish()
+        self.shards.pool.finish()
 
     def worker_to_relieve(self) -> str | None:
         return self.pacing.worker_to_relieve(self.member)
@@ -368,17 +375,17 @@ class LayersEngine(Engine):
 
     def finish(self) -> None:
         """Also proves a layout that was entered after the last step, which no vote has proved."""
-        if self.migration.pending:
-            self.state.check_arrived(self.member.step, self._await_layout(self.holding, self.migration))
+        if self.migration.is_pending:
+            self.state.check_arrived(self.member.step, self._await_layout(self.shards, self.migration))
         self.migration.finish()
         self.wait_for_copies()
         self.save()
         if self.member.world().rank == 0:
             self.member.checkpoints.drop_older()
-        self.trainee.hand_back()
+        self.model_handle.hand_back()
 
     def dismiss(self) -> None:
-        self.trainee.dismiss()
+        self.model_handle.dismiss()
 
     def leave(self, member: Member, error: BaseException | None) -> None:
         leave_with_block(member, error)
@@ -387,7 +394,7 @@ class LayersEngine(Engine):
             self.saver.save_before_failing()
 
     def close(self) -> None:
-        self.thread.shutdown(cancel_futures=True)
+        self.background_thread.shutdown(cancel_futures=True)
         self.governor.close()
 
 
@@ -397,12 +404,12 @@ def bucket_group(number: int) -> str:
 
 def resume(engine: LayersEngine, restored: Restored) -> None:
     """All members have what they need: start to compute in the new layout."""
-    if engine.state.entered and restored.version == engine.member.step + 1:
+    if engine.state.has_layout and restored.version == engine.member.step + 1:
         record_commit(engine.member, engine.closing_step.result(restored.version, restored.digest))
-    engine.state.enter(restored.holding, restored.migration, restored.digest, restored.truth, restored.source)
+    engine.state.enter(restored.shards, restored.migration, restored.digest, restored.weight_digests, restored.source)
     engine.member.step = restored.version
     engine.stage.bind()
-    engine.open_step.resume(restored.salvage.spent, keeps_sums=not restored.salvage.forget)
+    engine.open_step.resume(restored.salvage.computed_passes, keeps_sums=not restored.salvage.discards_sums)
     engine.open_step.scales = restored.salvage.scales
     engine.set_tasks(restored.salvage.tasks)
 

@@ -8,8 +8,8 @@ import torch
 
 from elaswave.base.device import CPU, ShardSlot, bring
 from elaswave.core.carrier import Carrying, Via
-from elaswave.engines.layers.holding import collect
 from elaswave.engines.layers.pipeline.table import BucketKey
+from elaswave.engines.layers.sharded_state import select_ranges
 from elaswave.links.device_group import block_of
 from elaswave.links.spans import blocks
 from elaswave.state.zero.optimizer import DeviceOptimizer
@@ -21,10 +21,10 @@ if TYPE_CHECKING:
 
 def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> None:
     """Gather the new weights from all members' shards, in place of those that the step was computed with."""
-    holding = engine.holding
+    shards = engine.shards
     stage = engine.stage
     buckets = engine.buckets()
-    pieces = dict(holding.layout.pieces(holding.index))
+    pieces = dict(shards.layout.pieces(shards.index))
     weights = stage.weights
     master = state.tensors[MASTER]
     complete_on_host = {
@@ -41,8 +41,8 @@ def gather_weights(engine: "LayersEngine", state: ShardSlot, version: int) -> No
     )
     for key, gathered in on_device.items():
         if key in complete_on_host:
-            assert isinstance(holding.optimizer, DeviceOptimizer)
-            stage.put_device_weights(key, gathered, version, holding.optimizer.arrival(state))
+            assert isinstance(shards.optimizer, DeviceOptimizer)
+            stage.put_device_weights(key, gathered, version, shards.optimizer.arrival(state))
         else:
             assert stage.host_copies is not None
             stage.put_device_weights(key, gathered, version, stage.host_copies.begin([(weights.flat(key), gathered)]))
@@ -52,23 +52,23 @@ def _gather_buckets(
     engine: "LayersEngine", state: ShardSlot, version: int, complete_on_host: Container[BucketKey], via: Via
 ) -> dict[BucketKey, torch.Tensor]:
     """Gather all buckets but those that are `complete_on_host`; returns weights gathered on the device."""
-    holding = engine.holding
+    shards = engine.shards
     stage = engine.stage
     on_device = dict[BucketKey, torch.Tensor]()
-    pieces = dict(holding.layout.pieces(holding.index))
-    optimizer = holding.optimizer
+    pieces = dict(shards.layout.pieces(shards.index))
+    optimizer = shards.optimizer
     dtype = stage.weights.dtype
     device_master = optimizer.device_slot(state).tensors[MASTER] if isinstance(optimizer, DeviceOptimizer) else None
     for number, key, group in engine.buckets():
         carrier = via(group)
-        spans = holding.layout.spans(number)
+        spans = shards.layout.spans(number)
         on_host = carrier.device == CPU if group.size > 1 else device_master is None
         if on_host:
             if key not in complete_on_host:
                 _gather_on_host(engine, state, version, (number, key), carrier)
             stage.weights.mark_filled(key, version)
             continue
-        own_part = collect(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
+        own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
         own_part = bring(own_part, stage.device).to(dtype)
         on_device[key] = own_part
         if group.size > 1:
@@ -81,18 +81,18 @@ def _gather_on_host(
     engine: "LayersEngine", state: ShardSlot, version: int, bucket: tuple[int, BucketKey], carrier: Carrying
 ) -> None:
     """Gather a bucket in host memory; for a device in blocks, whose units it gets while later ones are gathered."""
-    holding = engine.holding
+    shards = engine.shards
     stage = engine.stage
     number, key = bucket
-    own_ranges = dict(holding.layout.pieces(holding.index))[number]
+    own_ranges = dict(shards.layout.pieces(shards.index))[number]
     weights = stage.weights
-    spans = holding.layout.spans(number)
+    spans = shards.layout.spans(number)
     master = state.tensors[MASTER]
     if stage.device == CPU:
-        carrier.all_gather(collect(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
+        carrier.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
         return
     size = block_of(carrier.size)
-    optimizer = holding.optimizer
+    optimizer = shards.optimizer
     all_blocks = blocks(spans, size)
     own_blocks = blocks([own_ranges], size)
     for index, block in enumerate(all_blocks):
@@ -103,7 +103,7 @@ def _gather_on_host(
             and (arrived := optimizer.arrival(state, own_part[-1][1]))
         ):
             engine.member.mesh.await_device(arrived)
-        carrier.all_gather(collect(master, own_part).to(weights.dtype), weights.flat(key), block)
+        carrier.all_gather(select_ranges(master, own_part).to(weights.dtype), weights.flat(key), block)
         next_block = all_blocks[index + 1] if index + 1 < len(all_blocks) else []
         first_missing = min((ranges[0][0] for ranges in next_block if ranges), default=weights.buckets.size(key))
         weights.mark_filled([unit for unit in key if weights.buckets.of_unit(unit).stop <= first_missing], version)

@@ -75,16 +75,19 @@ class Governor:
 
     def __init__(self, config: Config, recorder: Recorder) -> None:
         self.chosen: Clocks | None = None  # the last requested clocks of all members; None where clocks are left alone
-        self.settled = False  # every device has the requested clock
+        self.is_settled = False  # every device has the requested clock
         self._config = config
         self._recorder = recorder
         self._backend: Backend | None = None
-        self._device = self._member = self._epoch = self._rounds = 0
+        self._device = 0
+        self._member_index = 0
+        self._epoch = 0
+        self._num_requests = 0  # for the present plan
         self._offer: list[int] = []
         self._offers: tuple[AvailableClocks, ...] = ()
         self._cores: Sequence[int] = ()
         self._thread = ThreadPoolExecutor(1, "clocks")
-        self._round: Future[tuple[Clocks, int]] | None = None
+        self._request: Future[tuple[Clocks, int]] | None = None
         self._mhz = 0
 
     def open(self, location: WorkerLocation) -> None:
@@ -105,61 +108,63 @@ class Governor:
     def set_offers(self, offers: Sequence[Sequence[int]]) -> None:
         self._offers = tuple(AvailableClocks(nominal_mhz=row[0], range_mhz=tuple(row[1:])) for row in offers if row)
 
-    def begin(self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None) -> None:
+    def choose_for_plan(
+        self, plan: Plan, member: int, costs: Sequence[float], slowdowns: Sequence[float] | None = None
+    ) -> None:
         """Choose clocks for a plan and request this worker's, in the background."""
         if self._backend is None or len(self._offers) < len(plan.worker_ids):
             return
         config = self._config
         offer = common_clocks(self._offers)
-        self._member = member
+        self._member_index = member
         self._epoch = plan.epoch
-        self._rounds = 0
-        self.settled = False
+        self._num_requests = 0
+        self.is_settled = False
         self._start(lambda: clocks_of(plan, costs, config.parallelism, config.dvfs, offer, None, slowdowns))
 
     def applied_mhz(self) -> int:
         """The clock that this worker's device has applied after the last choice, to report to all; or `NOT_YET`."""
-        return self._round.result()[1] if self._round is not None and self._round.done() else NOT_YET
+        return self._request.result()[1] if self._request is not None and self._request.done() else NOT_YET
 
-    def compare(self, applied: Sequence[int], step: int) -> None:
+    def compare_applied(self, applied: Sequence[int], step: int) -> None:
         """All members have reported their clocks: finish, or choose again. Every member comes to the same decision."""
-        if self.settled or self._round is None or NOT_YET in applied:
+        if self.is_settled or self._request is None or NOT_YET in applied:
             return
-        self.chosen, self._mhz = self._round.result()
+        self.chosen, self._mhz = self._request.result()
         asked = self.chosen
-        self._rounds += 1
-        self.settled = tuple(applied) == asked.mhz or self._rounds > len(applied)
+        self._num_requests += 1
+        self.is_settled = tuple(applied) == asked.mhz or self._num_requests > len(applied)
         self._recorder.emit(
             ClocksApplied,
             epoch=self._epoch,
             step=step,
-            asked_mhz=asked.mhz[self._member],
+            asked_mhz=asked.mhz[self._member_index],
             mhz=self._mhz,
-            settled=self.settled,
-            simulated=self._simulated,
+            settled=self.is_settled,
+            simulated=self._is_simulated,
             reason=asked.reason,
         )
-        if not self.settled:
+        if not self.is_settled:
             self._start(lambda: choose_again(asked, applied))
 
     def energy(self, busy_s: float, step_s: float) -> CommitFields:
-        """Modelled for this worker's step; a simulated device's measured times are those at the nominal clock."""
+        """The modelled energy of this worker's step; times of a simulated device are those at the nominal clock."""
         if self.chosen is None:
             return {}
         profile = self.chosen.request.profile
         before_s = self.chosen.before[0]
-        longer = self.chosen.step_s / before_s if before_s else 1.0
-        slower = profile.slowdown(self._mhz)
-        load_s, nominal_s = (busy_s, step_s) if self._simulated else (busy_s / slower, step_s / longer)
+        step_stretch = self.chosen.step_s / before_s if before_s else 1.0
+        slowdown = profile.slowdown(self._mhz)
+        load_s, nominal_s = (busy_s, step_s) if self._is_simulated else (busy_s / slowdown, step_s / step_stretch)
         return {
             "mhz": self._mhz,
-            "energy_j": profile.energy_j(self._mhz, load_s, nominal_s * longer),
+            "energy_j": profile.energy_j(self._mhz, load_s, nominal_s * step_stretch),
             "energy_nominal_j": profile.energy_j(profile.nominal_mhz, load_s, nominal_s),
         }
 
     @property
-    def slower(self) -> float:
-        if self.chosen is None or self._simulated:
+    def slowdown(self) -> float:
+        if self.chosen is None or self._is_simulated:
             return 1.0
         return self.chosen.request.profile.slowdown(self._mhz)
 
@@ -170,22 +175,22 @@ class Governor:
         if self._cores:
             os.sched_setaffinity(0, self._cores)
         self._backend = None
-        self._round = None
+        self._request = None
         self._cores = ()
 
     @property
-    def _simulated(self) -> bool:
+    def _is_simulated(self) -> bool:
         return self._config.dvfs.backend is DvfsBackend.SIMULATED
 
     def _start(self, choose: Callable[[], Clocks]) -> None:
         """Choose and request clocks, in the only thread that uses the backend from now on."""
         backend = self._backend
         device = self._device
-        member = self._member
+        member = self._member_index
         assert backend is not None
 
         def ask() -> tuple[Clocks, int]:
             chosen = choose()
             return chosen, backend.set(device, chosen.mhz[member])
 
-        self._round = self._thread.submit(ask)
+        self._request = self._thread.submit(ask)

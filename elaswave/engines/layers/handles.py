@@ -14,7 +14,7 @@ from elaswave.core.identity import option_texts, text_of
 from elaswave.core.step import begin_attempt, end_attempt, finish_step
 from elaswave.engines.layers.build import (
     Schedule,
-    Scheduled,
+    ScheduledOptions,
     build_stage,
     check_squares,
     is_scheduler,
@@ -71,7 +71,7 @@ class ModelHandle:
         self.hands_back = True
         self._collected: tuple[int, torch.Tensor] | None = None
         self._replica: Replica | None = None
-        self._dismissed = False
+        self._is_dismissed = False
         engine.model = self
 
     @property
@@ -93,7 +93,7 @@ class ModelHandle:
         self.stage.drop_passes()
         self.stage.gradients.exponents = step.scales.of(squared=self.stage.sums_squares(member.step + 1))
         engine.rechecks.before_step()
-        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.spent)
+        executor = Executor(self.stage, member.world(), member.step + 1, member.part, engine.poll, step.computed_passes)
         executor.run(step.operations)
         engine.pacing.choose_clocks()  # in case this worker had no operations, which would have done it
         return sum(self.losses.values())
@@ -112,8 +112,7 @@ class ModelHandle:
             why = "the script changed requires_grad of a parameter; do so before job.pipeline()"
             raise ConfigError("model", f"step {member.step}", why)
         moved, written = stage.mirror.script_changes()
-        truth = engine.state.truth  # without digests it is unknown whether the script restored the old values
-        if written and not (truth and not stage.weights.damaged_units(member.step, truth, Digests(member.mesh.read))):
+        if written and not self._has_committed_weights():
             why = "the script wrote into weights that the job is training; load weights before job.attempts()"
             raise ConfigError("model", f"step {member.step}", why)
         if moved or collected:
@@ -121,16 +120,24 @@ class ModelHandle:
         elif written:
             stage.mirror.note_versions()
 
+    def _has_committed_weights(self) -> bool:
+        """Whether the weights are known to be those of the last commit; without their digests, they are not."""
+        member = self._engine.member
+        expected = self._engine.state.weight_digests
+        if not expected:
+            return False
+        return not self.stage.weights.damaged_units(member.step, expected, Digests(member.mesh.read))
+
     def hand_back(self) -> None:
         """Copy the weights of the last step to the script's modules and this handle; every member must call it."""
         if self.hands_back:
             self.collect()
             if self.stage.layers.listed.modules:
-                self.stage.hand_back(self._values())
+                self.stage.hand_back(self._value_lookup())
 
     def dismiss(self) -> None:
         """The job ended before this worker could take part: access to its weights raises an error that says so."""
-        self._dismissed = True
+        self._is_dismissed = True
         self.stage.mirror.dismiss()
 
     # -- the interface of a module -----------------------------------------------------------------------------
@@ -145,20 +152,20 @@ class ModelHandle:
         member = engine.member
         plan = engine.plan
         assert plan.worker_ids, "attempts() begins the job"
-        everywhere = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
-        if everywhere and self.stage.weights.dtype is torch.float32:
+        all_hold_everything = all(len(layers) == self.stage.layers.num_layers for layers in plan.layers)
+        if all_hold_everything and self.stage.weights.dtype is torch.float32:
             return
         engine.migration.finish()  # a recovery moves parts of the state in the background
-        layout = engine.holding.layout
-        shard_weights = engine.holding.optimizer.state(member.step).tensors[MASTER]
+        layout = engine.shards.layout
+        shard_weights = engine.shards.optimizer.state(member.step).tensors[MASTER]
         flat = torch.empty(layout.num_elements, dtype=torch.float32)
         member.world().all_gather(shard_weights, flat, [layout.ranges(shard) for shard in range(layout.num_shards)])
         self._collected = member.step, flat
-        self.stage.mirror.fill(self._values())
+        self.stage.mirror.fill(self._value_lookup())
 
-    def _values(self) -> Callable[[int], torch.Tensor]:
+    def _value_lookup(self) -> Callable[[int], torch.Tensor]:
         """Index of a parameter in the table -> its value after the last step."""
-        if self._dismissed:
+        if self._is_dismissed:
             raise Dismissed(TOO_LATE)
         stage = self.stage
         step = self._engine.member.step
@@ -167,7 +174,7 @@ class ModelHandle:
             flat = self._collected[1]
         elif stage.has_all_weights(step):
             return lambda index: cast(torch.Tensor, stage.weights.parameter(index))
-        elif not self._engine.state.entered:
+        elif not self._engine.state.has_layout:
             flat = torch.cat([stage.layers.initial_values(unit) for unit in range(len(stage.layers.table.users))])
         else:
             raise ConfigError("model", f"step {step}", ELSEWHERE)
@@ -176,13 +183,13 @@ class ModelHandle:
     def state_dict(self) -> dict[str, torch.Tensor]:
         """Copies of all weights, and of the buffers of listed modules, by the names that checkpoints use."""
         layers = self.stage.layers
-        value = self._values()
-        weights = {parameter.name: value(index).clone() for index, parameter in enumerate(layers.table.parameters)}
+        value_of = self._value_lookup()
+        weights = {parameter.name: value_of(index).clone() for index, parameter in enumerate(layers.table.parameters)}
         return weights | {name: buffer.clone() for name, buffer in layers.listed.persistent_buffers().items()}
 
     def load_state_dict(self, state: Mapping[str, torch.Tensor], strict: bool = True) -> None:
         """Start from these weights, before `job.attempts()`; all workers start with those of the lowest rank."""
-        if self._engine.state.entered:
+        if self._engine.state.has_layout:
             why = "the job has begun; load weights before job.attempts(), or resume from a checkpoint"
             raise ConfigError("model", "load_state_dict", why)
         self.stage.layers.load(state, strict=strict)
@@ -201,7 +208,7 @@ class ModelHandle:
         return self._bound_replica()(x)
 
     def _bound_replica(self) -> Replica:
-        values = self._values()
+        values = self._value_lookup()
         if self._replica is None:
             self._replica = Replica(self.stage.layers, self.stage.mirror.__contains__)
         self._replica.bind(values)
@@ -242,20 +249,20 @@ class OptimizerHandle:
         if isinstance(make, torch.optim.Optimizer):
             if groups is not None:
                 raise ConfigError("groups", text_of(groups), "the optimizer has groups already; leave this out")
-            chosen = groups_given(make, model)
-            schedule = _schedule_given(make, chosen, schedule)
+            chosen_groups = groups_of_optimizer(make, model)
+            schedule = _schedule_given(make, chosen_groups, schedule)
             make = maker_of(make)
         elif groups is not None:
-            chosen = schema.by_choice(table.parameters, groups)
+            chosen_groups = schema.by_choice(table.parameters, groups)
         else:
-            chosen = schema.by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
+            chosen_groups = schema.by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
         if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
-        state_schema = schema.discover(make, chosen.options)
-        options = self._options(make, chosen, state_schema, schedule or schedule_for_script_optimizer(config))
-        self.rule = UpdateRule(make=make, groups=chosen, schema=state_schema, options=options)
-        self.measures = getattr(tiny_optimizer(make, chosen), "measures", None)
+        state_schema = schema.discover(make, chosen_groups.options)
+        options = self._options(make, chosen_groups, state_schema, schedule or schedule_for_script_optimizer(config))
+        self.rule = UpdateRule(make=make, groups=chosen_groups, schema=state_schema, options=options)
+        self.measures = getattr(tiny_optimizer(make, chosen_groups), "measures", None)
         if self.measures is not None:
             check_squares(config)
             model.stage.enable_squares(self.measures, config.training.train_batch_size)
@@ -272,9 +279,9 @@ class OptimizerHandle:
         if schedule is None:
             options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
-        without = set(state_schema.group_scalars) - {"lr"}
-        return Scheduled(
-            partial(tiny_optimizer, make, groups), schedule, self._engine.member.config.training.steps, without
+        excluded = set(state_schema.group_scalars) - {"lr"}
+        return ScheduledOptions(
+            partial(tiny_optimizer, make, groups), schedule, self._engine.member.config.training.steps, excluded
         ).at
 
     @property
@@ -311,7 +318,7 @@ class OptimizerHandle:
         finish_step(self._engine.member)
 
 
-def groups_given(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
+def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) -> Groups:
     """The groups of an optimizer made for parameters of the model; raises ConfigError if it has others."""
     layers = model.stage.layers
     table = model.stage.layers.table

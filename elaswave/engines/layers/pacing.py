@@ -25,7 +25,7 @@ from elaswave.engines.layers.planner.plan import EMPTY_PLAN, Plan, layers_gib_of
 from elaswave.engines.layers.planner.scheduler import POLICIES, make_plan, step_time
 from elaswave.run.event_fields import Costs, Slow
 
-WORTH_IT = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
+WORTHWHILE_TIME_SHARE = 0.97  # a new plan without a fault must make steps shorter than this share of their present time
 
 
 class Pacing(Speeds):
@@ -36,7 +36,7 @@ class Pacing(Speeds):
         self._governor = governor
         self.present_plan = EMPTY_PLAN
         self._stage: Stage | None = None
-        self._unclocked: tuple[Plan, int] | None = None
+        self._plan_without_clocks: tuple[Plan, int] | None = None
         self._memory = 0  # smallest device memory of all members, in bytes; 0 if one is unknown
 
     def begin(self, stage: Stage) -> None:
@@ -64,7 +64,7 @@ class Pacing(Speeds):
             return []
         held = self.present_plan.layers[member.index]
         layers = self.stage.meter.report_layers(
-            held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slower
+            held, self.costs, max(map(len, self.present_plan.layers)), self._governor.slowdown
         )
         return [*spares_report(member, step), *self.stage.meter.report_messages(), *layers]
 
@@ -73,7 +73,7 @@ class Pacing(Speeds):
         if not rows or not rows[0]:
             return
         reports = [
-            _report(worker_id, layers, row[SPARES_WORDS:])
+            _cost_report(worker_id, layers, row[SPARES_WORDS:])
             for worker_id, layers, row in zip(self.present_plan.worker_ids, self.present_plan.layers, rows, strict=True)
         ]
         self.add_reports(member, step, [row[:SPARES_WORDS] for row in rows], reports)
@@ -118,26 +118,22 @@ class Pacing(Speeds):
         if self._config.planner.policy is not PolicyName.ELASWAVE:
             return None
         considered = self.agreed.considered
-        now = slowdowns(self.agreed)
+        current = slowdowns(self.agreed)
         profile = self.profile()
         costs = self.costs
         parallel = self._config.parallelism
-        new_plan = make_plan(self._config, member.view, member.view, profile, now)
-        present_time = step_time(self.present_plan, parallel, costs, now)
-        is_worth_it = step_time(new_plan, parallel, costs, now) < present_time * WORTH_IT
-        self._agreed = replace(self.agreed, considered=now, slowdowns=now if is_worth_it else self.agreed.slowdowns)
+        new_plan = make_plan(self._config, member.view, member.view, profile, current)
+        present_time = step_time(self.present_plan, parallel, costs, current)
+        is_worth_it = step_time(new_plan, parallel, costs, current) < present_time * WORTHWHILE_TIME_SHARE
+        better = new_plan if is_worth_it else None
+        self._agreed = replace(
+            self.agreed, considered=current, slowdowns=current if is_worth_it else self.agreed.slowdowns
+        )
         if member.index == 0:
-            changed = considered.keys() | now.keys() if is_worth_it else considered.keys() ^ now.keys()
+            changed = considered.keys() | current.keys() if is_worth_it else considered.keys() ^ current.keys()
             for worker_id in sorted(changed):
-                _announce(
-                    member,
-                    self.present_plan,
-                    worker_id,
-                    considered.get(worker_id),
-                    now.get(worker_id),
-                    new_plan if is_worth_it else None,
-                )
-        return new_plan if is_worth_it else None
+                _report_speed_change(member, self.present_plan, worker_id, current.get(worker_id), better)
+        return better
 
     def worker_to_relieve(self, member: Member) -> str | None:
         """The worker id of the slow member that a spare replaces now, if any; the same on every member."""
@@ -165,19 +161,19 @@ class Pacing(Speeds):
 
     def plan_clocks(self, plan: Plan, member: int) -> None:
         """Have clocks chosen for a plan once this worker, its `member`, computes again, as choosing takes time."""
-        self._unclocked = plan, member
+        self._plan_without_clocks = plan, member
 
     def choose_clocks(self) -> None:
-        if self._unclocked is not None:
-            plan, member = self._unclocked
-            self._unclocked = None
+        if self._plan_without_clocks is not None:
+            plan, member = self._plan_without_clocks
+            self._plan_without_clocks = None
             speeds = self.speeds(plan)
             slowdowns = None if speeds is None else [1 / speed for speed in speeds]
-            self._governor.begin(plan, member, self.costs, slowdowns)
+            self._governor.choose_for_plan(plan, member, self.costs, slowdowns)
 
 
-def _announce(
-    member: Member, present: Plan, worker_id: str, before: float | None, now: float | None, new_plan: Plan | None
+def _report_speed_change(
+    member: Member, present: Plan, worker_id: str, slowdown: float | None, new_plan: Plan | None
 ) -> None:
     assert member.view is not None
     rank = member.view.rank_of(worker_id)
@@ -189,7 +185,9 @@ def _announce(
         index = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[index]))
         layers.append(len(plan.layers[index]))
-    speed = "computes as fast as its peers again" if now is None else f"computes {now:.3g}x slower than its peers"
+    speed = (
+        "computes as fast as its peers again" if slowdown is None else f"computes {slowdown:.3g}x slower than its peers"
+    )
     effects = [f"{counts[0]} -> {counts[1]} micro-batches"] if counts[0] != counts[1] else []
     effects += [f"{layers[0]} -> {layers[1]} layers"] if layers[0] != layers[1] else []
     if not effects:
@@ -199,15 +197,15 @@ def _announce(
         step=member.step,
         epoch=member.entered_epoch,
         target_rank=rank,
-        factor=now or 1.0,
-        slow=now is not None,
+        factor=slowdown or 1.0,
+        slow=slowdown is not None,
         micro_batches=counts,
         layers=layers,
         message=f"rank {rank} {speed}: {', '.join(effects)}",
     )
 
 
-def _report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
+def _cost_report(worker_id: str, layers: Sequence[int], row: Sequence[int]) -> CostReport:
     took_ns, messages_work, *row = row
     rows = []
     for position, layer in enumerate(layers):

@@ -26,7 +26,7 @@ def encode_fit(engine: "LayersEngine") -> Sequence[int] | np.ndarray:
     if config.training.numerics is Numerics.FAST:
         return ()
     bound = scales.bound_of(config.micro_batches)
-    return scales.encode(engine.stage.gradients.largest, _exponents(engine), bound, _num_parameters(engine))
+    return scales.encode(engine.stage.gradients.largest_magnitudes, _exponents(engine), bound, _num_parameters(engine))
 
 
 def needs_rescaling(engine: "LayersEngine", vote: Vote) -> bool:
@@ -43,7 +43,7 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
     """
     member = engine.member
     open_step = engine.open_step
-    largest = engine.stage.gradients.largest
+    largest = engine.stage.gradients.largest_magnitudes
     own_tops = [scales.top_of(largest.get(index, 0.0)) for index in range(_num_parameters(engine))]
     tops = [max(column) for column in zip(*gather_rows(member.world(), own_tops), strict=True)]
     bound = scales.bound_of(member.config.micro_batches)
@@ -54,7 +54,7 @@ def rescale_and_compute_again(engine: "LayersEngine") -> None:
     open_step.scales = new_scales
     engine.set_tasks(engine.plan.tasks)
     open_step.begin(engine.stage)
-    engine.trainee.forward_backward(open_step.micro_batches)
+    engine.model_handle.forward_backward(open_step.micro_batches)
 
 
 def _report_rescaling(engine: "LayersEngine", new_scales: scales.Scales, tops: Sequence[int]) -> None:
@@ -85,12 +85,12 @@ def scales_in_shard(engine: "LayersEngine") -> list[tuple[int, int, int]]:
     exponents = _exponents(engine)
     if not exponents:
         return []
-    holding = engine.holding
+    shards = engine.shards
     bounds = [(parameter.start, parameter.stop) for parameter in engine.stage.layers.table.parameters]
     stops = [stop for _, stop in bounds]
     pieces = list[tuple[int, int, int]]()
     offset = 0
-    for start, stop in intersect(holding.layout.ranges(holding.index), bounds):
+    for start, stop in intersect(shards.layout.ranges(shards.index), bounds):
         pieces.append((offset, offset + stop - start, exponents.get(bisect_right(stops, start), 0)))
         offset += stop - start
     return pieces if any(exponent for *_, exponent in pieces) else []

@@ -19,17 +19,17 @@ from elaswave.config import DENORMALS_MARK, Config, Denormals, SnapshotMode
 from elaswave.core.carrier import gather_json, signed, unsigned
 from elaswave.core.checkpoints import agree_on_origin, find_undamaged, optimizer_settings, why_other_training
 from elaswave.core.denormals import choose_denormals
-from elaswave.engines.layers.holding import Holding, Migration, bring_together, holders_of, prove
 from elaswave.engines.layers.pipeline.layers import Layers
 from elaswave.engines.layers.pipeline.stage import Stage
 from elaswave.engines.layers.salvage import Salvage, salvage
+from elaswave.engines.layers.sharded_state import LocalShards, Migration, digest_part, holders_of, send_sums_to_owners
 from elaswave.engines.layers.survey import (
     Survey,
     align_buffers,
     align_weights,
     compare_impressions,
-    damaged_holdings,
     discard_damaged_weights,
+    find_damaged_shards,
     gather_survey,
     load_buffers,
 )
@@ -42,7 +42,7 @@ from elaswave.state.numerics.digests import combine, impression
 from elaswave.state.numerics.scales import Scales
 from elaswave.state.zero.layout import Bucket, Layout, cut, route, supply
 from elaswave.state.zero.optimizer import FRESH, make_shard
-from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.remap import Part, Remap
 from elaswave.state.zero.ring import LostState, RestorePlan, ShardOffer, choose
 
@@ -75,31 +75,30 @@ def find_checkpoint(engine: "LayersEngine") -> Path | None:
     return agree_on_origin(engine.member, find_undamaged(engine.member.world(), find))
 
 
-def load_checkpoint(engine: "LayersEngine", holding: Holding, folder: Path) -> tuple[int, int | None]:
+def load_checkpoint(engine: "LayersEngine", shards: LocalShards, folder: Path) -> tuple[int, int | None]:
     """Fill this worker's new shard from a checkpoint, also a universal one of DeepSpeed; returns step and digest."""
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces, read_into
 
     if (universal := export.newest(str(folder))) is not None:
-        return _load_universal(engine, holding, universal), None
+        return _load_universal(engine, shards, universal), None
     manifest = folders.read_manifest(folder)
     engine.member.checkpoints.origin = folder
     choose_denormals(engine.member, Denormals(manifest.setting("training", "denormals")))
     changed = folders.check_manifest(manifest, engine.member.config, folder)
     if manifest.corpus != engine.member.data_identity:
         changed = (*changed, f"data.corpus = {engine.member.data_identity!r}, was {manifest.corpus!r}")
-    for text in changed if holding.index == 0 else ():
-        engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
-    target = holding.optimizer.staging()
-    read_into(
-        folder,
-        list(pieces(engine.stage.layers.table.named_spans(), holding.layout.ranges(holding.index), target.tensors)),
-    )
-    holding.optimizer.adopt(manifest.step, manifest.scalars)
+    if shards.index == 0:
+        for text in changed:
+            engine.member.recorder.emit(Error, message=f"resumed with another setting, the bits will differ: {text}")
+    target = shards.optimizer.staging()
+    spans = engine.stage.layers.table.named_spans()
+    read_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)))
+    shards.optimizer.adopt(manifest.step, manifest.scalars)
     return manifest.step, int(manifest.digest, 16)
 
 
-def _load_universal(engine: "LayersEngine", holding: Holding, folder: Path) -> int:
+def _load_universal(engine: "LayersEngine", shards: LocalShards, folder: Path) -> int:
     from elaswave.state.checkpoint import export
     from elaswave.state.checkpoint.tensors import pieces
 
@@ -108,16 +107,16 @@ def _load_universal(engine: "LayersEngine", holding: Holding, folder: Path) -> i
     if schema.scalars.keys() - {"step"} or schema.group_scalars:
         why = "the optimizer keeps numbers that such a checkpoint lacks; use one of ElasWave's own"
         raise ConfigError("checkpoint.resume", str(folder), why)
-    flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
-    choose_denormals(engine.member, Denormals.FLUSH if flushed else Denormals.KEEP)
-    target = holding.optimizer.staging()
+    was_flushed = any(DENORMALS_MARK in group for group in export.settings_of(folder))
+    choose_denormals(engine.member, Denormals.FLUSH if was_flushed else Denormals.KEEP)
+    target = shards.optimizer.staging()
     spans = engine.stage.layers.table.named_spans()
-    export.read_universal_into(folder, list(pieces(spans, holding.layout.ranges(holding.index), target.tensors)))
+    export.read_universal_into(folder, list(pieces(spans, shards.layout.ranges(shards.index), target.tensors)))
     step = int(export.model_states(folder)["global_steps"])
-    counted = {
+    step_scalars = {
         f"{group}.{name}": step for group in range(len(engine.optimizer.rule.groups.spans)) for name in schema.scalars
     }
-    holding.optimizer.adopt(step, {FRESH: False, **counted})
+    shards.optimizer.adopt(step, {FRESH: False, **step_scalars})
     return step
 
 
@@ -128,8 +127,8 @@ class Origin:
     Attributes:
         holders, servers: per shard, the workers that have it, owners first; and the one that reports its digest.
         source: this worker's part of the layout, if it has one.
-        announced: digest of the whole state at its commit; None until it is known.
-        moved: the new layout is filled already.
+        announced_digest: digest of the whole state at its commit; None until it is known.
+        is_filled: the new layout is filled already.
         is_intact: no member was lost and nothing is damaged: all members are at this version, and have all weights of
             the layout.
     """
@@ -140,49 +139,53 @@ class Origin:
     servers: Sequence[str]
     parts: Mapping[int, Part]
     scalars: Scalars
-    source: Holding | None = None
-    announced: int | None = None
+    source: LocalShards | None = None
+    announced_digest: int | None = None
     name: str = "the members"
-    moved: bool = False
+    is_filled: bool = False
     is_intact: bool = False
 
 
-def choose_origin(engine: "LayersEngine", holding: Holding, is_intact: bool) -> tuple[Survey, Origin, tuple[int, ...]]:
+def choose_origin(
+    engine: "LayersEngine", shards: LocalShards, is_intact: bool
+) -> tuple[Survey, Origin, tuple[int, ...]]:
     """What to restore, and per unit the digest that its weights must have; damaged shards are found and left out.
 
     When all is intact nothing is digested: the digests announced at the last commit are trusted. Raises CorruptState if
     the state differs from its announced digest, and no single part is known to be wrong.
     """
-    bad: set[ShardOffer] = set()
+    known_damaged: set[ShardOffer] = set()
     while True:
-        survey = gather_survey(engine, holding.number, bad)
+        survey = gather_survey(engine, shards.layout_number, known_damaged)
         damaged = set[ShardOffer]()
         decision = choose(survey.offers)
         if is_intact and survey.is_intact:
             assert isinstance(decision, RestorePlan)
-            return survey, replace(_origin_in_members(engine, decision, survey), is_intact=True), engine.state.truth
+            origin = replace(_origin_in_members(engine, decision, survey), is_intact=True)
+            return survey, origin, engine.state.weight_digests
         if isinstance(decision, LostState):
-            origin = _origin_of_new_job(engine, holding, decision, survey)
+            origin = _origin_of_new_job(engine, shards, decision, survey)
         else:
             align_buffers(engine.stage.layers, engine.member.world(), survey.buffer_reports)
-            damaged = damaged_holdings(engine, decision, bad) if engine.member.config.snapshot.verify else damaged
+            if engine.member.config.snapshot.verify:
+                damaged = find_damaged_shards(engine, decision, known_damaged)
             origin = _origin_in_members(engine, decision, survey)
         served = _served_digests(engine.stage, engine.member.client.worker_id, origin)
         table = torch.tensor([len(damaged), *served], dtype=torch.int64)
         engine.member.world().all_reduce(table)
-        num_bad, total, *truth = table.tolist()
-        if num_bad:
-            bad |= damaged
+        num_damaged, total, *weight_digests = table.tolist()
+        if num_damaged:
+            known_damaged |= damaged
             continue
-        if origin.announced not in (None, unsigned(total)):
+        if origin.announced_digest not in (None, unsigned(total)):
             raise CorruptState(
                 f"the state of step {origin.version} to restore from {origin.name} has digest {unsigned(total):016x}, "
-                f"but {origin.announced:016x} was announced"
+                f"but {origin.announced_digest:016x} was announced"
             )
-        return survey, replace(origin, announced=unsigned(total)), tuple(map(unsigned, truth))
+        return survey, replace(origin, announced_digest=unsigned(total)), tuple(map(unsigned, weight_digests))
 
 
-def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState, survey: Survey) -> Origin:
+def _origin_of_new_job(engine: "LayersEngine", shards: LocalShards, lost: LostState, survey: Survey) -> Origin:
     """No member has any state: take the initial weights or the checkpoint, unless the job has committed a step."""
     if lost.layout_epoch is not None and engine.member.has_committed_step:
         with contextlib.suppress(PeerLost):  # no member exits before all have come to the same conclusion
@@ -201,7 +204,7 @@ def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState
     name = "the initial weights"
     layers = engine.stage.layers
     if (folder := find_checkpoint(engine)) is not None:
-        version, total = load_checkpoint(engine, holding, folder)
+        version, total = load_checkpoint(engine, shards, folder)
         name = f"checkpoint {folder}"
         if not load_buffers(layers, folder):
             align_buffers(layers, engine.member.world(), survey.buffer_reports)
@@ -209,19 +212,17 @@ def _origin_of_new_job(engine: "LayersEngine", holding: Holding, lost: LostState
         choose_denormals(engine.member, Denormals.FLUSH)
         align_buffers(layers, engine.member.world(), survey.buffer_reports)
         align_weights(layers, engine.member.world(), survey.buffer_reports)
-        holding.optimizer.initialise(
-            _initial_shard(layers, engine.member.world(), holding.layout.ranges(holding.index))
-        )
+        shards.optimizer.initialise(_initial_shard(layers, engine.member.world(), shards.layout.ranges(shards.index)))
     return Origin(
         version=version,
-        layout=holding.layout,
+        layout=shards.layout,
         holders=[(worker_id,) for worker_id in engine.plan.worker_ids],
         servers=engine.plan.worker_ids,
-        parts={holding.index: holding.part(holding.index, version)},
-        scalars=holding.optimizer.state(version).scalars,
-        announced=total,
+        parts={shards.index: shards.part(shards.index, version)},
+        scalars=shards.optimizer.state(version).scalars,
+        announced_digest=total,
         name=name,
-        moved=True,
+        is_filled=True,
     )
 
 
@@ -232,14 +233,16 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
     for unit, (start, stop) in enumerate(layers.table.unit_bounds):
         wanted = intersect(ranges, [(start, stop)])
         values = layers.initial_values(unit) if wanted else torch.empty(0, dtype=torch.float32)
-        pieces += [values[a - start : b - start] for a, b in wanted]
+        pieces += [values[first - start : last - start] for first, last in wanted]
         impressions += impression(values)
     compare_impressions(layers, group, impressions)
     return torch.cat(pieces) if pieces else torch.empty(0, dtype=torch.float32)
 
 
 def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
-    source = next((holding for holding in engine.state.holdings() if holding.number == decision.layout_epoch), None)
+    source = next(
+        (shards for shards in engine.state.kept_shards() if shards.layout_number == decision.layout_epoch), None
+    )
     parts: dict[int, Part] = {}
     if source is None:
         layout = layout_of(
@@ -247,8 +250,8 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
         )
     else:
         layout = source.layout
-        shards = {offer.shard for offer in source.holdings() if offer.version == decision.version}
-        parts = {shard: source.part(shard, decision.version) for shard in shards}
+        offered = {offer.shard for offer in source.offers() if offer.version == decision.version}
+        parts = {shard: source.part(shard, decision.version) for shard in offered}
     return Origin(
         version=decision.version,
         layout=layout,
@@ -257,7 +260,7 @@ def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Su
         parts=parts,
         scalars=survey.scalars[decision.version],
         source=source,
-        announced=survey.totals.get(decision.version),
+        announced_digest=survey.state_digests.get(decision.version),
     )
 
 
@@ -265,11 +268,13 @@ def _served_digests(stage: Stage, worker_id: str, origin: Origin) -> list[int]:
     """Digests of the shards that this worker serves, whose sum over all servers is the digest of the whole state."""
     bounds = stage.layers.table.unit_bounds
     dtype = stage.weights.dtype
-    proofs = [
-        prove(origin.parts[shard], bounds, dtype) for shard, server in enumerate(origin.servers) if server == worker_id
+    part_digests = [
+        digest_part(origin.parts[shard], bounds, dtype)
+        for shard, server in enumerate(origin.servers)
+        if server == worker_id
     ]
-    units = [combine(proof.units[unit] for proof in proofs) for unit in range(len(bounds))]
-    return [signed(value) for value in (combine(proof.state for proof in proofs), *units)]
+    units = [combine(digests.units[unit] for digests in part_digests) for unit in range(len(bounds))]
+    return [signed(value) for value in (combine(digests.state for digests in part_digests), *units)]
 
 
 def layout_of(config: Config, stage: Stage, buckets: Sequence[Bucket], num_shards: int) -> Layout:
@@ -286,18 +291,18 @@ class Restored:
 
     Attributes:
         source: this worker's part of the layout that the state comes from, if it has one.
-        commits: a loss has interrupted the restored step after its vote, and this recovery commits it on some member.
+        commits_step: a loss interrupted the restored step after its vote, and this recovery commits it on some member.
         is_intact: members need not wait for each other, as all come to the same result.
     """
 
-    holding: Holding
-    source: Holding | None
+    shards: LocalShards
+    source: LocalShards | None
     version: int
     digest: int
-    truth: tuple[int, ...]
+    weight_digests: tuple[int, ...]
     migration: Migration
     salvage: Salvage
-    commits: bool
+    commits_step: bool
     is_intact: bool
 
     @property
@@ -305,7 +310,7 @@ class Restored:
         return self.migration.weight_bytes + self.migration.bytes_received
 
 
-def _make_holding(engine: "LayersEngine") -> Holding:
+def _make_empty_shards(engine: "LayersEngine") -> LocalShards:
     assert engine.optimizer is not None
     member = engine.member
     stage = engine.stage
@@ -319,11 +324,11 @@ def _make_holding(engine: "LayersEngine") -> Holding:
     # neighbours repeat the step on the host, so the owner steps there as well
     device = CPU if config.snapshot.mode is SnapshotMode.GRADIENT else stage.device
 
-    def make_copy(shard: int) -> Copy:
-        return Copy(layout.ranges(shard), rule.schema.kinds, rule)
+    def make_copy(shard: int) -> ShardCopy:
+        return ShardCopy(layout.ranges(shard), rule.schema.kinds, rule)
 
-    return Holding(
-        number=number,
+    return LocalShards(
+        layout_number=number,
         index=index,
         layout=layout,
         optimizer=make_shard(rule, layout.ranges(index), device),
@@ -339,38 +344,38 @@ def restore(engine: "LayersEngine", *, is_intact: bool = False) -> Restored:
     """
     member = engine.member
     stage = engine.stage
-    holding = _make_holding(engine)
-    for earlier in engine.state.holdings():
+    shards = _make_empty_shards(engine)
+    for earlier in engine.state.kept_shards():
         earlier.catch_up(engine.plan.worker_ids)
-    survey, origin, truth = choose_origin(engine, holding, is_intact)
+    survey, origin, weight_digests = choose_origin(engine, shards, is_intact)
     index = member.index
-    spoiled = not origin.is_intact and discard_damaged_weights(engine, origin.version, truth)
+    had_damaged_weights = not origin.is_intact and discard_damaged_weights(engine, origin.version, weight_digests)
     scales = Scales.from_scalars(origin.scalars)
     salvaged = salvage(
         engine.plan,
         index,
-        survey.done,
+        survey.computed_work,
         origin.version,
         costs=engine.pacing.costs,
         speeds=engine.pacing.speeds(engine.plan),
-        spoiled=spoiled,
+        had_damaged_weights=had_damaged_weights,
         scales=scales,
     )
-    if salvaged.forget:
+    if salvaged.discards_sums:
         stage.gradients.begin()
     units = [bucket.units for bucket in engine.plan.buckets if index in bucket.members]
     stage.hold(engine.plan.layers[index], units, origin.version)
     weight_bytes, set_aside = _fetch_weights(engine, origin)
-    assert origin.announced is not None
+    assert origin.announced_digest is not None
     return Restored(
-        holding=holding,
+        shards=shards,
         source=origin.source,
         version=origin.version,
-        digest=origin.announced,
-        truth=truth,
-        migration=_migrate(engine, holding, origin, set_aside, weight_bytes),
+        digest=origin.announced_digest,
+        weight_digests=weight_digests,
+        migration=_make_migration(engine, shards, origin, set_aside, weight_bytes),
         salvage=salvaged,
-        commits=survey.lags_behind(origin.version),
+        commits_step=survey.lags_behind(origin.version),
         is_intact=origin.is_intact,
     )
 
@@ -410,14 +415,27 @@ def _fetch_weights(engine: "LayersEngine", origin: Origin) -> tuple[int, dict[st
 # -- shards and sums: needed at the end of the step ------------------------------------------------------------
 
 
-def _migrate(
-    engine: "LayersEngine", holding: Holding, origin: Origin, set_aside: Mapping[str, Sequence[int]], weight_bytes: int
+def _make_migration(
+    engine: "LayersEngine",
+    shards: LocalShards,
+    origin: Origin,
+    set_aside: Mapping[str, Sequence[int]],
+    weight_bytes: int,
 ) -> Migration:
-    shards = None
+    shard_remap = None
     background = engine.member.config.elasticity.background_migration
-    if not origin.moved:
-        plan = route(origin.layout, holding.layout, origin.holders, engine.plan.worker_ids)
-        target = Part(ranges=holding.layout.ranges(holding.index), tensors=holding.optimizer.staging().tensors)
-        shards = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
-    sums, extra = bring_together(engine.stage, engine.member.world(), holding, set_aside, SUMS_TAG)
-    return Migration(holding, origin.version, engine.thread, origin.scalars, shards, sums, extra, weight_bytes)
+    if not origin.is_filled:
+        plan = route(origin.layout, shards.layout, origin.holders, engine.plan.worker_ids)
+        target = Part(ranges=shards.layout.ranges(shards.index), tensors=shards.optimizer.staging().tensors)
+        shard_remap = Remap(engine.member.world(), plan, origin.parts, target, patient=background)
+    sums_remap, sums_target = send_sums_to_owners(engine.stage, engine.member.world(), shards, set_aside, SUMS_TAG)
+    return Migration(
+        shards,
+        origin.version,
+        engine.background_thread,
+        scalars=origin.scalars,
+        shard_remap=shard_remap,
+        sums_remap=sums_remap,
+        sums_target=sums_target,
+        weight_bytes=weight_bytes,
+    )

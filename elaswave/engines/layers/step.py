@@ -18,7 +18,7 @@ from elaswave.core.engine import StepResult
 from elaswave.core.step import exchange_reports
 from elaswave.engines.layers import rescaling
 from elaswave.engines.layers.gathering import gather_weights
-from elaswave.engines.layers.holding import Proof, collect
+from elaswave.engines.layers.sharded_state import ShardDigests, select_ranges
 from elaswave.engines.layers.vote import (
     AcceptedStep,
     Ballot,
@@ -56,8 +56,8 @@ class LayersStep:
         self._accepted: AcceptedStep | None = None
         self._gradient: torch.Tensor | None = None  # this member's shard of the sum
         self._gradient_scale = 1.0
-        self._proof: Proof | None = None
-        self._is_spoiled = False
+        self._new_digests: ShardDigests | None = None
+        self._was_shard_damaged = False
         self._reports: list[CommitReport] = []
         self._speed_reports: list[Sequence[int]] = []
 
@@ -70,9 +70,9 @@ class LayersStep:
             rescaling.rescale_and_compute_again(engine)
             gradient, vote = _reduce_and_vote(engine)
         clip_norm = member.config.training.clip_norm
-        is_measured = engine.stage.sums_squares(step)
+        sums_squares = engine.stage.sums_squares(step)
         norm, self._gradient_scale = _norm_and_scale(
-            vote, clip_norm, rescaling.common_exponent(engine), measured=is_measured
+            vote, clip_norm, rescaling.common_exponent(engine), sums_squares=sums_squares
         )
         assert engine.optimizer is not None
         self._accepted = AcceptedStep(
@@ -83,22 +83,22 @@ class LayersStep:
     def update(self) -> None:
         engine = self._engine
         member = engine.member
-        holding = engine.holding
+        shards = engine.shards
         snapshot = member.config.snapshot
         gradient = self._gradient
         self._gradient = None
         assert gradient is not None
         assert self._accepted is not None
         with member.part(StepPart.STEP):
-            renormalised = renormalized_shard(engine.stage, holding, self._accepted.vote)
+            renormalised = renormalized_shard(engine.stage, shards, self._accepted.vote)
             scalars = engine.open_step.scales.to_scalars()
             exchange = _UpdateExchange(engine) if member.carrier.expects_nccl() else None
-            state, digest_before, self._proof = holding.step(
+            state, digest_before, self._new_digests = shards.step(
                 gradient, self._gradient_scale, engine.stage, snapshot, renormalised, scalars, exchange
             )
-            self._is_spoiled = snapshot.verify and digest_before != holding.digests[member.step][holding.index]
-            if self._is_spoiled:
-                holding.optimizer.discard(member.step + 1)
+            self._was_shard_damaged = snapshot.verify and digest_before != shards.digests[member.step][shards.index]
+            if self._was_shard_damaged:
+                shards.optimizer.discard(member.step + 1)
         with member.part(StepPart.GATHER):
             gather_weights(engine, state, member.step + 1)
 
@@ -106,15 +106,15 @@ class LayersStep:
         engine = self._engine
         member = engine.member
         step = member.step + 1
-        assert self._proof is not None
+        assert self._new_digests is not None
         with member.part(StepPart.COMMIT):
-            engine.holding.pool.finish()
+            engine.shards.pool.finish()
             own_report = CommitReport(
-                digest=self._proof.state,
-                writing=engine.saver.is_busy,
-                spoiled=self._is_spoiled,
+                digest=self._new_digests.state,
+                is_writing=engine.saver.is_busy,
+                was_damaged=self._was_shard_damaged,
                 mhz=engine.governor.applied_mhz(),
-                units=tuple(self._proof.units) if member.config.snapshot.verify_weights else (),
+                unit_digests=tuple(self._new_digests.units) if member.config.snapshot.verify_weights else (),
             ).to_row()
             rows = exchange_reports(member, member.world(), [*own_report, *engine.pacing.report(member, step)])
             self._reports = [CommitReport.from_row(row[: len(own_report)]) for row in rows]
@@ -130,14 +130,14 @@ class LayersStep:
             number=step,
             loss=self._accepted.vote.loss,
             seconds=open_step.age_s(),
-            is_typical=not open_step.resumed,
+            is_typical=not open_step.is_resumed,
             digest=digest,
         )
 
     def report(self, result: StepResult) -> None:
         engine = self._engine
         member = engine.member
-        pool = engine.holding.pool
+        pool = engine.shards.pool
         accepted = self._accepted
         assert accepted is not None
         member.recorder.emit(
@@ -150,7 +150,7 @@ class LayersStep:
             lr=accepted.rates[0],
             tokens=accepted.vote.targets,
             digest=f"{result.digest:016x}",
-            micro_batches=sorted(engine.trainee.losses),
+            micro_batches=sorted(engine.model_handle.losses),
             counted=len(accepted.vote.losses),
             step_s=result.seconds,
             copied_bytes=pool.bytes_sent,
@@ -169,9 +169,9 @@ class LayersStep:
         retain_freed_memory()
         engine.set_tasks(engine.plan.tasks)
         member.reach(StepPart.SNAPSHOT)
-        engine.holding.renew_copies(member.config.snapshot.mode)
-        engine.saver.save_if_due(is_anyone_busy=any(report.writing for report in self._reports))
-        engine.governor.compare([report.mhz for report in self._reports], member.step)
+        engine.shards.renew_copies(member.config.snapshot.mode)
+        engine.saver.save_if_due(is_anyone_busy=any(report.is_writing for report in self._reports))
+        engine.governor.compare_applied([report.mhz for report in self._reports], member.step)
         if engine.stage.layers.listed.modules:
             engine.stage.weights.await_arrival()  # the script may read them from here on
         engine.pacing.learn(member, member.step, self._speed_reports)
@@ -180,7 +180,7 @@ class LayersStep:
 def _groups(engine: "LayersEngine") -> list[Group]:
     """Those that need a process group: of each bucket, and of all members if updates travel between devices."""
     groups = [group for *_, group in engine.buckets()]
-    sends_updates = isinstance(engine.holding.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
+    sends_updates = isinstance(engine.shards.optimizer, DeviceOptimizer) and engine.member.config.snapshot.copies > 0
     return [*groups, engine.member.world()] if sends_updates else groups
 
 
@@ -206,7 +206,7 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
         work = partial(_reduce_shard, engine, engine.migration.take_sums())
         gradient = engine.member.carrier.carry(engine.member.world(), _groups(engine), engine.stage.device, work)
     engine.migration.finish()
-    engine.holding.pool.finish()
+    engine.shards.pool.finish()
     engine.saver.await_arrival(engine.member.mesh.await_device)
     with engine.member.part(StepPart.VOTE):
         vote = _vote(engine, gradient)
@@ -214,9 +214,9 @@ def _reduce_and_vote(engine: "LayersEngine") -> tuple[torch.Tensor, Vote]:
     return gradient, vote
 
 
-def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, measured: bool) -> tuple[float, float]:
+def _norm_and_scale(vote: Vote, clip_norm: float, exponent: int, *, sums_squares: bool) -> tuple[float, float]:
     norm = norm_from_limbs(vote.limbs, exponent)
-    if measured:  # squares of gradients are normalised already, and must not be clipped
+    if sums_squares:  # squares of gradients are normalised already, and must not be clipped
         return norm, 1.0
     norm *= vote.correction
     return norm, clip_scale(norm, clip_norm) * vote.correction
@@ -227,33 +227,33 @@ def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: 
 
     `other_sums`: what members have computed for it that no longer hold its layers.
     """
-    holding = engine.holding
+    shards = engine.shards
     gradients = engine.stage.gradients
     buckets = engine.buckets()
     shard_scales = rescaling.scales_in_shard(engine)
-    steps_on_device = isinstance(holding.optimizer, DeviceOptimizer)
+    steps_on_device = isinstance(shards.optimizer, DeviceOptimizer)
     if len(buckets) == 1 and other_sums is None and not shard_scales:
         ((_, key, group),) = buckets
         if group.size == 1:  # the shard is the bucket
             return gradients.sums[key].source if steps_on_device else gradients.sums[key].buffer
     device = engine.stage.device if steps_on_device else CPU
-    shard = torch.empty(holding.optimizer.num_elements, dtype=torch.float32, device=device)
+    shard = torch.empty(shards.optimizer.num_elements, dtype=torch.float32, device=device)
     is_float = gradients.dtype is shard.dtype
-    pieces = dict(holding.layout.pieces(holding.index))
+    pieces = dict(shards.layout.pieces(shards.index))
     for number, key, group in buckets:
         block_size = BLOCK if engine.stage.device == CPU else block_of(group.size)
-        all_blocks = blocks(holding.layout.spans(number), block_size)
+        all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))
         with via(group).reducing(gradients.sums[key].source, all_blocks) as reduce_next:
             for ranges in own_blocks:
                 if is_float:
-                    sums = collect(shard, ranges)
+                    sums = select_ranges(shard, ranges)
                 else:
                     sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
                 reduce_next(sums)
                 if other_sums is not None:
-                    sums += bring(collect(other_sums, ranges), device)
+                    sums += bring(select_ranges(other_sums, ranges), device)
                 if is_float:
                     spread(sums, ranges, shard)
                 else:
@@ -275,7 +275,7 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
     size = VoteSize(
         num_micro_batches=member.config.micro_batches,
         num_layers=engine.stage.layers.num_layers,
-        num_shards=engine.holding.layout.num_shards,
+        num_shards=engine.shards.layout.num_shards,
         num_fits=len(ballot.fit),
         num_row_words=len(ballot.renormalized_rows),
     )
@@ -286,12 +286,12 @@ def _vote(engine: "LayersEngine", gradient: torch.Tensor) -> Vote:
 
 def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
     member = engine.member
-    holding = engine.holding
+    shards = engine.shards
     stage = engine.stage
     gradients = stage.gradients
     digests = Digests(member.mesh.read)
     units = stage.weights.start_digests(member.step, digests) if member.config.snapshot.verify_weights else []
-    squares = square_sums(gradient, holding.layout.ranges(holding.index))
+    squares = square_sums(gradient, shards.layout.ranges(shards.index))
     if gradients.arriving_losses:  # an attempt was interrupted before it read these losses
         member.await_device()
         stage.read_arriving_losses(member.step + 1)
@@ -302,8 +302,8 @@ def _fill_in_ballot(engine: "LayersEngine", gradient: torch.Tensor) -> Ballot:
         counts=gradients.counts,
         gradient_spans=gradients.spans(),
         limbs=limbs_of(squares, rescaling.common_exponent(engine)),
-        digests={holding.index: engine.state.arrived_digest},
-        damaged_weights=len(stage.weights.differing_units(units, engine.state.truth, digests)),
+        digests={shards.index: engine.state.arrived_digest},
+        damaged_weights=len(stage.weights.differing_units(units, engine.state.weight_digests, digests)),
         damaged_copies=engine.state.damaged_copies(member.step),
         fit=rescaling.encode_fit(engine),
         renormalized_rows=encode_renormalized_rows(stage),

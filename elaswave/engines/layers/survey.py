@@ -8,7 +8,7 @@ import hashlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 
@@ -34,16 +34,18 @@ if TYPE_CHECKING:
 
 # Buffers never change during the job, so newcomers get them from members that already have them.
 
-BufferReport = tuple[bool, str, bool]
-"""Whether a member has the buffers of the job; the digest of its buffers; whether its script has loaded weights for
-layers without a module."""
+
+class BufferReport(NamedTuple):
+    has_job_buffers: bool
+    digest: str
+    has_loaded_weights: bool  # the member's script has loaded weights for layers without a module
 
 
-def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
+def align_weights(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
     """Give all members the lowest rank's weights before the first step: those of listed modules, and loaded ones."""
     listed = layers.listed
     shapes = [parameter.shape for parameter in layers.table.parameters]
-    if not members[0][2]:
+    if not reports[0].has_loaded_weights:
         listed.loaded_weights = {}
     elif not listed.loaded_weights:
         listed.loaded_weights = {
@@ -53,20 +55,21 @@ def align_weights(layers: Layers, group: Group, members: Sequence[BufferReport])
     _broadcast_differing(group, [*initial, *listed.loaded_weights.values()], 0)
 
 
-def align_buffers(layers: Layers, group: Group, members: Sequence[BufferReport]) -> None:
+def align_buffers(layers: Layers, group: Group, reports: Sequence[BufferReport]) -> None:
     """Copy the job's buffers to all members; or the lowest rank's, when no member has the job's yet."""
     listed = layers.listed
-    source = next((member for member, (is_frozen, *_) in enumerate(members) if is_frozen), 0)
-    if any(digest != members[source][1] for _, digest, _ in members):
+    source = next((member for member, report in enumerate(reports) if report.has_job_buffers), 0)
+    if any(report.digest != reports[source].digest for report in reports):
         _broadcast_differing(group, list(listed.buffers().values()), source)
     if not listed.are_buffers_frozen:
         listed.freeze_buffers()
 
 
 def compare_impressions(layers: Layers, group: Group, impressions: Sequence[int]) -> None:
-    """Check that all members that built a layer from its LayerSpec got the same values; `own` has two words per unit.
+    """Check that all members that built a layer from its LayerSpec got the same values.
 
-    Small rounding differences between kinds of processors are allowed: each element is taken from one member only.
+    `impressions` has two words per unit. Small rounding differences between kinds of processors are allowed, as each
+    element is taken from one member only.
     """
     if group.size == 1:
         return
@@ -102,7 +105,7 @@ def _broadcast_differing(group: Group, tensors: Sequence[torch.Tensor], source: 
             tensor.copy_(data.view(tensor.dtype).view(tensor.shape))
 
 
-DENORMALS = "what becomes of denormals"
+DENORMALS_KEY = "what becomes of denormals"
 
 
 def describe_offer(offer: ShardOffer) -> str:
@@ -115,34 +118,38 @@ class Survey:
 
     Attributes:
         layouts: by number of a layout that some member holds, its buckets.
-        totals, scalars: digest of the whole state, and state that is not per element, at each version that is known.
+        state_digests: by version, of the whole state.
+        scalars: by version, the state that is not per element.
         damaged: shards that members have found damaged and left out, in words.
         is_intact: all members have the last step completely, with all copies, and have computed nothing of the next.
     """
 
     offers: Mapping[str, Sequence[ShardOffer]]
     layouts: Mapping[int, tuple[Bucket, ...]]
-    totals: Mapping[int, int]
+    state_digests: Mapping[int, int]
     scalars: Mapping[int, Scalars]
-    done: tuple[ComputedWork, ...]
+    computed_work: tuple[ComputedWork, ...]
     damaged: tuple[str, ...]
     buffer_reports: tuple[BufferReport, ...]
     is_intact: bool
 
     def lags_behind(self, version: int) -> bool:
         """Whether a member that has state, unlike a newcomer, has not committed this step."""
-        return any(offers and done.step < version for offers, done in zip(self.offers.values(), self.done, strict=True))
+        return any(
+            offers and work.step < version
+            for offers, work in zip(self.offers.values(), self.computed_work, strict=True)
+        )
 
 
-def gather_survey(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> Survey:
-    """Report what this worker holds, except known bad shards, and gather the same from all."""
-    rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout, bad))
+def gather_survey(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> Survey:
+    """Report what this worker holds, except the `damaged` shards, and gather the same from all."""
+    rows: list[dict[str, Any]] = gather_json(engine.member.world(), _own_report(engine, layout_number, damaged))
     engine.member.has_committed_step = engine.member.has_committed_step or any(row["began"] for row in rows)
     engine.governor.set_offers([row["clocks"] for row in rows])
     check_agreement([row["rank"] for row in rows], [row["same"] for row in rows])
-    if denormals := next((row["same"][DENORMALS] for row in rows if DENORMALS in row["same"]), None):
+    if denormals := next((row["same"][DENORMALS_KEY] for row in rows if DENORMALS_KEY in row["same"]), None):
         choose_denormals(engine.member, Denormals(denormals))
-    totals = {int(version): total for row in rows for version, total in row["totals"].items()}
+    state_digests = {int(version): total for row in rows for version, total in row["totals"].items()}
     return Survey(
         offers={row["worker_id"]: [ShardOffer(**values) for values in row["offers"]] for row in rows},
         layouts={
@@ -150,25 +157,22 @@ def gather_survey(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> 
             for row in rows
             for number, buckets in row["layouts"].items()
         },
-        totals=totals,
+        state_digests=state_digests,
         scalars={int(version): values for row in rows for version, values in row["scalars"].items()},
-        done=tuple(
-            ComputedWork(
-                step=row["step"],
-                spans={
-                    int(micro_batch): tuple((start, stop) for start, stop in spans)
-                    for micro_batch, spans in row["done"].items()
-                },
-                spent=passes_from_json(row["spent"]),
-                scales=Scales.from_scalars(row["scales"]),
-            )
-            for row in rows
-        ),
+        computed_work=tuple(map(_computed_work_in, rows)),
         damaged=tuple(text for row in rows for text in row["damaged"]),
-        buffer_reports=tuple(
-            (is_frozen, digest, loaded) for is_frozen, digest, loaded in (row["given"] for row in rows)
-        ),
+        buffer_reports=tuple(BufferReport(*row["given"]) for row in rows),
         is_intact=all(row["is_intact"] for row in rows),
+    )
+
+
+def _computed_work_in(row: Mapping[str, Any]) -> ComputedWork:
+    spans_by_micro_batch = {int(micro_batch): tuple(map(tuple, spans)) for micro_batch, spans in row["done"].items()}
+    return ComputedWork(
+        step=row["step"],
+        gradient_spans=spans_by_micro_batch,
+        computed_passes=passes_from_json(row["spent"]),
+        scales=Scales.from_scalars(row["scales"]),
     )
 
 
@@ -181,7 +185,7 @@ def check_agreement(ranks: Sequence[int], reports: Sequence[Mapping[str, object]
                 raise CorruptState(f"members disagree about {name}: rank {first} has {wanted}, rank {rank} has {value}")
 
 
-def _values_to_compare(engine: "LayersEngine", layout: int) -> dict[str, object]:
+def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, object]:
     plan = engine.plan
     stage = engine.stage
     step = engine.member.step + 1
@@ -190,9 +194,9 @@ def _values_to_compare(engine: "LayersEngine", layout: int) -> dict[str, object]
     streams.at(step, samples[0][:1])
     denormals = engine.member.config.training.denormals  # a newcomer does not know what the run does with them
     return {
-        **({} if denormals is Denormals.AUTO else {DENORMALS: denormals}),
+        **({} if denormals is Denormals.AUTO else {DENORMALS_KEY: denormals}),
         "the settings or the corpus": engine.member.settings_digest,
-        "the number of the new layout": layout,
+        "the number of the new layout": layout_number,
         "the names and shapes of the model's buffers": stage.layers.listed.buffer_shapes_digest(),
         "who computes what": _short_digest(plan.tasks),
         "who holds which layers": _short_digest((plan.worker_ids, plan.stages, plan.layers, plan.buckets)),
@@ -200,8 +204,8 @@ def _values_to_compare(engine: "LayersEngine", layout: int) -> dict[str, object]
         f"the random draws of step {step}": _short_digest(streams.mask(0, 0, (1, 256), 0.5).tolist()),
         **{
             f"the digest of step {version}": combine(digests)
-            for holding in engine.state.holdings()
-            for version, digests in holding.digests.items()
+            for shards in engine.state.kept_shards()
+            for version, digests in shards.digests.items()
         },
     }
 
@@ -210,66 +214,68 @@ def _short_digest(value: object) -> str:
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
 
 
-def _own_report(engine: "LayersEngine", layout: int, bad: set[ShardOffer]) -> dict[str, Any]:
-    offers = [offer for holding in engine.state.holdings() for offer in holding.holdings() if offer not in bad]
+def _own_report(engine: "LayersEngine", layout_number: int, damaged: set[ShardOffer]) -> dict[str, Any]:
+    offers = [offer for shards in engine.state.kept_shards() for offer in shards.offers() if offer not in damaged]
     listed = engine.stage.layers.listed
     return {
         "worker_id": engine.member.client.worker_id,
         "rank": engine.member.rank,
-        "same": _values_to_compare(engine, layout),
+        "same": _values_to_compare(engine, layout_number),
         "damaged": [
-            f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(bad, key=describe_offer)
+            f"{describe_offer(offer)} at rank {engine.member.rank}" for offer in sorted(damaged, key=describe_offer)
         ],
         "given": (listed.are_buffers_frozen, listed.buffers_digest(), bool(listed.loaded_weights)),
         "offers": [asdict(offer) for offer in offers],
-        "layouts": {str(holding.number): holding.layout.buckets for holding in engine.state.holdings()},
+        "layouts": {str(shards.layout_number): shards.layout.buckets for shards in engine.state.kept_shards()},
         "totals": {
             str(version): combine(digests)
-            for holding in engine.state.holdings()
-            for version, digests in holding.digests.items()
+            for shards in engine.state.kept_shards()
+            for version, digests in shards.digests.items()
         },
         "step": engine.member.step,
         "done": {str(micro_batch): spans for micro_batch, spans in engine.stage.gradients.spans().items()},
-        "spent": passes_to_json(engine.open_step.spent),
+        "spent": passes_to_json(engine.open_step.computed_passes),
         "scales": engine.open_step.scales.to_scalars(),
         "began": engine.member.has_committed_step,
-        "is_intact": engine.state.entered
-        and engine.state.holding.is_complete(engine.member.step)
-        and not engine.stage.gradients.layers,
+        "is_intact": engine.state.has_layout
+        and engine.state.shards.is_complete(engine.member.step)
+        and not engine.stage.gradients.summed_layers,
         "clocks": engine.governor.offer(),
         "scalars": {
-            str(offer.version): holding.state(offer.shard, offer.version).scalars
-            for holding in engine.state.holdings()
-            for offer in holding.holdings()
+            str(offer.version): shards.state(offer.shard, offer.version).scalars
+            for shards in engine.state.kept_shards()
+            for offer in shards.offers()
         },
     }
 
 
-def damaged_holdings(engine: "LayersEngine", decision: RestorePlan, known_bad: set[ShardOffer]) -> set[ShardOffer]:
-    """This worker's shards and copies at the decided version whose digest is wrong, except the `known_bad`."""
-    bad = set()
-    for holding in engine.state.holdings():
-        recorded = holding.digests.get(decision.version)
-        if holding.number != decision.layout_epoch or recorded is None:
+def find_damaged_shards(
+    engine: "LayersEngine", decision: RestorePlan, known_damaged: set[ShardOffer]
+) -> set[ShardOffer]:
+    """This worker's shards and copies at the decided version whose digest is wrong, except the `known_damaged`."""
+    damaged = set()
+    for shards in engine.state.kept_shards():
+        recorded = shards.digests.get(decision.version)
+        if shards.layout_number != decision.layout_epoch or recorded is None:
             continue
-        for offer in holding.holdings():
-            if offer.version != decision.version or offer in known_bad:
+        for offer in shards.offers():
+            if offer.version != decision.version or offer in known_damaged:
                 continue
-            if holding.digest(offer.shard, offer.version) != recorded[offer.shard]:
-                bad.add(offer)
+            if shards.digest(offer.shard, offer.version) != recorded[offer.shard]:
+                damaged.add(offer)
                 kind = "own shard" if offer.owner else "copy of shard"
                 text = f"{describe_offer(offer)} does not have the announced digest; not used"
                 engine.member.recorder.emit(Error, message=text, damaged=kind, shard=offer.shard, step=offer.version)
-    return bad
+    return damaged
 
 
-def discard_damaged_weights(engine: "LayersEngine", version: int, truth: Sequence[int]) -> bool:
+def discard_damaged_weights(engine: "LayersEngine", version: int, weight_digests: Sequence[int]) -> bool:
     """Discard this worker's damaged weights; returns whether any member had some.
 
     Everything computed with damaged weights is wrong, and in a pipeline also what other members computed from it.
     """
     weights = engine.stage.weights
-    wrong = weights.damaged_units(version, truth, Digests(engine.member.mesh.read))
+    wrong = weights.damaged_units(version, weight_digests, Digests(engine.member.mesh.read))
     weights.invalidate(wrong)
     for unit in wrong:
         names = ", ".join(parameter.name for parameter in engine.stage.layers.table.of_unit(unit)[:1])

@@ -27,10 +27,10 @@ from elaswave.state.numerics.norm import LIMBS
 from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
-    from elaswave.engines.layers.holding import Holding
+    from elaswave.engines.layers.sharded_state import LocalShards
 
-PER_MICRO_BATCH = 5  # slots of each micro-batch
-DAMAGES = 2  # slots for damage: units of weights, and copies of shards
+SLOTS_PER_MICRO_BATCH = 5
+DAMAGE_SLOTS = 2  # for units of weights, and copies of shards
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,29 +82,29 @@ class CommitReport:
     """What a member reports when it has made its new shard; with the reports of all members the step is committed.
 
     Attributes:
-        spoiled: its shard was damaged before the step, so it has discarded the new one.
-        units: per unit, its part of the digest of the new weights; empty if these are not verified.
+        was_damaged: its shard was damaged before the step, so it has discarded the new one.
+        unit_digests: per unit, its part of the digest of the new weights; empty if these are not verified.
     """
 
     digest: int
-    writing: bool
-    spoiled: bool
+    is_writing: bool
+    was_damaged: bool
     mhz: int
-    units: tuple[int, ...] = ()
+    unit_digests: tuple[int, ...] = ()
 
     def to_row(self) -> list[int]:
-        head = [signed(self.digest), self.writing, self.spoiled, self.mhz]
-        return [*head, *map(signed, self.units)]
+        head = [signed(self.digest), self.is_writing, self.was_damaged, self.mhz]
+        return [*head, *map(signed, self.unit_digests)]
 
     @classmethod
     def from_row(cls, row: Sequence[int]) -> Self:
-        digest, writing, spoiled, mhz, *units = row
+        digest, is_writing, was_damaged, mhz, *unit_digests = row
         return cls(
             digest=unsigned(digest),
-            writing=bool(writing),
-            spoiled=bool(spoiled),
+            is_writing=bool(is_writing),
+            was_damaged=bool(was_damaged),
             mhz=mhz,
-            units=tuple(map(unsigned, units)),
+            unit_digests=tuple(map(unsigned, unit_digests)),
         )
 
 
@@ -143,8 +143,8 @@ class _Sections:
     """The int64 values of a vote, zeros by default, with a view of each section."""
 
     def __init__(self, size: VoteSize, values: np.ndarray | None = None) -> None:
-        lengths = [size.num_micro_batches] * PER_MICRO_BATCH
-        lengths += [size.num_layers, LIMBS, DAMAGES, size.num_fits, size.num_row_words, size.num_shards]
+        lengths = [size.num_micro_batches] * SLOTS_PER_MICRO_BATCH
+        lengths += [size.num_layers, LIMBS, DAMAGE_SLOTS, size.num_fits, size.num_row_words, size.num_shards]
         self.values = np.zeros(sum(lengths), np.int64) if values is None else values
         views = iter(np.split(self.values, np.cumsum(lengths[:-1])))
         self.num_losses = next(views)
@@ -235,13 +235,13 @@ def encode_renormalized_rows(stage: Stage) -> Sequence[int] | np.ndarray:
     return counts.view(np.int64)
 
 
-def renormalized_shard(stage: Stage, holding: "Holding", vote: Vote) -> torch.Tensor | None:
+def renormalized_shard(stage: Stage, shards: "LocalShards", vote: Vote) -> torch.Tensor | None:
     """This member's shard of the weights with rows renormalised; None if no row was in the whole step."""
     if not any(vote.renormalized_rows):
         return None
-    ranges = holding.layout.ranges(holding.index)
+    ranges = shards.layout.ranges(shards.index)
     counts = np.array(vote.renormalized_rows, np.int64).view(np.uint16)
-    shard = holding.optimizer.state().tensors[MASTER].clone()
+    shard = shards.optimizer.state().tensors[MASTER].clone()
     for index, (start, stop) in _row_bounds(stage).items():
         parameter = stage.layers.table.parameters[index]
         rows = torch.from_numpy(np.flatnonzero(counts[start:stop]))

@@ -255,7 +255,7 @@ class _Training:
             self.model.forward_backward(attempt.micro_batches)
             self._optimizer.step()
         committed = time.monotonic()
-        self.digests[self.job.step] = f"{combine(self.engine.holding.digests[self.job.step]):016x}"
+        self.digests[self.job.step] = f"{combine(self.engine.shards.digests[self.job.step]):016x}"
         return committed
 
     def there_and_back(self) -> list[Move]:

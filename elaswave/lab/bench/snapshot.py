@@ -62,11 +62,11 @@ def _result(arguments: argparse.Namespace, base: Config, measured: Measured) -> 
 
 class Sender(LayersTrainer):
     def figures(self) -> dict[str, float | None]:
-        holding = layers_of(self.job).holding
+        shards = layers_of(self.job).shards
         settings = self.job.member.config.snapshot
-        state_bytes = holding.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
-        sent_bytes = state_bytes + 4 * holding.optimizer.num_elements  # and the gradient
-        return {"sent_per_worker_mib": sent_bytes * min(settings.copies, holding.layout.num_shards - 1) / 2**20}
+        state_bytes = shards.optimizer.state().raw.nbytes if settings.mode is SnapshotMode.STATE else 0
+        sent_bytes = state_bytes + 4 * shards.optimizer.num_elements  # and the gradient
+        return {"sent_per_worker_mib": sent_bytes * min(settings.copies, shards.layout.num_shards - 1) / 2**20}
 
 
 def contenders(base: Config) -> dict[str, Config]:

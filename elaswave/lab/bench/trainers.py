@@ -68,9 +68,9 @@ class LayersTrainer:
                 self._optimizer.step()
 
     def figures(self) -> dict[str, float | None]:
-        holding = layers_of(self.job).holding
-        kept_bytes = holding.optimizer.state().raw.nbytes  # the other version
-        for copy in holding.pool.copies.values():
+        shards = layers_of(self.job).shards
+        kept_bytes = shards.optimizer.state().raw.nbytes  # the other version
+        for copy in shards.pool.copies.values():
             kept_bytes += 2 * copy.state(copy.versions[0]).raw.nbytes  # a whole version, and room for the next
             kept_bytes += 4 * copy.num_elements  # the gradient that this can be computed from
         return {"loss": self.job.loss, "snapshots_mib": kept_bytes / 2**20}

@@ -157,7 +157,7 @@ class ShardedOptimizer:
     def await_arrival(self, wait: Wait) -> None:
         """Wait until the host has all bytes of all versions."""
 
-    def make_room(self) -> None:
+    def prefault(self) -> None:
         """Touch the memory that the next step will fill; no step may be running."""
         touch(self._slots[1 - self._current].raw)
 
@@ -364,7 +364,7 @@ class DeviceOptimizer(ShardedOptimizer):
             for index in list(self._arrivals):
                 self._await_slot(index)
 
-    def make_room(self) -> None:
+    def prefault(self) -> None:
         """Does nothing: pinned memory is in use from the beginning."""
 
     def _step_shard(

@@ -4,9 +4,10 @@ ElasWave, https://arxiv.org/abs/2510.00606; in-memory copies at peers as in Gemi
 https://doi.org/10.1145/3600006.3613145.
 
 Before a step is committed, `start_update` sends its gradient, from which a holder can compute the new version as the
-owner does. After the commit, the holder does so, or `start` sends the new state, while the next forward runs. `finish`
-must return before the vote of the next step: then the previous version and the gradient aren't needed any more. Without
-updates, as from DeepSpeed and from accelerators without NCCL, copies are a step behind until the new state has arrived.
+owner does. After the commit, the holder does so, or `start_state` sends the new state, while the next forward runs.
+`finish` must return before the vote of the next step: then the previous version and the gradient can be dropped.
+Without updates, as from DeepSpeed and from accelerators without NCCL, copies are a step behind until the new state has
+arrived.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -28,7 +29,7 @@ from elaswave.state.zero.schema import UpdateRule
 DEVICE_BLOCK = 1 << 24  # elements of a copy that a device steps at a time
 
 
-class Copy:
+class ShardCopy:
     """A copy of a shard, which receives whole versions, or updates: what the next version is computed from.
 
     An update is the reduced gradient, float32, in one row; and in a second one the weights to start from, if these
@@ -49,7 +50,7 @@ class Copy:
         self._rule = rule
         self._optimizer: ShardedOptimizer | None = None
         self._update_rows = torch.empty(0, 0)
-        self._update: tuple[int, Scalars, float] | None = None
+        self._update: tuple[int, Scalars, float] | None = None  # version and scalars it leads to, gradients' scale
 
     @property
     def versions(self) -> tuple[int, ...]:
@@ -62,11 +63,12 @@ class Copy:
                 return slot
         raise KeyError(f"version {version} is not here; {self.versions} are")
 
-    def rooms(self) -> list[Callable[[], object]]:
+    def prefault_tasks(self) -> list[Callable[[], object]]:
         """Functions that touch memory of a new copy which its first version does not fill."""
         return [partial(touch, self._complete.raw)]
 
-    def target(self) -> torch.Tensor:
+    def state_target(self) -> torch.Tensor:
+        """Memory to receive a whole version into; `accept` completes it."""
         self.building.version = None
         return self.building.raw
 
@@ -146,7 +148,7 @@ UPDATE_TAG = 0x5A08
 
 
 @dataclass(slots=True, kw_only=True)
-class Transfer:
+class CopyTransfer:
     """A version on its way to its holders, and versions of others on their way here.
 
     Attributes:
@@ -180,43 +182,50 @@ class Pool:
     """
 
     def __init__(
-        self, group: Group, *, layout_epoch: int, holders: Sequence[Sequence[int]], make_copy: Callable[[int], Copy]
+        self,
+        group: Group,
+        *,
+        layout_epoch: int,
+        holders: Sequence[Sequence[int]],
+        make_copy: Callable[[int], ShardCopy],
     ) -> None:
         if len(holders) != group.size:
             raise ValueError(f"{len(holders)} shards for {group.size} members")
         self._group = group
-        self._index = group.rank
+        self._own_shard = group.rank
         self.holders = tuple(map(tuple, holders))
         self.layout_epoch = layout_epoch
-        kept = [shard for shard, members in enumerate(holders) if self._index in members]
-        self.copies: Mapping[int, Copy] = {shard: make_copy(shard) for shard in kept}
-        self._transfer: Transfer | None = None
+        kept = [shard for shard, members in enumerate(holders) if self._own_shard in members]
+        self.copies: Mapping[int, ShardCopy] = {shard: make_copy(shard) for shard in kept}
+        self._transfer: CopyTransfer | None = None
         self.bytes_sent = 0
 
-    def rooms(self) -> list[Callable[[], object]]:
-        return [room for copy in self.copies.values() for room in copy.rooms()]
+    def prefault_tasks(self) -> list[Callable[[], object]]:
+        return [room for copy in self.copies.values() for room in copy.prefault_tasks()]
 
-    def start(self, shard: ShardSlot, arrived: torch.Event | None = None) -> None:
+    def start_state(self, shard: ShardSlot, arrived: torch.Event | None = None) -> None:
         """Start to send a complete version, which must not change until `finish`; every member sends the same one.
 
         The data is on the host after the event `arrived`, or already.
         """
         if shard.version is None:
             raise ValueError("only a complete version can be sent")
-        self._start_transfer(Transfer(version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived))
+        self._start_transfer(
+            CopyTransfer(version=shard.version, scalars=shard.scalars, payload=shard.raw, arrived=arrived)
+        )
 
     def start_update(self, version: int, scalars: Scalars, update: torch.Tensor, scale: float) -> None:
-        """Start to send the update that leads to a version, see `Copy`, to be multiplied by `scale`; as `start`."""
-        self._start_transfer(Transfer(version=version, scalars=scalars, scale=scale, payload=update))
+        """As `start_state`, for the update that leads to a version; see `ShardCopy`. `scale` is its gradient's."""
+        self._start_transfer(CopyTransfer(version=version, scalars=scalars, scale=scale, payload=update))
 
     def start_update_on_device(
         self, version: int, scalars: Scalars, update: torch.Tensor, scale: float, exchange: DeviceExchange
     ) -> None:
         """As `start_update`, in the present stream; the update stays on the holders' devices."""
-        transfer = Transfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
+        transfer = CopyTransfer(version=version, scalars=scalars, scale=scale, exchange=exchange)
         self._begin(transfer, update.nbytes)
         transfer.receives = {shard: PendingMessage(self._group.members[shard]) for shard in self.copies}
-        sends = [(member, update) for member in self.holders[self._index]]
+        sends = [(member, update) for member in self.holders[self._own_shard]]
         receives = [(shard, copy.update_target(len(update), update.device)) for shard, copy in self.copies.items()]
         exchange.shift(sends, receives)
 
@@ -228,23 +237,25 @@ class Pool:
         payload = transfer.payload
         transfer.payload = None
         patient = transfer.scale is None  # commits wait for updates
-        for member in self.holders[self._index] if payload.numel() else ():
+        if not payload.numel():
+            return
+        for member in self.holders[self._own_shard]:
             transfer.sends.append(self._group.isend(payload, member, transfer.tag, patient=patient))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._group.mesh.read(tensors)
 
-    def _begin(self, transfer: Transfer, num_bytes: int) -> None:
+    def _begin(self, transfer: CopyTransfer, num_bytes: int) -> None:
         if self._transfer is not None:
             raise ValueError(f"version {self._transfer.version} is still being sent; call finish() first")
         self._transfer = transfer
-        self.bytes_sent += num_bytes * len(self.holders[self._index])
+        self.bytes_sent += num_bytes * len(self.holders[self._own_shard])
 
-    def _start_transfer(self, transfer: Transfer) -> None:
+    def _start_transfer(self, transfer: CopyTransfer) -> None:
         assert transfer.payload is not None
         self._begin(transfer, transfer.payload.nbytes)
         for shard, copy in self.copies.items():
-            target = copy.target() if transfer.scale is None else copy.update_target(len(transfer.payload))
+            target = copy.state_target() if transfer.scale is None else copy.update_target(len(transfer.payload))
             transfer.receives[shard] = self._group.irecv(target, shard, transfer.tag) if target.numel() else None
         self.progress()
 
@@ -275,20 +286,20 @@ class Pool:
                 self._accept(self.copies[shard], transfer)
 
     @staticmethod
-    def _accept(copy: Copy, transfer: Transfer) -> None:
+    def _accept(copy: ShardCopy, transfer: CopyTransfer) -> None:
         if transfer.scale is None:
             copy.accept(transfer.version, transfer.scalars)
         else:
             copy.accept_update(transfer.version, transfer.scalars, transfer.scale)
 
-    def holdings(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
+    def offers(self, shard_versions: Iterable[int]) -> tuple[ShardOffer, ...]:
         """Every complete shard here: the own one at these versions, and all copies."""
-        versions_by_shard = {self._index: shard_versions} | {
+        versions_by_shard = {self._own_shard: shard_versions} | {
             shard: copy.versions for shard, copy in self.copies.items()
         }
         layout = {"layout_epoch": self.layout_epoch, "num_shards": len(self.holders)}
         return tuple(
-            ShardOffer(**layout, shard=shard, version=version, owner=shard == self._index)
+            ShardOffer(**layout, shard=shard, version=version, owner=shard == self._own_shard)
             for shard, versions in versions_by_shard.items()
             for version in versions
         )

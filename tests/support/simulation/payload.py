@@ -18,7 +18,7 @@ from elaswave.config import Config, from_mapping
 from elaswave.core.engine import Engine, StepResult
 from elaswave.core.member import Member
 from elaswave.core.step import begin_attempt, end_attempt, exchange_reports, finish_step, offer_steps
-from elaswave.engines.layers.holding import GENERATION_BITS
+from elaswave.engines.layers.sharded_state import GENERATION_BITS
 from elaswave.errors import PeerLost, Unrecoverable
 from elaswave.run.events import Recorder
 from elaswave.state.zero.ring import RestorePlan, choose

@@ -14,7 +14,7 @@ def placed(domains: tuple[str, ...], copies: int) -> tuple[tuple[int, ...], ...]
 
 @dataclass(slots=True)
 class Held:
-    """One layout: as `layers.holding.Holding`, without content.
+    """One layout: as `layers.sharded_state.LocalShards`, without content.
 
     Attributes:
         own: versions of the own shard that are whole, the committed one last.

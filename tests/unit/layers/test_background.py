@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from elaswave.engines.layers.holding import NICENESS, Task, TaskQueue, make_thread
+from elaswave.engines.layers.sharded_state import NICENESS, Task, TaskQueue, make_thread
 
 NICENESS_MAX = 19
 WAIT_S = 20.0
@@ -33,7 +33,7 @@ def test_what_the_thread_has_not_begun_is_done_here_and_in_order(thread, monkeyp
     tasks = TaskQueue(thread)
     tasks.add(first, *(lambda n=n: note(n) for n in range(1, 5)))
     assert begun.wait(WAIT_S)
-    assert not tasks.done
+    assert not tasks.is_done
     cancel_unstarted = tasks.cancel_unstarted
 
     def then_go_on() -> list[Task]:
@@ -46,7 +46,7 @@ def test_what_the_thread_has_not_begun_is_done_here_and_in_order(thread, monkeyp
     tasks.finish(lambda: between.append(len(order)))
     assert order == [(0, False), (1, True), (2, True), (3, True), (4, True)]
     assert between == [2, 3, 4, 5]
-    assert tasks.done
+    assert tasks.is_done
 
 
 def test_nothing_is_under_way_once_it_is_dropped(thread):

@@ -49,7 +49,7 @@ class Workers:
         for governor in self.all:
             governor.set_offers([other.offer() for other in self.all])
         for member, governor in enumerate(self.all):
-            governor.begin(self.plan, member, COSTS)
+            governor.choose_for_plan(self.plan, member, COSTS)
 
     def commit(self, told: Sequence[int] | None = None) -> list[int]:
         """Everybody hears what everybody tells, once all rounds are over."""
@@ -59,7 +59,7 @@ class Workers:
             time.sleep(0.001)
         rows = list(told if told is not None else [governor.applied_mhz() for governor in self.all])
         for governor in self.all:
-            governor.compare(rows, 1)
+            governor.compare_applied(rows, 1)
         return rows
 
 
@@ -83,7 +83,7 @@ def test_the_lone_worker_of_a_stage_is_raised(plan: Plan, made: list[Workers]) -
     made.append(workers := Workers(plan))
     workers.begin()
     assert workers.commit()[1] == 1100
-    assert all(governor.settled for governor in workers.all)
+    assert all(governor.is_settled for governor in workers.all)
     assert [event["kind"] for event in workers.kept.events] == [Kind.CLOCKS] * 3
     assert workers.kept.events[1].items() >= {"rank": 1, "asked_mhz": 1100, "mhz": 1100, "settled": True}.items()
 
@@ -95,8 +95,8 @@ def test_what_is_clipped_or_refused_is_chosen_around_by_all_alike(
     made.append(workers := Workers(plan, simulated_caps=caps))
     workers.begin()
     rounds = [workers.commit()]
-    while not workers.all[0].settled:
-        assert not any(governor.settled for governor in workers.all)
+    while not workers.all[0].is_settled:
+        assert not any(governor.is_settled for governor in workers.all)
         rounds.append(workers.commit())
         assert len(rounds) <= 4
     assert len(rounds) > 1
@@ -109,7 +109,7 @@ def test_nothing_is_decided_until_all_have_told(plan: Plan, made: list[Workers])
     made.append(workers := Workers(plan))
     workers.begin()
     workers.commit(told=[1000, NOT_YET, 1000])
-    assert not any(governor.settled or governor.chosen for governor in workers.all)
+    assert not any(governor.is_settled or governor.chosen for governor in workers.all)
     assert not workers.kept.events
 
 
@@ -198,7 +198,7 @@ def test_clocks_are_left_alone_by_default(plan: Plan) -> None:
     governor = Governor(Config(), Recorder())
     governor.open(WorkerLocation(rank=0, local_rank=0, cores=CORES))
     assert governor.offer() == []
-    governor.begin(plan, 0, COSTS)
+    governor.choose_for_plan(plan, 0, COSTS)
     assert governor.energy(1.0, 2.0) == {}
 
 
@@ -208,13 +208,13 @@ def test_a_clock_that_is_really_set_explains_how_slow_its_worker_is(
     monkeypatch.setattr("elaswave.engines.layers.governor.open_backend", lambda settings, devices: Simulated(settings))
     monkeypatch.setattr(os, "sched_setaffinity", lambda pid, cores: None)  # three workers are in this one process
     made.append(workers := Workers(plan, backend="cpufreq"))
-    assert [governor.slower for governor in workers.all] == [1.0] * 3
+    assert [governor.slowdown for governor in workers.all] == [1.0] * 3
     workers.begin()
     clocks = workers.commit()
     profile = workers.all[0].chosen.request.profile  # type: ignore[union-attr]
-    assert [governor.slower for governor in workers.all] == [profile.slowdown(mhz) for mhz in clocks]
-    assert workers.all[0].slower > 1.0 > workers.all[1].slower
+    assert [governor.slowdown for governor in workers.all] == [profile.slowdown(mhz) for mhz in clocks]
+    assert workers.all[0].slowdown > 1.0 > workers.all[1].slowdown
     made.append(simulated := Workers(plan))
     simulated.begin()
     simulated.commit()
-    assert [governor.slower for governor in simulated.all] == [1.0] * 3
+    assert [governor.slowdown for governor in simulated.all] == [1.0] * 3

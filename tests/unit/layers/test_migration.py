@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from elaswave.base.clock import Deadline
-from elaswave.engines.layers.holding import Migration, make_thread
+from elaswave.engines.layers.sharded_state import Migration, make_thread
 from elaswave.errors import PeerLost
 
 VERSION = 4
@@ -58,9 +58,9 @@ class Held:
         self.optimizer = SimpleNamespace(
             adopt=lambda version, scalars: log.append(f"adopt {version} {scalars}"), state=lambda: "state"
         )
-        self.pool = SimpleNamespace(start=lambda state: log.append(f"copy {state}"))
+        self.pool = SimpleNamespace(start_state=lambda state: log.append(f"copy {state}"))
 
-    def rooms(self) -> list[Callable[[], object]]:
+    def prefault_tasks(self) -> list[Callable[[], object]]:
         return [self.memory.zero_]
 
     def digest(self, shard: int, version: int) -> int:
@@ -99,12 +99,12 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread):
     for last in ("send shards", "keep shards"):
         go_on_until(moving, log, last)
     assert sorted(log) == sorted(BEGUN)
-    assert (moving.digest, moving.pending) == (0, True)
+    assert (moving.digest, moving.is_pending) == (0, True)
     shards.ready = True
     go_on_until(moving, log, "copy state")
     assert log[-3:] == TAKEN
     assert moving.digest == 3004
-    assert moving.pending, "only a vote proves that all shards are there"
+    assert moving.is_pending, "only a vote proves that all shards are there"
 
 
 def test_what_needs_no_packing_is_sent_without_the_background_thread(thread):
@@ -122,7 +122,7 @@ def test_memory_of_the_next_step_is_touched_while_the_shard_travels(thread):
     for _ in range(2):
         moving.progress()
     thread.shutdown()
-    assert moving._held.memory.tolist() == [0.0] * 4
+    assert moving._new_shards.memory.tolist() == [0.0] * 4
 
 
 def test_it_arrives_once(thread):
@@ -139,9 +139,9 @@ def test_it_arrives_once(thread):
 def test_memory_of_the_next_step_has_been_used_when_it_is_needed(thread):
     log: list[str] = []
     moving = migration(log, thread)
-    moving.arrive()
+    moving.await_shard()
     moving.finish()
-    assert moving._held.memory.tolist() == [0.0] * 4
+    assert moving._new_shards.memory.tolist() == [0.0] * 4
     assert moving.waited_s > 0
 
 
@@ -163,7 +163,7 @@ def test_after_a_loss_nothing_has_arrived(thread):
         moving.finish()
     moving.abandon()
     assert not set(log) & set(TAKEN)
-    assert (moving.digest, moving.pending) == (0, True)
+    assert (moving.digest, moving.is_pending) == (0, True)
 
 
 def test_sums_of_others_are_taken_once_and_only_when_there_are_any(thread):

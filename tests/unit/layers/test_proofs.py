@@ -7,7 +7,7 @@ import torch
 from support.rules import decaying, rule_of
 
 from elaswave.base.ranges import Range
-from elaswave.engines.layers.holding import proofs
+from elaswave.engines.layers.sharded_state import digest_before_and_after
 from elaswave.state.numerics.digests import BLOCK, combine, digest
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.optimizer import ShardedOptimizer
@@ -42,6 +42,6 @@ def test_digests_of_a_step_are_those_of_both_versions(shard: str, rule: str):
         optimizer.step(torch.randn(optimizer.num_elements))
         optimizer.commit()
         old, new = (optimizer.state(number).tensors for number in (version - 1, version))
-        before, proof = proofs(ranges, old, new, UNITS, torch.float32)
+        before, proof = digest_before_and_after(ranges, old, new, UNITS, torch.float32)
         assert (before, proof.state) == (digest(ranges, old), digest(ranges, new))
         assert combine(proof.units) == digest(ranges, {"master": new["master"]})

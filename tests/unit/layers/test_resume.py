@@ -9,7 +9,7 @@ from elaswave.base.clock import SystemClock
 from elaswave.config import Snapshot
 from elaswave.engines.layers import engine
 from elaswave.engines.layers.engine import OpenStep
-from elaswave.engines.layers.holding import ShardedState
+from elaswave.engines.layers.sharded_state import ShardedState
 
 
 class Sums:
@@ -24,7 +24,7 @@ class Sums:
 
 def state_of(held: Any, before: Any) -> ShardedState:
     state = ShardedState(Snapshot())
-    state._held, state._before = held, before
+    state._current, state._previous = held, before
     return state
 
 
@@ -41,7 +41,7 @@ def job_of(step: int, held: Any = None, before: Any = None) -> Any:
         open_step=OpenStep(SystemClock()),
         measured=[],
     )
-    meter = SimpleNamespace(begin=lambda *, whole: job.measured.append(whole))
+    meter = SimpleNamespace(begin=lambda *, is_whole_step: job.measured.append(is_whole_step))
     job.stage = SimpleNamespace(gradients=sums, bind=lambda: job.bound.append(job.step), meter=meter)
     job.open_step.begin(job.stage)
     job.set_tasks = job.tasks_set.append
@@ -58,31 +58,31 @@ def announce(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def resume(job: Any, version: int, *, forget: bool = False, source: Any = None) -> Any:
+def resume(job: Any, version: int, *, discards_sums: bool = False, source: Any = None) -> Any:
     restored: Any = SimpleNamespace(
         version=version,
-        holding=object(),
+        shards=object(),
         digest=77,
-        truth=(),
+        weight_digests=(),
         source=source,
         migration=object(),
-        salvage=SimpleNamespace(forget=forget, tasks=("some",), spent="all", scales="newest"),
+        salvage=SimpleNamespace(discards_sums=discards_sums, tasks=("some",), computed_passes="all", scales="newest"),
     )
     engine.resume(job, restored)
     return restored
 
 
 def layout(*, whole: bool) -> Any:
-    return SimpleNamespace(whole=whole)
+    return SimpleNamespace(is_proved=whole)
 
 
 def test_everybody_goes_on_from_what_was_restored():
     job = job_of(3, layout(whole=True))
     restored = resume(job, 2)
     assert (job.step, job.bound) == (2, [2])
-    assert (job.state.holding, job.state.migration) == (restored.holding, restored.migration)
+    assert (job.state.shards, job.state.migration) == (restored.shards, restored.migration)
     assert job.tasks_set == [("some",)]
-    assert not job.open_step.computing
+    assert not job.open_step.is_computing
 
 
 def test_a_step_that_others_have_committed_is_announced_here_too():
@@ -102,15 +102,15 @@ def test_the_layout_that_the_state_comes_from_is_kept():
     whole, partial = layout(whole=True), layout(whole=False)
     job = job_of(2, partial, whole)
     restored = resume(job, 2, source=whole)
-    assert job.state.holdings() == [restored.holding, whole]
+    assert job.state.kept_shards() == [restored.shards, whole]
 
 
-@pytest.mark.parametrize("forget", [False, True])
-def test_sums_are_kept_into_the_next_attempt_unless_they_do_not_count(forget: bool):
+@pytest.mark.parametrize("discards_sums", [False, True])
+def test_sums_are_kept_into_the_next_attempt_unless_they_do_not_count(discards_sums: bool):
     job = job_of(2, layout(whole=True))
     assert (job.sums.begun, job.measured) == (1, [True]), "the attempt that the fault has ended"
-    resume(job, 2, forget=forget)
+    resume(job, 2, discards_sums=discards_sums)
     job.open_step.begin(job.stage)
-    assert job.sums.begun == 1 + forget
-    assert job.measured[1:] == [forget], "what is left of a step tells nothing about a whole one"
-    assert job.open_step.computing
+    assert job.sums.begun == 1 + discards_sums
+    assert job.measured[1:] == [discards_sums], "what is left of a step tells nothing about a whole one"
+    assert job.open_step.is_computing

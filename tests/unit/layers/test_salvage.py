@@ -13,13 +13,13 @@ from support.planning import config_of, jobs, model_of, view_of
 from support.stages import Sums, layers_of, units_of
 
 from elaswave.base.ranges import ranges_of
-from elaswave.engines.layers.holding import bring_together
 from elaswave.engines.layers.pipeline.executor import all_passes
 from elaswave.engines.layers.pipeline.gradients import StageGradients
 from elaswave.engines.layers.pipeline.table import Buckets
 from elaswave.engines.layers.planner.plan import Plan
 from elaswave.engines.layers.planner.scheduler import make_plan
 from elaswave.engines.layers.salvage import ComputedWork, Salvage, salvage
+from elaswave.engines.layers.sharded_state import send_sums_to_owners
 from elaswave.errors import CorruptState
 from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.scales import FIRST, Scales
@@ -35,7 +35,7 @@ def done(
 ) -> ComputedWork:
     """What a member tells: by micro-batch the layers in its sums."""
     spans = {m: ranges_of(numbers) for m, numbers in layers.items()}
-    return ComputedWork(step=step, spans=spans, spent=all_passes(begun, LAYERS), scales=scales)
+    return ComputedWork(step=step, gradient_spans=spans, computed_passes=all_passes(begun, LAYERS), scales=scales)
 
 
 def plan_from(
@@ -45,11 +45,13 @@ def plan_from(
     costs: Sequence[float] = COSTS,
     *,
     scales: Scales = FIRST,
-    spoiled: bool = False,
+    had_damaged_weights: bool = False,
 ) -> Salvage:
     """What is left to do, seen from one member."""
     plan = plan or plan_for(len(members))
-    return salvage(plan, me, members, VERSION, costs=costs, speeds=None, spoiled=spoiled, scales=scales)
+    return salvage(
+        plan, me, members, VERSION, costs=costs, speeds=None, had_damaged_weights=had_damaged_weights, scales=scales
+    )
 
 
 def plan_for(members: int, stages: int = 1, micro_batches: int = 4) -> Plan:
@@ -84,14 +86,14 @@ def test_what_nobody_has_is_computed_and_nothing_else(job, data: st.DataObject):
     assert rest == owners.keys() - kept
     assert all(left.tasks == results[0].tasks for left in results), "all members come to the same"
     for me, left in enumerate(results):
-        assert left.forget == all(owner != me for key, owner in owners.items() if key in kept)
+        assert left.discards_sums == all(owner != me for key, owner in owners.items() if key in kept)
 
 
 def test_when_nobody_keeps_anything_the_step_is_the_planned_one():
     plan = plan_for(2)
     left = plan_from([done({}), done({})], plan=plan)
     assert left.tasks is plan.tasks
-    assert left.forget
+    assert left.discards_sums
     assert (left.recomputed, left.recomputed_share) == (0, 0.0)
 
 
@@ -99,7 +101,7 @@ def test_when_everything_is_there_nothing_is_left():
     whole = range(LAYERS)
     left = plan_from([done({0: whole, 1: whole, 2: [0]}), done({2: [1, 2, 3], 3: whole})])
     assert left.tasks == ()
-    assert not left.forget
+    assert not left.discards_sums
 
 
 @pytest.mark.parametrize("member", [0, 1])
@@ -119,9 +121,9 @@ def test_what_belongs_to_another_step_does_not_count_twice():
 )
 def test_sums_in_which_nothing_counts_are_forgotten_even_when_others_keep_theirs(mine: ComputedWork):
     left = plan_from([mine, done({2: range(LAYERS)})])
-    assert left.forget
+    assert left.discards_sums
     assert sorted(wanted(left)) == [0, 1, 3]
-    assert not plan_from([mine, done({2: range(LAYERS)})], 1).forget
+    assert not plan_from([mine, done({2: range(LAYERS)})], 1).discards_sums
 
 
 def test_only_what_had_been_begun_is_computed_a_second_time():
@@ -150,7 +152,9 @@ def test_a_step_that_is_rolled_back_is_lost_with_all_work_on_the_next():
 
 def test_what_is_left_is_shared_by_costs_and_speeds():
     def members(kept, speeds):
-        left = salvage(plan_for(2), 0, [done(kept), done({})], VERSION, costs=COSTS, speeds=speeds, spoiled=False)
+        left = salvage(
+            plan_for(2), 0, [done(kept), done({})], VERSION, costs=COSTS, speeds=speeds, had_damaged_weights=False
+        )
         return [task.legs[0].member for task in left.tasks]
 
     assert members({0: range(LAYERS)}, [1.0, 0.1]) == [0, 0, 0]
@@ -162,7 +166,7 @@ def test_only_sums_in_the_newest_scales_count():
     whole, newer = range(LAYERS), Scales(gradients={0: -9}, squares={}, changes=1)
     members = [done({0: whole, 1: whole}), done({2: [3]}, scales=newer), done({}, VERSION + 1, scales=FIRST)]
     left = [plan_from(members, me) for me in range(3)]
-    assert [one.forget for one in left] == [True, False, True]
+    assert [one.discards_sums for one in left] == [True, False, True]
     assert {one.scales.changes for one in left} == {1}
     assert wanted(left[0]) == {0: [*whole], 1: [*whole], 2: [0, 1, 2], 3: [*whole]}
 
@@ -171,7 +175,7 @@ def test_scales_are_those_of_the_restored_step_where_nobody_has_newer_ones():
     stored, other = (Scales(gradients={0: n}, squares={}, changes=n) for n in (3, 4))
     newcomer, ahead = done({}, 0), done({}, VERSION + 1, scales=other)
     assert plan_from([newcomer, ahead], scales=stored).scales == stored
-    assert plan_from([done({0: [1]}, scales=other)], scales=stored, spoiled=True).scales == stored
+    assert plan_from([done({0: [1]}, scales=other)], scales=stored, had_damaged_weights=True).scales == stored
 
 
 # -- sums of layers that moved ---------------------------------------------------------------------------------
@@ -193,7 +197,7 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
             expected[unit] += part
         stage: Any = SimpleNamespace(gradients=gradients, layers=layers)
         held: Any = SimpleNamespace(layout=layout, index=index)
-        arriving.append(bring_together(stage, network.groups[index], held, has, 9))
+        arriving.append(send_sums_to_owners(stage, network.groups[index], held, has, 9))
     for index, (remap, extra) in enumerate(arriving):
         assert remap is not None
         assert extra is not None
@@ -205,4 +209,4 @@ def test_sums_set_aside_are_added_up_at_the_new_owners():
 
 def test_nothing_travels_when_nobody_has_set_anything_aside():
     nothing: Any = None
-    assert bring_together(nothing, nothing, nothing, {"w0": [], "w1": []}, 9) == (None, None)
+    assert send_sums_to_owners(nothing, nothing, nothing, {"w0": [], "w1": []}, 9) == (None, None)

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from elaswave.config import Snapshot
-from elaswave.engines.layers.holding import DAMAGES_MAX, GENERATION_BITS, ShardedState
+from elaswave.engines.layers.sharded_state import DAMAGES_MAX, GENERATION_BITS, ShardedState
 from elaswave.engines.layers.vote import CommitReport, Vote
 from elaswave.errors import CorruptState, Damaged
 from elaswave.state.numerics.digests import combine
@@ -18,7 +18,7 @@ class Held:
     """A layout whose digests are told to it."""
 
     def __init__(self, number: int, *, whole: bool = False, copies: int = 0) -> None:
-        self.number, self.whole, self.index = number, whole, 0
+        self.layout_number, self.is_proved, self.index = number, whole, 0
         self.digests: dict[int, tuple[int, ...]] = {}
         self.committed = self.settled = 0
         self._copies = copies
@@ -31,7 +31,7 @@ class Held:
     def _settle(self) -> None:
         self.settled += 1
 
-    def record(self, version: int, digests: Any) -> None:
+    def record_digests(self, version: int, digests: Any) -> None:
         self.digests[version] = tuple(digests)
 
     def damaged_copies(self, version: int) -> list[int]:
@@ -42,7 +42,7 @@ class Moving:
     """A migration that is done, or is not."""
 
     def __init__(self, *, pending: bool) -> None:
-        self.pending, self.digest, self.abandoned = pending, ARRIVED, False
+        self.is_pending, self.digest, self.abandoned = pending, ARRIVED, False
 
     def abandon(self) -> None:
         self.abandoned = True
@@ -55,7 +55,7 @@ def entered(
     moving: Any = Moving(pending=pending)
     state.enter(held, moving, combine(DIGESTS), UNITS, source)
     if not pending:
-        held.record(STEP, DIGESTS)
+        held.record_digests(STEP, DIGESTS)
     return held, moving
 
 
@@ -65,7 +65,7 @@ def vote(digests: tuple[int, ...] = DIGESTS, weights: int = 0, copies: int = 0) 
 
 
 def finished(digest: int = 0, units: tuple[int, ...] = (), *, spoiled: bool = False) -> CommitReport:
-    told = CommitReport(digest=digest, writing=False, spoiled=spoiled, mhz=1000, units=units)
+    told = CommitReport(digest=digest, is_writing=False, was_damaged=spoiled, mhz=1000, unit_digests=units)
     assert CommitReport.from_row(told.to_row()) == told
     return told
 
@@ -75,7 +75,7 @@ def test_a_vote_proves_a_layout_whole_once():
     held, moving = entered(state)
     assert state.arrived_digest == ARRIVED
     state.check_vote(STEP, vote())
-    assert (held.whole, moving.pending, held.digests[STEP]) == (True, False, DIGESTS)
+    assert (held.is_proved, moving.is_pending, held.digests[STEP]) == (True, False, DIGESTS)
     assert state.arrived_digest == 0
     state.check_vote(STEP, vote((0, 0)))
 
@@ -85,7 +85,7 @@ def test_what_was_not_sent_does_not_make_a_layout_whole():
     held, moving = entered(state)
     with pytest.raises(Damaged, match="new layout"):
         state.check_vote(STEP, vote((11, 13)))
-    assert (held.whole, moving.pending) == (False, True)
+    assert (held.is_proved, moving.is_pending) == (False, True)
 
 
 @pytest.mark.parametrize(("told", "what"), [(vote(weights=2), "2 units"), (vote(copies=1), "1 copies")])
@@ -115,20 +115,20 @@ def test_until_a_commit_the_layout_that_the_state_came_from_is_kept(proved_here:
     first, _ = entered(state, 5, pending=False)
     second, _ = entered(state, 6, pending=not proved_here, source=first)
     third, moving = entered(state, 7, source=first)
-    assert state.holdings() == [third, first]
+    assert state.kept_shards() == [third, first]
     state.release()
     assert moving.abandoned
     assert (first.settled, second.settled, third.settled) == (1, 0, 1)
     reports = [finished((1 << 64) - 1, (1, 2)), finished(4, (3, 4))]
     assert state.commit(STEP + 1, reports) == combine(((1 << 64) - 1, 4))
-    assert state.holdings() == [third]
+    assert state.kept_shards() == [third]
     assert third.committed == 1
-    assert state.truth == (combine((1, 3)), combine((2, 4)))
+    assert state.weight_digests == (combine((1, 3)), combine((2, 4)))
 
 
 def test_numbers_of_layouts_grow():
     state = ShardedState(Snapshot())
-    assert not state.entered
+    assert not state.has_layout
     assert state.next_number(2) == 2 << GENERATION_BITS
     entered(state, 2 << GENERATION_BITS)
     assert state.next_number(2) == (2 << GENERATION_BITS) + 1

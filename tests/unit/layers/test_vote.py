@@ -168,7 +168,9 @@ def test_all_learn_of_damage_that_any_member_has_found() -> None:
 
 @pytest.mark.parametrize("writing", [False, True])
 def test_the_report_of_a_commit_arrives_as_it_was_sent(writing: bool) -> None:
-    report = CommitReport(digest=(1 << 64) - 2, writing=writing, spoiled=not writing, mhz=900, units=(1 << 63, 4))
+    report = CommitReport(
+        digest=(1 << 64) - 2, is_writing=writing, was_damaged=not writing, mhz=900, unit_digests=(1 << 63, 4)
+    )
     assert CommitReport.from_row(torch.tensor(report.to_row()).tolist()) == report
 
 
@@ -183,7 +185,7 @@ def stage_with_embeddings(changed_rows: dict[int, list[int]], held: tuple[int, .
     changed = {index: torch.tensor(rows, dtype=torch.bool) for index, rows in changed_rows.items()}
     held_weights = {index: weights[index] for index in held}
     return SimpleNamespace(
-        layers=SimpleNamespace(limits=limits, table=SimpleNamespace(parameters=parameters)),
+        layers=SimpleNamespace(norm_limits=limits, table=SimpleNamespace(parameters=parameters)),
         gradients=SimpleNamespace(renormalized_rows=changed),
         weights=SimpleNamespace(parameter=held_weights.__getitem__, buckets=SimpleNamespace(units=held)),
     )

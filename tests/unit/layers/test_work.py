@@ -44,16 +44,16 @@ def test_operations_are_made_again_only_for_other_tasks():
 def test_all_that_lost_members_were_to_compute_counts_as_begun():
     step = step_of(0)
     step.interrupt(["w0", "w1", "w3"])
-    assert not step.spent, "nobody was computing"
-    step.computing = True
+    assert not step.computed_passes, "nobody was computing"
+    step.is_computing = True
     step.interrupt(["w0", "w1", "w2", "w3", "new"])
-    assert not step.spent
+    assert not step.computed_passes
     step.interrupt(["w0", "w1", "w3"])
-    assert {micro_batch for _, micro_batch, _ in step.spent} == set(step_of(2).micro_batches)
+    assert {micro_batch for _, micro_batch, _ in step.computed_passes} == set(step_of(2).micro_batches)
 
 
 def test_before_the_first_plan_nothing_is_begun():
     step = OpenStep(SystemClock())
-    step.computing = True
+    step.is_computing = True
     step.interrupt(["w0"])
-    assert (step.spent, step.micro_batches) == (set(), ())
+    assert (step.computed_passes, step.micro_batches) == (set(), ())

@@ -141,7 +141,9 @@ def test_a_part_of_a_step_and_the_rest_of_it_make_the_whole(schedule, ranks, par
     losses, sums = reference()
     assert crew.losses() == losses
     assert same_sums(crew.sums(), sums)
-    recorded = sorted((m, n) for stage in crew.stages for m, layers in stage.gradients.layers.items() for n in layers)
+    recorded = sorted(
+        (m, n) for stage in crew.stages for m, layers in stage.gradients.summed_layers.items() for n in layers
+    )
     assert recorded == [(m, n) for m in range(MICRO_BATCHES) for n in range(LAYERS)]
 
 
@@ -201,12 +203,13 @@ def test_after_a_loss_sums_and_records_hold_what_was_completed():
 
     with pytest.raises(PeerLost):
         crew.compute(crew.plan.tasks, poll=poll)
-    partial = [{m: sorted(layers) for m, layers in stage.gradients.layers.items()} for stage in crew.stages]
+    partial = [{m: sorted(layers) for m, layers in stage.gradients.summed_layers.items()} for stage in crew.stages]
     assert partial[1]
     assert len(partial[1]) < MICRO_BATCHES
     assert set(crew.stages[1].gradients.losses) == set(partial[1])
     done = [
-        {n for n in range(LAYERS) for stage in crew.stages if n in stage.gradients.layers.get(m, ())} for m in range(6)
+        {n for n in range(LAYERS) for stage in crew.stages if n in stage.gradients.summed_layers.get(m, ())}
+        for m in range(6)
     ]
     for stage in crew.stages:
         stage.drop_passes()

@@ -251,7 +251,7 @@ def test_a_step_begins_without_sums_and_ends_without_records():
     gradients.losses[0] = 1.5
     gradients.hold(Buckets(TABLE, [(1,)]))
     gradients.forget_records()
-    assert (gradients.losses, gradients.layers, gradients.set_aside) == ({}, {}, {})
+    assert (gradients.losses, gradients.summed_layers, gradients.set_aside) == ({}, {}, {})
     assert gradients.sums[1,].buffer.any()
     gradients.hold(Buckets(TABLE, [(0,)]))
     assert gradients.set_aside == {}, "sums of a step that is over are of no use"

@@ -100,7 +100,7 @@ def test_only_the_layers_that_are_wanted_are_added(way, turns, order, dtype):
         for unit in units_of(layers, set(range(LAYERS)) - set(wanted)):
             if not set(layers.table.users[unit]) & set(wanted):
                 assert torch.equal(sums_of(members)[unit], before[unit])
-    recorded = [number for member in members for number in member.gradients.layers.get(2, ())]
+    recorded = [number for member in members for number in member.gradients.summed_layers.get(2, ())]
     assert sorted(recorded) == list(range(LAYERS))
     assert same_sums(sums_of(members), reference((2,), dtype=dtype)[1])
 
@@ -195,7 +195,7 @@ def test_layers_that_stay_keep_their_modules_weights_and_sums():
     stage.weights.put(3, stage.layers.initial_values(3), 0)
     stage.bind()
     compute([whole_stage(), stage], [(0, 0, 1), (1, 1, 4), (0, 4, LAYERS)], 1)
-    assert stage.gradients.layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
+    assert stage.gradients.summed_layers == {0: {0, 1, 2}, 1: {1, 2, 3}}
 
 
 def test_holding_what_is_held_changes_nothing_but_what_is_under_way():
@@ -277,7 +277,7 @@ def test_a_gradient_that_is_not_finite_names_parameter_micro_batch_and_value(fac
     stage.backward_input(1, 4, 0, 2, ())
     with pytest.raises(NumericsError, match=rf"^{told}; .*optimizer.lr"):
         stage.backward_weight(4, 0, 2)
-    assert stage.gradients.layers == {}
+    assert stage.gradients.summed_layers == {}
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
@@ -302,7 +302,7 @@ def test_parameters_that_nothing_uses_have_zero_gradients():
     sums = sums_of([stage])
     assert sums[0].any()
     assert not sums[1].any()
-    assert stage.gradients.layers == {0: {0, 1}}
+    assert stage.gradients.summed_layers == {0: {0, 1}}
 
 
 class Noisy:

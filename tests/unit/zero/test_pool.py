@@ -12,7 +12,7 @@ from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut
 from elaswave.state.zero.optimizer import ShardedOptimizer
-from elaswave.state.zero.pool import Copy, Pool
+from elaswave.state.zero.pool import Pool, ShardCopy
 from elaswave.state.zero.ring import RestorePlan, ShardOffer, choose, holders
 
 LAYOUT = cut([1000, 300, 2], 3, chunk=64)
@@ -47,13 +47,13 @@ class Members:
             Pool(group, layout_epoch=4, holders=table, make_copy=self.make_copy) for group in self.network.groups
         ]
 
-    def make_copy(self, shard: int) -> Copy:
+    def make_copy(self, shard: int) -> ShardCopy:
         ranges = self.layout.ranges(shard)
-        return Copy(ranges, self.rule.schema.kinds, self.rule)
+        return ShardCopy(ranges, self.rule.schema.kinds, self.rule)
 
     def start(self) -> None:
         for pool, optimizer in zip(self.pools, self.optimizers, strict=True):
-            pool.start(optimizer.state())
+            pool.start_state(optimizer.state())
 
     def establish(self) -> None:
         self.start()
@@ -98,7 +98,7 @@ class Members:
 
     def offer(self, member: int) -> list[ShardOffer]:
         """Everything whole that a member has."""
-        return [*self.pools[member].holdings(self.optimizers[member].versions)]
+        return [*self.pools[member].offers(self.optimizers[member].versions)]
 
     def check(self, version: int) -> None:
         for pool in self.pools:

@@ -103,10 +103,10 @@ def passes_of(tasks: Sequence[Task], members: Collection[int] | None = None) -> 
     return passes
 
 
-def repeated_costs(tasks: Sequence[Task], spent: Passes, costs: Sequence[float]) -> Mapping[int, float]:
+def repeated_costs(tasks: Sequence[Task], computed_passes: Passes, costs: Sequence[float]) -> Mapping[int, float]:
     """By micro-batch, the cost of those passes of `tasks` that have been computed before."""
     by_micro_batch: dict[int, float] = {}
-    for _, micro_batch, layer in sorted(passes_of(tasks) & spent):
+    for _, micro_batch, layer in sorted(passes_of(tasks) & computed_passes):
         by_micro_batch[micro_batch] = by_micro_batch.get(micro_batch, 0.0) + costs[layer]
     return by_micro_batch
 
@@ -214,14 +214,14 @@ class Executor:
         step: int,
         mark_part: MarkPart,
         poll: Callable[[], None],
-        spent: Passes | None = None,
+        computed_passes: Passes | None = None,
     ) -> None:
         self._stage = stage
         self._group = group
         self._step = step
         self._mark_part = mark_part
         self._poll = poll
-        self._computed_passes = Passes() if spent is None else spent
+        self._computed_passes = Passes() if computed_passes is None else computed_passes
         self._is_interrupted = False
         self._awaiting_host: deque[tuple[torch.Event, Callable[[], None]]] = deque()
         self._sends: list[PendingMessage] = []

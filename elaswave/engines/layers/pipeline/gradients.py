@@ -34,14 +34,16 @@ class StageGradients:
     """Gradient sums per bucket."""
 
     def __init__(self, buckets: Buckets, make: Callable[[int], Accumulator]) -> None:
-        self._make = make
+        self._make_accumulator = make
         self.losses: dict[int, float] = {}  # of micro-batches whose last layer is in the sums; see `Loss.to_nominal`
         self.counts: dict[int, TargetCount] = {}
         self.arriving_losses: dict[int, tuple[torch.Tensor, TargetCount]] = {}  # still on their way from a device
-        self.layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
+        self.summed_layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
         self.set_aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
         self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
-        self.largest: dict[int, float] = {}  # magnitude in the sums, by parameter; complete without pending reads
+        self.largest_magnitudes: dict[
+            int, float
+        ] = {}  # magnitude in the sums, by parameter; complete without pending reads
         self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
         self.magnitudes = MagnitudeReader(self._note_magnitude)
         self.buckets = buckets
@@ -59,13 +61,15 @@ class StageGradients:
         self.buckets = buckets
         self.sums = {}
         for key in buckets.keys:
-            self.sums[key] = old.get(key) or self._resized(unused, buckets.size(key)) or self._make(buckets.size(key))
+            self.sums[key] = (
+                old.get(key) or self._resized(unused, buckets.size(key)) or self._make_accumulator(buckets.size(key))
+            )
 
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
         """Whether a sum is still needed, in its place or set aside."""
         if key in buckets.keys:
             return True
-        computed = set().union(*self.layers.values())
+        computed = set().union(*self.summed_layers.values())
         users = self.buckets.table.users
         touched = [unit for unit in key if not computed.isdisjoint(users[unit])]
         for unit in touched:
@@ -91,9 +95,9 @@ class StageGradients:
         """Discard the records after a commit; `begin` clears the sums."""
         self.losses = {}
         self.counts = {}
-        self.layers = {}
+        self.summed_layers = {}
         self.set_aside = {}
-        self.largest = {}
+        self.largest_magnitudes = {}
         self.renormalized_rows = {}
         self.magnitudes.clear()
         self.arriving_losses = {}
@@ -103,7 +107,7 @@ class StageGradients:
         target, micro_batch = origin
         if not math.isfinite(magnitude):
             raise NumericsError(f"{target.name}: {NumericsError.of_gradient(magnitude, micro_batch)}")
-        self.largest[target.index] = max(magnitude, self.largest.get(target.index, 0.0))
+        self.largest_magnitudes[target.index] = max(magnitude, self.largest_magnitudes.get(target.index, 0.0))
 
     def pending_reads(self) -> list[PendingRead]:
         """Magnitudes and renormalised rows that are still on a device; reading may raise NumericsError."""
@@ -117,10 +121,10 @@ class StageGradients:
         self.renormalized_rows[index] = rows if before is None else before.to(rows.device, non_blocking=True) | rows
 
     def record(self, micro_batch: int, layers: Iterable[int]) -> None:
-        self.layers.setdefault(micro_batch, set()).update(layers)
+        self.summed_layers.setdefault(micro_batch, set()).update(layers)
 
     def spans(self) -> Mapping[int, tuple[Range, ...]]:
-        return {micro_batch: ranges_of(layers) for micro_batch, layers in self.layers.items()}
+        return {micro_batch: ranges_of(layers) for micro_batch, layers in self.summed_layers.items()}
 
 
 class SummingSink:

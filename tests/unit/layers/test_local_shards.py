@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from elaswave.base.ranges import Range
-from elaswave.engines.layers.holding import Holding, collect
+from elaswave.engines.layers.sharded_state import LocalShards, select_ranges
 from elaswave.links.spans import spread
 from elaswave.state.numerics.digests import combine, digest
 from elaswave.state.zero.layout import cut
@@ -29,7 +29,7 @@ def pieces(draw: st.DrawFn) -> list[Range]:
 @given(pieces())
 def test_what_is_spread_is_what_was_collected(ranges: list[Range]):
     flat = torch.arange(SIZE)
-    values = collect(flat, ranges)
+    values = select_ranges(flat, ranges)
     assert values.tolist() == [i for start, stop in ranges for i in range(start, stop)]
     out = torch.full((SIZE,), -1)
     spread(values, ranges, out)
@@ -39,7 +39,7 @@ def test_what_is_spread_is_what_was_collected(ranges: list[Range]):
 
 def test_a_single_piece_is_not_copied():
     flat = torch.arange(SIZE)
-    view = collect(flat, [(3, 7)])
+    view = select_ranges(flat, [(3, 7)])
     assert view.data_ptr() == flat[3:].data_ptr()
     view.fill_(-5)  # as a reduce-scatter does that writes to its place at once
     before = flat.clone()
@@ -49,9 +49,9 @@ def test_a_single_piece_is_not_copied():
 
 def test_several_pieces_are_copied():
     flat = torch.arange(SIZE)
-    collect(flat, [(0, 2), (5, 6)]).fill_(-5)
+    select_ranges(flat, [(0, 2), (5, 6)]).fill_(-5)
     assert flat.tolist() == list(range(SIZE))
-    assert collect(flat, []).shape == (0,)
+    assert select_ranges(flat, []).shape == (0,)
 
 
 class States:
@@ -76,7 +76,7 @@ def shard(index: int, factor: float = 1.0) -> torch.Tensor:
     return torch.cat([FLAT[start:stop] for start, stop in LAYOUT.ranges(index)]) * factor
 
 
-def holding(*, whole: bool = True) -> Holding:
+def local_shards(*, whole: bool = True) -> LocalShards:
     """The second of two shards, and a copy of the first."""
 
     def offers(own: Iterable[int]) -> tuple[ShardOffer, ...]:
@@ -84,23 +84,23 @@ def holding(*, whole: bool = True) -> Holding:
         layout = {"layout_epoch": 7, "num_shards": 2}
         return tuple(ShardOffer(**layout, shard=shard, version=version, owner=shard == 1) for shard, version in found)
 
-    pool: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, holdings=offers)
+    pool: Any = SimpleNamespace(copies={0: States(v4=shard(0))}, offers=offers)
     optimizer: Any = States(v4=shard(1), v3=shard(1, 0.5))
-    return Holding(number=7, index=1, layout=LAYOUT, optimizer=optimizer, pool=pool, whole=whole)
+    return LocalShards(layout_number=7, index=1, layout=LAYOUT, optimizer=optimizer, pool=pool, is_proved=whole)
 
 
 def test_a_whole_layout_offers_its_shard_at_every_version_and_its_copies():
-    offers = [(offer.shard, offer.version, offer.owner) for offer in holding().holdings()]
+    offers = [(offer.shard, offer.version, offer.owner) for offer in local_shards().offers()]
     assert offers == [(1, 4, True), (1, 3, True), (0, 4, False)]
-    assert {(offer.layout_epoch, offer.num_shards) for offer in holding().holdings()} == {(7, 2)}
+    assert {(offer.layout_epoch, offer.num_shards) for offer in local_shards().offers()} == {(7, 2)}
 
 
 def test_a_layout_that_is_not_proved_whole_offers_nothing():
-    assert holding(whole=False).holdings() == ()
+    assert local_shards(whole=False).offers() == ()
 
 
 def test_own_shard_and_copies_are_found_by_shard_and_version():
-    held = holding()
+    held = local_shards()
     assert torch.equal(held.part(1, 3).tensors["master"], shard(1, 0.5))
     assert torch.equal(held.part(0, 4).tensors["master"], shard(0))
     assert held.part(0, 4).ranges == LAYOUT.ranges(0)
@@ -111,16 +111,16 @@ def test_own_shard_and_copies_are_found_by_shard_and_version():
 
 
 def test_digests_of_all_shards_are_the_digest_of_the_whole():
-    held = holding()
+    held = local_shards()
     assert combine([held.digest(0, 4), held.digest(1, 4)]) == digest(((0, 14),), {"master": FLAT})
     held.state(1, 4).tensors["master"][2] += 1
     assert combine([held.digest(0, 4), held.digest(1, 4)]) != digest(((0, 14),), {"master": FLAT})
 
 
 def test_the_last_three_announcements_are_remembered():
-    held = holding()
+    held = local_shards()
     for version in (1, 2, 3, 4):
-        held.record(version, [version, version + 1])
+        held.record_digests(version, [version, version + 1])
     assert held.digests == {2: (2, 3), 3: (3, 4), 4: (4, 5)}
-    held.record(3, [0, 0])
+    held.record_digests(3, [0, 0])
     assert held.digests == {2: (2, 3), 3: (0, 0), 4: (4, 5)}

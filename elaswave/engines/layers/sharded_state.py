@@ -32,24 +32,25 @@ from elaswave.state.zero.schema import MASTER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Proof:
+class ShardDigests:
     """A shard's contribution to the digests of the whole state, and per unit of the weights made from it."""
 
     state: int
     units: tuple[int, ...]
 
 
-def proofs(
+def digest_before_and_after(
     ranges: Sequence[Range],
     before: Mapping[str, torch.Tensor],
     after: Mapping[str, torch.Tensor],
     bounds: Sequence[Range],
     dtype: torch.dtype,
     read: Read = fetch_all,
-) -> tuple[int, Proof]:
-    """Digest of a shard on any device before a step, and the proof of the new one, with a single synchronisation.
+) -> tuple[int, ShardDigests]:
+    """The digest of a shard before a step, and its digests after it; on any device, with a single synchronisation.
 
     Args:
+        bounds: of all units.
         dtype: of the weights used in computation.
     """
     digests = Digests(read)
@@ -64,16 +65,16 @@ def proofs(
             unit = bisect_right(starts, start) - 1
             size = min(stop, bounds[unit][1]) - start
             digests.add(unit, ((start, start + size),), {MASTER: weights[local : local + size]})
-            start = start + size
-            local = local + size
+            start += size
+            local += size
     results = digests.results()
     units = tuple(results.get(unit, 0) for unit in range(len(bounds)))
     state = results.get("after", 0) if MASTER in non_weights else combine([results.get("after", 0), *units])
-    return results.get("before", 0), Proof(state=state, units=units)
+    return results.get("before", 0), ShardDigests(state=state, units=units)
 
 
-def prove(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Proof:
-    return proofs(part.ranges, {}, part.tensors, bounds, dtype)[1]
+def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> ShardDigests:
+    return digest_before_and_after(part.ranges, {}, part.tensors, bounds, dtype)[1]
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
@@ -83,26 +84,27 @@ def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tens
 
 
 @dataclass(slots=True, kw_only=True)
-class Holding:
+class LocalShards:
     """A worker's own shard and copies in one layout.
 
     Attributes:
-        owners: of the shards, by worker id.
-        whole: every member has proved that its part of this layout has arrived; before that, recovery can't use it.
+        index: of the own shard.
+        owners: the worker id of each shard's owner.
+        is_proved: every member has proved that its part of this layout has arrived; before that, recovery can't use it.
         digests: for each recent version the digest of every shard, as its owner announced it.
     """
 
-    number: int
+    layout_number: int
     index: int
     layout: Layout
     optimizer: ShardedOptimizer
     pool: Pool
     owners: Sequence[str] = ()
-    whole: bool = False
+    is_proved: bool = False
     digests: dict[int, tuple[int, ...]] = field(default_factory=dict)
 
-    def holdings(self) -> tuple[ring.ShardOffer, ...]:
-        return self.pool.holdings(self.optimizer.versions) if self.whole else ()
+    def offers(self) -> tuple[ring.ShardOffer, ...]:
+        return self.pool.offers(self.optimizer.versions) if self.is_proved else ()
 
     def state(self, shard: int, version: int) -> ShardSlot:
         if shard == self.index:
@@ -117,34 +119,36 @@ class Holding:
 
     def damaged_copies(self, version: int) -> list[int]:
         """Shards whose copy here differs from what its owner announced; copies of other versions are not checked."""
-        known = self.digests.get(version)
-        whole = [shard for shard, copy in self.pool.copies.items() if version in copy.versions]
-        return [shard for shard in whole if known is not None and self.digest(shard, version) != known[shard]]
+        announced = self.digests.get(version)
+        complete = [shard for shard, copy in self.pool.copies.items() if version in copy.versions]
+        return [
+            shard for shard in complete if announced is not None and self.digest(shard, version) != announced[shard]
+        ]
 
     def is_complete(self, version: int) -> bool:
         """Whether this worker has a version of its own shard and of all copies, in a layout that is proved."""
         copies = self.pool.copies.values()
-        return self.whole and version in self.digests and all(version in copy.versions for copy in copies)
+        return self.is_proved and version in self.digests and all(version in copy.versions for copy in copies)
 
-    def rooms(self) -> list[Callable[[], object]]:
+    def prefault_tasks(self) -> list[Callable[[], object]]:
         """Functions that touch the memory that the next step fills; call this before copies of this step are made."""
-        return [self.optimizer.make_room, *self.pool.rooms()]
+        return [self.optimizer.prefault, *self.pool.prefault_tasks()]
 
     def step(
         self,
         gradient: torch.Tensor,
         scale: float,
         stage: Stage,
-        checks: Snapshot,
+        settings: Snapshot,
         start: torch.Tensor | None,
         scalars: Scalars,
         exchange: DeviceExchange | None,
-    ) -> tuple[ShardSlot, int, Proof]:
+    ) -> tuple[ShardSlot, int, ShardDigests]:
         """Compute the next version of the own shard, and start to send what holders of copies can compute it from.
 
-        Returns it, with these `scalars` added; the digest of the old one, or 0 if `checks` turn it off; and the proof
-        of the new version. From a device without an `exchange`, only the new state follows, behind the next step:
-        commits would wait long for gradients that travel through the host.
+        Returns the new version, with `scalars` added; the digest of the old version, or 0 if `settings` turn it off;
+        and the digests of the new one. From a device without an `exchange`, no update is sent; the new state follows
+        during the next step: commits would wait long for gradients that travel through the host.
         """
         optimizer = self.optimizer
         is_on_device = isinstance(optimizer, DeviceOptimizer)
@@ -158,13 +162,15 @@ class Holding:
         assert slot.version is not None
         if update is not None and is_on_device and exchange is not None:  # the wait for the digests covers it
             self.pool.start_update_on_device(slot.version, slot.scalars, update, scale, exchange)
-        before = optimizer.on_device(committed).tensors if checks.verify else {}
+        before = optimizer.on_device(committed).tensors if settings.verify else {}
         after = optimizer.on_device(slot.version).tensors
         bounds = stage.layers.table.unit_bounds
-        old_digest, proof = proofs(optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read)
+        old_digest, new_digests = digest_before_and_after(
+            optimizer.ranges, before, after, bounds, stage.weights.dtype, self.pool.read
+        )
         if update is not None and not is_on_device:
             self.pool.start_update(slot.version, slot.scalars, update, scale)
-        return slot, old_digest, proof
+        return slot, old_digest, new_digests
 
     def renew_copies(self, mode: SnapshotMode) -> None:
         """After a commit, bring all copies to the new version, so that the next update can follow."""
@@ -172,7 +178,7 @@ class Holding:
             for copy in self.pool.copies.values():
                 copy.catch_up()
         else:
-            self.pool.start(*self.optimizer.committed_slot())
+            self.pool.start_state(*self.optimizer.committed_slot())
 
     def catch_up(self, alive: Collection[str]) -> None:
         """Compute the newest version of lost members' shards, where it had not arrived.
@@ -181,12 +187,12 @@ class Holding:
         is, as its next version would be damaged without anybody noticing.
         """
         copies = self.pool.copies.items()
-        behind = {shard: copy for shard, copy in copies if copy.is_behind and self.owners[shard] not in alive}
-        for shard, copy in behind.items():
+        lagging = {shard: copy for shard, copy in copies if copy.is_behind and self.owners[shard] not in alive}
+        for shard, copy in lagging.items():
             if shard not in self.damaged_copies(copy.versions[0]):
                 copy.catch_up()
 
-    def record(self, version: int, digests: Sequence[int]) -> None:
+    def record_digests(self, version: int, digests: Sequence[int]) -> None:
         self.digests[version] = tuple(digests)
         for old in sorted(self.digests)[:-3]:
             del self.digests[old]
@@ -200,7 +206,7 @@ def holders_of(config: Config, plan: Plan) -> tuple[tuple[int, ...], ...]:
     return ring.holders(plan.domains, config.snapshot.copies, stages)
 
 
-def collect(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
+def select_ranges(tensor: torch.Tensor, ranges: Sequence[Range]) -> torch.Tensor:
     """The elements of a flat tensor in `ranges`, concatenated; a view if they are adjacent."""
     pieces = [tensor[start:stop] for start, stop in ranges]
     if len(pieces) == 1:
@@ -230,20 +236,20 @@ class TaskQueue:
 
     def __init__(self, thread: Executor) -> None:
         self._thread = thread
-        self._begun = deque[tuple[Future[object], Task]]()
+        self._submitted = deque[tuple[Future[object], Task]]()
 
     def add(self, *tasks: Task) -> None:
-        self._begun.extend((self._thread.submit(task), task) for task in tasks)
+        self._submitted.extend((self._thread.submit(task), task) for task in tasks)
 
     @property
-    def done(self) -> bool:
-        return all(future.done() for future, _ in self._begun)
+    def is_done(self) -> bool:
+        return all(future.done() for future, _ in self._submitted)
 
     def finish(self, between: Callable[[], object] = lambda: None) -> None:
         """Complete all tasks now; those that the thread has not started are done here, with `between` after each."""
         left = self.cancel_unstarted()
-        while self._begun:
-            self._begun.popleft()[0].result()
+        while self._submitted:
+            self._submitted.popleft()[0].result()
         for task in left:
             task()
             between()
@@ -251,14 +257,14 @@ class TaskQueue:
     def drop(self) -> None:
         """Discard all tasks; none is running any more when this returns."""
         self.cancel_unstarted()
-        wait([future for future, _ in self._begun])
-        self._begun.clear()
+        wait([future for future, _ in self._submitted])
+        self._submitted.clear()
 
     def cancel_unstarted(self) -> list[Task]:
         """Cancel tasks that the thread has not started, last first, so that the order of tasks is kept."""
         left: list[Task] = []
-        while self._begun and self._begun[-1][0].cancel():
-            left.append(self._begun.pop()[1])
+        while self._submitted and self._submitted[-1][0].cancel():
+            left.append(self._submitted.pop()[1])
         return left[::-1]
 
 
@@ -268,49 +274,50 @@ class Migration:
     A background thread copies state on this worker and touches new memory; the main thread handles all messages.
 
     Args:
-        held: the new layout, to be filled.
-        scalars, shards: of the transferred version, and what fills the shard; None when the layout is filled already.
-        sums, extra: transfers gradient sums for layers that their holders don't compute any more; and where to add them
-            up.
+        shards: this worker's part of the new layout, to be filled.
+        scalars: of the transferred version.
+        shard_remap: fills the own shard; None when it is filled already.
+        sums_remap: brings gradient sums from members that have computed layers which they don't hold any more.
+        sums_target: where these sums are added up.
 
     Attributes:
-        pending: the shard is not complete yet, or not proved complete on all members.
+        is_pending: the shard is not complete yet, or not proved complete on all members.
     """
 
     def __init__(
         self,
-        held: Holding,
+        shards: LocalShards,
         version: int,
         thread: Executor,
         scalars: Scalars | None = None,
-        shards: Remap | None = None,
-        sums: Remap | None = None,
-        extra: torch.Tensor | None = None,
+        shard_remap: Remap | None = None,
+        sums_remap: Remap | None = None,
+        sums_target: torch.Tensor | None = None,
         weight_bytes: int = 0,
     ) -> None:
         self.weight_bytes = weight_bytes
-        self._held = held
+        self._new_shards = shards
         self._version = version
         self._scalars = scalars
-        self._shards = shards
-        self._sums = sums
-        self._extra = extra
-        self.pending = True
+        self._shard_remap = shard_remap
+        self._sums_remap = sums_remap
+        self._sums_target = sums_target
+        self.is_pending = True
         self.digest = 0
         self.waited_s = 0.0
-        self._begun = False
-        self._packed = False
-        self._sent = False
-        self._taking = False
-        self._arrived = False
+        self._has_begun = False
+        self._is_packed = False
+        self._is_sent = False
+        self._is_unpacking = False
+        self._has_arrived = False
         self._tasks = TaskQueue(thread)
         self._to_copy = list[Task]()
-        self._touches = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
-        self._to_touch = held.rooms()
+        self._prefault_queue = TaskQueue(thread)  # a queue of their own, as the shard doesn't wait for them
+        self._to_prefault = shards.prefault_tasks()
 
     @property
     def bytes_received(self) -> int:
-        return sum(remap.bytes_received for remap in (self._shards, self._sums) if remap is not None)
+        return sum(remap.bytes_received for remap in (self._shard_remap, self._sums_remap) if remap is not None)
 
     def progress(self) -> None:
         """Start the transfer, or handle what has arrived; doesn't wait.
@@ -318,131 +325,131 @@ class Migration:
         Work without messages starts only at the second call, when all members compute: until a pipeline is full, every
         delay delays all. But a step may have few calls, so each one starts all that can start.
         """
-        if not self._begun:
+        if not self._has_begun:
             self._begin()
-        elif not self._arrived and self._advance():
+        elif not self._has_arrived and self._advance():
             self._complete()
 
     def _begin(self) -> None:
-        self._begun = True
-        if self._shards is not None:
-            self._shards.post_receives()
-            if self._shards.is_contiguous:
+        self._has_begun = True
+        if self._shard_remap is not None:
+            self._shard_remap.post_receives()
+            if self._shard_remap.is_contiguous:
                 self._pack()
                 self._send()
             else:
                 self._tasks.add(self._pack)
-            self._to_copy = self._shards.local_copies()
+            self._to_copy = self._shard_remap.local_copies()
 
     def _advance(self) -> bool:
         self._start_tasks()
-        if self._shards is None:
+        if self._shard_remap is None:
             return True
         self._send()
-        if self._sent and not self._taking and self._shards.ready:
-            self._taking = True
-            self._tasks.add(self._take)
-        return self._taking and self._tasks.done
+        if self._is_sent and not self._is_unpacking and self._shard_remap.ready:
+            self._is_unpacking = True
+            self._tasks.add(self._unpack)
+        return self._is_unpacking and self._tasks.is_done
 
-    def arrive(self) -> None:
+    def await_shard(self) -> None:
         """Wait for the shard, and start to copy it to its holders. After PeerLost, the old layout is as it was."""
-        if self._arrived:
+        if self._has_arrived:
             return
         start = SYSTEM.monotonic()
-        if not self._begun:
+        if not self._has_begun:
             self._begin()
         self._start_tasks()
-        if self._shards is not None:
+        if self._shard_remap is not None:
             self._tasks.finish(self._send_and_poll)
             self._send()
-            if not self._taking:
-                self._shards.wait()
-                self._take()
+            if not self._is_unpacking:
+                self._shard_remap.wait()
+                self._unpack()
         self._complete()
         self.waited_s += SYSTEM.monotonic() - start
 
     def finish(self) -> None:
-        """Wait for the shard, as `arrive` does, and for the memory that the next step will fill."""
-        self.arrive()
+        """Wait for the shard, as `await_shard` does, and for the memory that the next step will fill."""
+        self.await_shard()
         start = SYSTEM.monotonic()
-        self._touches.finish()
+        self._prefault_queue.finish()
         self.waited_s += SYSTEM.monotonic() - start
 
     def abandon(self) -> None:
         """Give up after a member was lost. No background work writes any more when this returns."""
         self._tasks.drop()
-        self._touches.drop()
+        self._prefault_queue.drop()
 
     def _start_tasks(self) -> None:
         self._tasks.add(*self._to_copy)
-        self._touches.add(*self._to_touch)
+        self._prefault_queue.add(*self._to_prefault)
         self._to_copy = []
-        self._to_touch = []
+        self._to_prefault = []
 
     def _pack(self) -> None:
-        assert self._shards is not None
-        self._shards.pack()
-        self._packed = True
+        assert self._shard_remap is not None
+        self._shard_remap.pack()
+        self._is_packed = True
 
     def _send(self) -> None:
-        assert self._shards is not None
-        if self._packed and not self._sent:
-            self._sent = True
-            self._shards.send()
+        assert self._shard_remap is not None
+        if self._is_packed and not self._is_sent:
+            self._is_sent = True
+            self._shard_remap.send()
 
     def _send_and_poll(self) -> None:
-        assert self._shards is not None
+        assert self._shard_remap is not None
         self._send()
-        self._shards.poll()
+        self._shard_remap.poll()
 
-    def _take(self) -> None:
-        assert self._shards is not None
+    def _unpack(self) -> None:
+        assert self._shard_remap is not None
         assert self._scalars is not None
-        self._taking = True
-        self._shards.unpack()
-        self._held.optimizer.adopt(self._version, self._scalars)
-        self.digest = self._held.digest(self._held.index, self._version)
+        self._is_unpacking = True
+        self._shard_remap.unpack()
+        self._new_shards.optimizer.adopt(self._version, self._scalars)
+        self.digest = self._new_shards.digest(self._new_shards.index, self._version)
 
     def _complete(self) -> None:
-        if self._shards is None:
-            self.digest = self._held.digest(self._held.index, self._version)
-        self._arrived = True
-        self._held.pool.start(self._held.optimizer.state())
+        if self._shard_remap is None:
+            self.digest = self._new_shards.digest(self._new_shards.index, self._version)
+        self._has_arrived = True
+        self._new_shards.pool.start_state(self._new_shards.optimizer.state())
 
     def take_sums(self) -> torch.Tensor | None:
         """Wait for the gradient sums of the current step that other members have for this shard; None if none."""
-        if self._sums is None:
+        if self._sums_remap is None:
             return None
-        self._sums.finish()
-        sums = self._extra
-        self._sums = None
-        self._extra = None
+        self._sums_remap.finish()
+        sums = self._sums_target
+        self._sums_remap = None
+        self._sums_target = None
         return sums
 
 
-def bring_together(
-    stage: Stage, group: Group, held: Holding, aside: Mapping[str, Sequence[int]], tag: int
+def send_sums_to_owners(
+    stage: Stage, group: Group, shards: LocalShards, set_aside: Mapping[str, Sequence[int]], tag: int
 ) -> tuple[Remap | None, torch.Tensor | None]:
     """Start to transfer gradient sums that members have set aside (by worker id, their units) to the new owners."""
-    if not any(aside.values()):
+    if not any(set_aside.values()):
         return None, None
     gradients = stage.gradients
     bounds = stage.layers.table.unit_bounds
-    ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in aside.items()}
-    wanted = {worker_id: held.layout.ranges(i) for i, worker_id in enumerate(group.members)}
+    ranges = {worker_id: join(sorted(bounds[unit] for unit in units)) for worker_id, units in set_aside.items()}
+    wanted = {worker_id: shards.layout.ranges(i) for i, worker_id in enumerate(group.members)}
     local_units = sorted(gradients.set_aside)
     parts = [gradients.set_aside[unit] for unit in local_units]
     source = torch.cat(parts) if parts else torch.empty(0, dtype=gradients.dtype)
-    extra = torch.zeros(held.layout.size(held.index), dtype=gradients.dtype)
+    sums_target = torch.zeros(shards.layout.size(shards.index), dtype=gradients.dtype)
     remap = Remap(
         group,
         addends(ranges, wanted),
         {0: Part(ranges=ranges[group.members[group.rank]], tensors={"sum": source})},
-        Part(ranges=held.layout.ranges(held.index), tensors={"sum": extra}),
+        Part(ranges=shards.layout.ranges(shards.index), tensors={"sum": sums_target}),
         tag=tag,
         add=True,
     )
-    return remap.start(), extra
+    return remap.start(), sums_target
 
 
 DAMAGES_MAX = 3  # number of times that the state of one step is restored because of damage, before the job gives up
@@ -450,101 +457,111 @@ GENERATION_BITS = 8  # low bits of a layout's number: how often the layout of on
 
 
 class ShardedState:
-    """This worker's part of the sharded state; `truth`: per unit, the digest of its committed weights, if known."""
+    """This worker's part of the sharded state, in the current layout and the one before.
+
+    Attributes:
+        weight_digests: per unit, the digest of its committed weights; empty if unknown.
+    """
 
     def __init__(self, settings: Snapshot) -> None:
-        self.truth: tuple[int, ...] = ()
+        self.weight_digests: tuple[int, ...] = ()
         self._settings = settings
-        self._held: Holding | None = None
-        self._before: Holding | None = None
+        self._current: LocalShards | None = None
+        self._previous: LocalShards | None = None
         self._migration: Migration | None = None
         self._digest = 0
-        self._damages: list[int] = []
+        self._damaged_steps: list[int] = []
 
     @property
-    def entered(self) -> bool:
-        return self._held is not None
+    def has_layout(self) -> bool:
+        return self._current is not None
 
     @property
-    def holding(self) -> Holding:
-        assert self._held is not None, "attempts() makes the first layout"
-        return self._held
+    def shards(self) -> LocalShards:
+        assert self._current is not None, "attempts() makes the first layout"
+        return self._current
 
     @property
     def migration(self) -> Migration:
         assert self._migration is not None, "attempts() makes the first layout"
         return self._migration
 
-    def holdings(self) -> list[Holding]:
-        return [held for held in (self._held, self._before) if held is not None]
+    def kept_shards(self) -> list[LocalShards]:
+        return [shards for shards in (self._current, self._previous) if shards is not None]
 
     def next_number(self, epoch: int) -> int:
         """Number for a new layout, made for the view of an epoch: the same on all members, larger than all before."""
-        before = max((held.number for held in self.holdings()), default=0)
+        before = max((shards.layout_number for shards in self.kept_shards()), default=0)
         return max(epoch << GENERATION_BITS, before + 1)
 
     def release(self) -> None:
         """Stop copies and transfers that can't complete after a loss; copies that have arrived count."""
         if self._migration is not None:
             self._migration.abandon()
-        for held in self.holdings():
-            held.pool.stop_transfer()
+        for shards in self.kept_shards():
+            shards.pool.stop_transfer()
 
     def enter(
-        self, held: Holding, migration: Migration, state_digest: int, truth: tuple[int, ...], source: Holding | None
+        self,
+        shards: LocalShards,
+        migration: Migration,
+        state_digest: int,
+        weight_digests: tuple[int, ...],
+        source: LocalShards | None,
     ) -> None:
         """Switch to a new layout, which the migration fills from `source`; another fault goes back to that one.
 
-        It need not be the newest that is complete here: a loss may have kept the proof of that from other members.
+        `source` need not be the newest layout that is complete here: other members may have missed the proof of that.
         """
-        self._before = source
-        self._held = held
+        self._previous = source
+        self._current = shards
         self._migration = migration
         self._digest = state_digest
-        self.truth = truth
+        self.weight_digests = weight_digests
 
     def commit(self, step: int, reports: Sequence[CommitReport]) -> int:
         """Make the new version the current one, and drop all earlier layouts; returns the digest of the whole state."""
-        held = self.holding
-        held.optimizer.commit()
-        held.record(step, [report.digest for report in reports])
-        self.truth = tuple(map(combine, zip(*(report.units for report in reports), strict=True)))
-        self._before = None
-        return combine(held.digests[step])
+        shards = self.shards
+        shards.optimizer.commit()
+        shards.record_digests(step, [report.digest for report in reports])
+        self.weight_digests = tuple(map(combine, zip(*(report.unit_digests for report in reports), strict=True)))
+        self._previous = None
+        return combine(shards.digests[step])
 
     @property
     def arrived_digest(self) -> int:
         """Digest of the own shard as it arrived in a new layout; 0 once the layout is proved complete."""
-        return self.migration.digest if self.migration.pending else 0
+        return self.migration.digest if self.migration.is_pending else 0
 
     def damaged_copies(self, step: int) -> int:
+        """The number of damaged copies here; they are only checked every `snapshot.scrub_steps`."""
         every = self._settings.scrub_steps
-        scrubbed = every and step % every == 0 and not self.migration.pending
-        return len(self.holding.damaged_copies(step)) if scrubbed else 0
+        scrubbed = every and step % every == 0 and not self.migration.is_pending
+        return len(self.shards.damaged_copies(step)) if scrubbed else 0
 
     def check_vote(self, step: int, vote: Vote) -> None:
         """Check that all members computed with the weights committed in `step`; and that a new layout is intact."""
-        if self.migration.pending:
+        if self.migration.is_pending:
             self.check_arrived(step, vote.digests)
         if vote.damaged_weights:
-            raise self._damage(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
+            raise self._damage_error(step, f"{vote.damaged_weights} units of the weights of step {step} are damaged")
         if vote.damaged_copies:
-            raise self._damage(step, f"{vote.damaged_copies} copies of shards of step {step} are damaged")
+            raise self._damage_error(step, f"{vote.damaged_copies} copies of shards of step {step} are damaged")
 
     def check_commit(self, step: int, reports: Sequence[CommitReport]) -> None:
         """Check that no member made its new version from a damaged shard of `step`, the last committed one."""
-        if wrong := [shard for shard, report in enumerate(reports) if report.spoiled]:
-            raise self._damage(step, f"the live state of shards {wrong} of step {step} is not what was committed")
+        if wrong := [shard for shard, report in enumerate(reports) if report.was_damaged]:
+            raise self._damage_error(step, f"the live state of shards {wrong} of step {step} is not what was committed")
 
     def check_arrived(self, step: int, digests: tuple[int, ...]) -> None:
         """Check that the state of `step` arrived in a new layout as it was sent; this proves the layout complete."""
         if combine(digests) != self._digest:
-            raise self._damage(step, f"what arrived of step {step} in a new layout is not what was sent")
-        self.holding.record(step, digests)
-        self.holding.whole = True
-        self.migration.pending = False
+            raise self._damage_error(step, f"what arrived of step {step} in a new layout is not what was sent")
+        self.shards.record_digests(step, digests)
+        self.shards.is_proved = True
+        self.migration.is_pending = False
 
-    def _damage(self, step: int, message: str) -> CorruptState:
+    def _damage_error(self, step: int, message: str) -> CorruptState:
         """The error to raise on every member: `Damaged` leads to another restore, `CorruptState` ends the job."""
-        self._damages = [*(known for known in self._damages if known == step), step]
-        return (Damaged if len(self._damages) <= DAMAGES_MAX else CorruptState)(message)
+        self._damaged_steps = [*(earlier for earlier in self._damaged_steps if earlier == step), step]
+        return (Damaged if len(self._damaged_steps) <= DAMAGES_MAX else CorruptState)(message)
