@@ -19,7 +19,7 @@ from elaswave.core.member import Member, Probe
 from elaswave.core.step import offer_steps
 from elaswave.errors import ConfigError
 from elaswave.faults.injector import open_probe
-from elaswave.launch.launch_settings import as_launched
+from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.run.events import Phase, Recorder
 from elaswave.run.monitor.sinks import Logger
 from elaswave.script.loop.position import position_for_script
@@ -68,7 +68,7 @@ def join(
         DeadlineExceeded: the node's service did not answer in time.
     """
     session.connect_to_launcher()
-    config = as_launched(config or Config(), os.environ)
+    config = with_launcher_settings(config or Config(), os.environ)
     session.check_resume(config, stay.next_training())
     recorder = session.open_recorder(config, loggers, callbacks)
     return connect_job(config, recorder=recorder, probe=open_probe(recorder))

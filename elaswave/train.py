@@ -67,13 +67,13 @@ def train(config: "Config", *, recorder: "Recorder | None" = None, probe: "Probe
 def _name_skipped(config: "Config") -> None:
     """Print once which files of a text folder are skipped, unless the launcher has done so."""
     from elaswave.engines.layers.data import tokens
-    from elaswave.launch.launch_settings import FOLLOWED
+    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
     path = Path(config.data.path)
     if config.data.source != "text" or not path.is_dir() or os.environ.get("RANK") != "0":
         return
     texts = tokens.find_texts(path)
-    if texts.skipped and os.environ.get(FOLLOWED) != "1":
+    if texts.skipped and os.environ.get(FOLLOWED_VARIABLE) != "1":
         sys.stderr.write(f"elaswave: data.path = {config.data.path!r}: {texts.summary(path)}\n")
 
 

@@ -28,7 +28,7 @@ from elaswave.run.events import Kind, Recorder
 from elaswave.run.monitor.console import Console
 from elaswave.state.checkpoint import folders
 
-_OF_ONE_PROCESS = (
+_PER_PROCESS_VARIABLES = (
     "ELASWAVE_NODE_SOCKET",
     "ELASWAVE_NODE_ID",
     "ELASWAVE_BIND",
@@ -133,16 +133,16 @@ def agent_command(job: JobSpec, index: int) -> list[str]:
 
 
 class Agents:
-    """The running agents; they are killed when a planned leave takes longer than `leave_s`."""
+    """The running agents; they are killed when a planned leave takes longer than `leave_timeout_s`."""
 
-    def __init__(self, job: JobSpec, leave_s: float, has_steps: Callable[[], bool] = lambda: True) -> None:
-        self._leave_s = leave_s
+    def __init__(self, job: JobSpec, leave_timeout_s: float, has_steps: Callable[[], bool] = lambda: True) -> None:
+        self._leave_timeout_s = leave_timeout_s
         self._has_steps = has_steps
         self._notice = notices.Notice()
         notices.outlast_terminal()
         self._kill_at_s = inf
-        self._processes: dict[int, subprocess.Popen[bytes]] = {}
-        environment = {name: value for name, value in os.environ.items() if name not in _OF_ONE_PROCESS}
+        self._processes: dict[int, subprocess.Popen[bytes]] = {}  # by pidfd
+        environment = {name: value for name, value in os.environ.items() if name not in _PER_PROCESS_VARIABLES}
         environment |= variables_on_one_machine()
         environment |= {**job.environment, bootstrap.PARENT_PID: str(os.getpid())}
         environment |= bootstrap.worker_variables(environment)  # workers may be forked from an agent that has them
@@ -158,20 +158,21 @@ class Agents:
         Returns the exit status of the one that ended last, or 128 plus the number of the signal that stopped the job.
         """
         status = 0
-        with self._signals() as wake:
+        with self._handling_signals() as wakeup_fd:
             poller = select.poll()
-            for fd in (*self._processes, wake):
+            for fd in (*self._processes, wakeup_fd):
                 poller.register(fd, select.POLLIN)
             while self._processes:
-                for fd, _ in poller.poll(1000 * min(tick_s, max(0.0, self._kill_at_s - SYSTEM.monotonic()) + 0.01)):
-                    if fd == wake:
-                        os.read(wake, 64)
+                until_kill_s = max(0.0, self._kill_at_s - SYSTEM.monotonic())
+                for fd, _ in poller.poll(1000 * min(tick_s, until_kill_s + 0.01)):
+                    if fd == wakeup_fd:
+                        os.read(wakeup_fd, 64)
                         continue
                     poller.unregister(fd)
                     status = self._processes.pop(fd).wait()
                     os.close(fd)
                 if SYSTEM.monotonic() >= self._kill_at_s:
-                    self._send(signal.SIGKILL)
+                    self._send_signal(signal.SIGKILL)
                 tick()
         if self._notice.signal is not None:
             return 128 + self._notice.signal
@@ -179,14 +180,14 @@ class Agents:
 
     def kill(self) -> None:
         """SIGKILL all remaining agents; the kernel kills their workers with them."""
-        self._send(signal.SIGKILL)
+        self._send_signal(signal.SIGKILL)
         for fd, process in self._processes.items():
             process.wait()
             os.close(fd)
         self._processes.clear()
 
     @contextmanager
-    def _signals(self) -> Iterator[int]:
+    def _handling_signals(self) -> Iterator[int]:
         """Handle stop signals while the agents run; yields a descriptor that becomes readable at a signal."""
         reader, writer = os.pipe()
         os.set_blocking(writer, False)
@@ -206,12 +207,12 @@ class Agents:
         if self._notice.record(number):
             self._kill_at_s = SYSTEM.monotonic()
         if is_first:
-            self._kill_at_s = SYSTEM.monotonic() + self._leave_s
+            self._kill_at_s = SYSTEM.monotonic() + self._leave_timeout_s
             when = " after the current step" if self._has_steps() else ""
             say(f"{signal.Signals(number).name}: stopping{when}; repeat it to stop at once")
-            self._send(notices.forwarded_signal(number))
+            self._send_signal(notices.forwarded_signal(number))
 
-    def _send(self, number: int) -> None:
+    def _send_signal(self, number: int) -> None:
         for process in self._processes.values():
             process.send_signal(number)
 

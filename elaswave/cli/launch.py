@@ -156,10 +156,10 @@ def _environment(config: Config, folder: Path, faults: str | None, *, is_single_
     """Environment variables of the agents; `is_single_host`: no hosts are emulated."""
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
-        launch_settings.SETTINGS: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
-        launch_settings.SPARES: str(config.elasticity.spares),
-        **({launch_settings.GRACE: "0.05"} if is_single_host else {}),
-        launch_settings.FOLLOWED: "1",
+        launch_settings.ELASTICITY_VARIABLE: json.dumps(config.elasticity.model_dump(mode="json", exclude_unset=True)),
+        launch_settings.SPARES_VARIABLE: str(config.elasticity.spares),
+        **({launch_settings.GRACE_VARIABLE: "0.05"} if is_single_host else {}),
+        launch_settings.FOLLOWED_VARIABLE: "1",
         "OMP_NUM_THREADS": str(config.training.threads),
     }
     if faults is not None:

@@ -124,7 +124,7 @@ def _torch_facts() -> dict[str, Any]:
         return {"torch_problem": str(error)}
     from elaswave.launch.launcher import torch_contract
 
-    facts: dict[str, Any] = {"torch": torch.__version__, "torch_problem": torch_contract.too_old()}
+    facts: dict[str, Any] = {"torch": torch.__version__, "torch_problem": torch_contract.why_too_old()}
     if dist.is_available():
         facts |= {"has_gloo": dist.is_gloo_available(), "has_nccl": dist.is_nccl_available()}
     if facts["torch_problem"]:

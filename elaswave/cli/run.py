@@ -22,10 +22,12 @@ from elaswave.run import run_folder
 from elaswave.run.run_folder import EVENTS_FOLDER
 
 DEFAULT_WORKERS = 2  # default number of workers without accelerators: the job can continue when one is lost
-ACCELERATORS = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
+ACCELERATOR_FILES = ("nvidia[0-9]*", "dxg", "kfd", "dri/render*", "accel*", "davinci*", "hl[0-9]*")
 """Files of NVIDIA's, WSL's, AMD's, Intel's and other drivers."""
-SILENT = from_mapping({"run": {"progress": False}})  # a config without progress output, which the script prints itself
-UNKNOWN = 10**9  # stands for numbers of steps and batches, which only the script knows
+SILENT_CONFIG = from_mapping(
+    {"run": {"progress": False}}
+)  # a config without progress output, which the script prints itself
+UNKNOWN_COUNT = 10**9  # stands for numbers of steps and batches, which only the script knows
 CHECKPOINT_OPTIONS = {
     "every_steps": ("N", "steps between checkpoints"),
     "keep": ("N", "number of checkpoints to keep"),
@@ -53,12 +55,12 @@ signal N."""
 def run(argv: Sequence[str]) -> int:
     arguments = _parser().parse_args(argv)
     command = _command(arguments)
-    workers = usual_workers() if arguments.workers is None else arguments.workers
+    workers = default_workers() if arguments.workers is None else arguments.workers
     preflight.check_size(workers, arguments.spares)
     faults = None if arguments.faults is None else str(path_or_bundled(arguments.faults))
     if faults is not None:
-        limits = scenario.limits_of(SILENT, arguments.runs, workers, 1, 0)
-        limits = replace(limits, steps=UNKNOWN, micro_batches=UNKNOWN, copies=workers, checked=False)
+        limits = scenario.limits_of(SILENT_CONFIG, arguments.runs, workers, 1, 0)
+        limits = replace(limits, steps=UNKNOWN_COUNT, micro_batches=UNKNOWN_COUNT, copies=workers, checked=False)
         scenario.check_limits(faults, preflight.read_scenario(faults, "--faults").fault, limits)
     settings = _checkpoint_variables(arguments) | _elasticity_variables(arguments)
     port = preflight.usable_port(arguments.port)
@@ -73,7 +75,7 @@ def run(argv: Sequence[str]) -> int:
     )
     say(f"run folder {os.path.relpath(folder)}; starting {workers} workers")
     status = run_to_end(
-        SILENT, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
+        SILENT_CONFIG, job, folder, faults, brief=True, has_steps=lambda: not marks.any_keeps_processes(folder)
     )
     if not status:
         if any((folder / EVENTS_FOLDER).glob("rank-*")):
@@ -117,9 +119,9 @@ def _is_module(name: str) -> bool:
         sys.path.pop(0)
 
 
-def usual_workers(devices: Path = Path("/dev")) -> int:
+def default_workers(devices: Path = Path("/dev")) -> int:
     """One for each accelerator. torch counts them, but takes seconds to import: not where the kernel shows none."""
-    if not any(any(devices.glob(name)) for name in ACCELERATORS):
+    if not any(any(devices.glob(name)) for name in ACCELERATOR_FILES):
         return DEFAULT_WORKERS
     import torch
 
@@ -130,23 +132,23 @@ def _checkpoint_variables(arguments: argparse.Namespace) -> dict[str, str]:
     """The options `--checkpoint.KEY`, for scripts that don't read settings from their own arguments."""
     values = {key: value for key in CHECKPOINT_OPTIONS if (value := getattr(arguments, f"checkpoint.{key}"))}
     from_mapping({"checkpoint": values})  # raises for a wrong one
-    return {launch_settings.CHECKPOINT + key.upper(): value for key, value in values.items()}
+    return {launch_settings.CHECKPOINT_VARIABLE_PREFIX + key.upper(): value for key, value in values.items()}
 
 
 def _elasticity_variables(arguments: argparse.Namespace) -> dict[str, str]:
     """The options `--elasticity.KEY`, together with the settings that the environment has."""
     values = {key: value for key in ELASTICITY_OPTIONS if (value := getattr(arguments, f"elasticity.{key}"))}
-    return launch_settings.for_workers(launch_settings.settings_of(values, os.environ)) if values else {}
+    return launch_settings.variables_for_workers(launch_settings.elasticity_of(values, os.environ)) if values else {}
 
 
 def _environment(folder: Path, spares: int | None, faults: str | None) -> dict[str, str]:
     variables = {
         run_folder.RUN_FOLDER_VARIABLE: str(folder),
-        launch_settings.GRACE: "0.05",  # a new job has no existing primary
+        launch_settings.GRACE_VARIABLE: "0.05",  # a new job has no existing primary
         "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", "1"),  # torchrun's default, set here to avoid its warning
     }
     if spares is not None:
-        variables[launch_settings.SPARES] = str(spares)
+        variables[launch_settings.SPARES_VARIABLE] = str(spares)
     if faults is not None:
         variables[scenario.FAULTS] = os.path.abspath(faults)
     return variables

@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from elaswave.base.device import choose
 from elaswave.config import DENORMALS_MARK, FILE_SOURCES, Collectives, Config, Denormals
 from elaswave.control.primary.compatibility import CUT, DATA, DENORMALS, DEVICE, PARAMETERS, SCRIPT
-from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.started_script import original_of
 from elaswave.links.torch_group import resolve
 from elaswave.state.numerics.threads import can_flush
@@ -52,7 +52,7 @@ def command_identity(environ: Mapping[str, str]) -> dict[str, str]:
     main = sys.modules["__main__"]
     spec = getattr(main, "__spec__", None)
     path = getattr(main, "__file__", None)
-    if path is None or (spec is not None and spec.name == TRAINER):
+    if path is None or (spec is not None and spec.name == TRAINER_MODULE):
         return {}
     excused = {_normalized(name) for name in environ.get(MAY_DIFFER, "").split(",")}
     argument_values = {SCRIPT: _code_digest(original_of(path, environ))} | argument_identity(sys.argv[1:])

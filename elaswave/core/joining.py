@@ -17,7 +17,7 @@ from elaswave.core.member import Member, Probe
 from elaswave.core.stay import end_stay
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.exit_report import this_worker
-from elaswave.launch.launch_settings import as_launched
+from elaswave.launch.launch_settings import with_launcher_settings
 from elaswave.launch.node_client import BIND, NodeClient
 from elaswave.launch.notices import leave_at_notice
 from elaswave.links.mesh import Mesh
@@ -106,7 +106,7 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     `config` is the same on every worker; `[elasticity]` settings of the launcher win over it. Raises ConfigError if the
     process has trained layers before, after which a job ends.
     """
-    config = as_launched(config, os.environ)
+    config = with_launcher_settings(config, os.environ)
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
         connections = connect(config)

@@ -11,7 +11,7 @@ from elaswave.config import Config
 from elaswave.core import stay
 from elaswave.errors import ConfigError
 from elaswave.launch import bootstrap, exit_report
-from elaswave.launch.launch_settings import FOLLOWED
+from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.event_files import JsonlSink
 from elaswave.run.events import Recorder, Sink
 from elaswave.run.monitor import sinks as extras
@@ -80,7 +80,7 @@ def open_recorder(
             sinks.append(SafeSink(TensorBoard(folder)))
     if config.run.opentelemetry:
         sinks.append(SafeSink(OpenTelemetry(Path(folder).name if folder else config.run.name)))
-    if config.run.progress and os.environ.get(FOLLOWED) != "1":
+    if config.run.progress and os.environ.get(FOLLOWED_VARIABLE) != "1":
         knows_steps = "steps" in config.training.model_fields_set  # the user's own loop reports its length later
         sinks.append(PlainProgress(config.training.steps if knows_steps else 0))
     return Recorder(tuple(sinks), {"worker_id": worker_id, "pid": os.getpid()})

@@ -27,13 +27,13 @@ from elaswave.job import Job
 
 __all__ = ["Accelerator"]
 
-if not launched.idle:
-    launched.hide()  # before a script asks for a device
+if not launched.is_hiding_deferred:
+    launched.hide_launcher()  # before a script asks for a device
 
 REFUSED_ARGUMENTS = {  # arguments that are not elastic, and what to do instead
     "deepspeed_plugin": "leave it out, or see docs/deepspeed.md",
     "deepspeed_plugins": "leave it out, or see docs/deepspeed.md",
-    "fsdp_plugin": launched.NO_FSDP,
+    "fsdp_plugin": launched.FSDP_REFUSAL,
     "megatron_lm_plugin": "leave it out, or see docs/model.md for models that don't fit",
     "torch_tp_plugin": "every worker computes whole batches; leave it out",
     "parallelism_config": "every worker computes whole batches; leave it out",
@@ -49,9 +49,9 @@ class Accelerator(accelerate.Accelerator):
     """
 
     def __init__(self, *args: Any, job: Job | None = None, seed: int | None = None, **more: Any) -> None:
-        if launched.idle:
-            launched.hide()
-        launched.check()
+        if launched.is_hiding_deferred:
+            launched.hide_launcher()
+        launched.check_launcher()
         for name, why in REFUSED_ARGUMENTS.items():
             if more.get(name) is not None:
                 raise ConfigError(f"Accelerator.{name}", type(more[name]).__name__, why)
@@ -97,7 +97,7 @@ class Accelerator(accelerate.Accelerator):
     @property
     def num_processes(self) -> int:
         """Workers that the job started with; sizes and schedules are based on this number."""
-        return launched.workers()
+        return launched.initial_workers()
 
     @property
     def process_index(self) -> int:
@@ -218,7 +218,7 @@ class Scheduler(AcceleratedScheduler):
         elif self.gradient_state.sync_gradients:
             if self.gradient_state.adjust_scheduler:
                 self.scheduler._step_count += self.gradient_state.num_steps - 1
-            for _ in range(launched.workers()):
+            for _ in range(launched.initial_workers()):
                 super().step(*args, **more)
 
 

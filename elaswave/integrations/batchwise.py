@@ -90,12 +90,12 @@ class BatchwiseTraining:
     def _batches_before(self, step: Step) -> int:
         """How many batches of the epoch each worker has before the current one, if all workers are there."""
         loop = loop_of(self.job)
-        return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.workers()
+        return step.batches[loop.assignment.current if loop.is_computing else 0] // launched.initial_workers()
 
     def _epoch_batches(self, loader: DataLoader, skipped: int) -> Iterator[Any]:
         """This worker's batches of the next epoch, or of the rest of the epoch in which a checkpoint was saved."""
         job = self.job
-        workers = launched.workers()
+        workers = launched.initial_workers()
         saved = self._resumed_state
         self._resumed_state = None
         resumes_within_epoch = saved is not None and skipped > 0
@@ -130,7 +130,7 @@ class BatchwiseTraining:
 
         With the same size the saved place is right in any case: a worker has more batches after a loss.
         """
-        workers = launched.workers()
+        workers = launched.initial_workers()
         saved_batches = math.ceil(batch / workers)
         if skipped != saved_batches:
             why = (
@@ -212,7 +212,12 @@ class BatchwiseTraining:
     def state(self) -> dict[str, Any]:
         job_state = launched.job_state(self.job)
         position = job_state.pop("position") or {"step": 0}
-        return {"epochs": self._epochs_begun, "counted": [launched.workers(), self.accumulate], **job_state, **position}
+        return {
+            "epochs": self._epochs_begun,
+            "counted": [launched.initial_workers(), self.accumulate],
+            **job_state,
+            **position,
+        }
 
     def resume(self, state: dict[str, Any]) -> None:
         self._resumed_state = state
@@ -255,12 +260,12 @@ class Loader:
 
     def __len__(self) -> int:
         """Batches of an epoch per worker, for the workers that the job started with."""
-        return math.ceil(len(self.loader) / launched.workers())
+        return math.ceil(len(self.loader) / launched.initial_workers())
 
     @property
     def total_batch_size(self) -> int:
         """Samples that all workers compute at a time."""
-        return (self.loader.batch_size or 1) * launched.workers()
+        return (self.loader.batch_size or 1) * launched.initial_workers()
 
     def set_epoch(self, epoch: int) -> None:
         """Does nothing: each epoch is shuffled differently anyway."""

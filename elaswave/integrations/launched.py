@@ -38,75 +38,80 @@ LAUNCHER_VARIABLES = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "LOCAL_WORLD_SIZE", "GROUP_RANK", "GROUP_WORLD_SIZE"),
     *("ROLE_RANK", "ROLE_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"),
 )
-SOCKET = "ELASWAVE_NODE_SOCKET"
+NODE_SOCKET = "ELASWAVE_NODE_SOCKET"
 LOCAL_RANK = "ELASWAVE_LOCAL_RANK"  # for a script that calls `elaswave.join` itself
 WORKERS = "ELASWAVE_WORKERS"  # that the job starts with, as its nodes have agreed
-DEVICES = "CUDA_VISIBLE_DEVICES"
-FSDP = "ACCELERATE_USE_FSDP"
-NO_FSDP = "is not elastic; for a model that doesn't fit, write a loop of your own with fully_shard, see docs/sharded.md"
-OWN_GROUP = "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
+VISIBLE_DEVICES = "CUDA_VISIBLE_DEVICES"
+FSDP_VARIABLE = "ACCELERATE_USE_FSDP"
+FSDP_REFUSAL = (
+    "is not elastic; for a model that doesn't fit, write a loop of your own with fully_shard, see docs/sharded.md"
+)
+OWN_GROUP_REFUSAL = (
+    "is used beside the framework, and has a fixed size; leave it to the framework, or see docs/from_ddp.md"
+)
 
-_hidden: dict[str, str] = {}
+_hidden_variables: dict[str, str] = {}
 _held_job: Job | None = None
 device_index: int | None = None  # of this worker's GPU, if it sees those of others, too
-idle = False  # only another package has imported accelerate, perhaps for its tools: `hide` when it is used
-unedited = ""  # script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
-_is_announced = False  # the user knows about `unedited`, as a job has been joined
+is_hiding_deferred = False  # until an Accelerator is made: only another package has imported accelerate
+unedited_script = ""  # name of a script that doesn't import elaswave, and that `unedited.frameworks` has made elastic
+_is_announced = False  # the user has been told about `unedited_script`
 
 
-def in_job() -> bool:
-    return SOCKET in os.environ
+def has_launcher() -> bool:
+    """Whether an agent of elaswave has started this process."""
+    return NODE_SOCKET in os.environ
 
 
-def hide() -> None:
+def hide_launcher() -> None:
     """Make this process look as if it had no launcher: its script is elastic, and doesn't keep its processes."""
-    global device_index, idle
-    idle = False
-    if not in_job() or is_hidden():
+    global device_index, is_hiding_deferred
+    is_hiding_deferred = False
+    if not has_launcher() or is_launcher_hidden():
         return
     marks.note_elastic()
     count = torch.cuda.device_count()
     if count > 1 and arrival.is_spare() and not this_worker.is_on_host and LOCAL_RANK not in os.environ:
         wait_for_local_rank()
-    _hidden.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
-    local_rank = _hidden.get("LOCAL_RANK", "0")
+    _hidden_variables.update({name: os.environ.pop(name) for name in LAUNCHER_VARIABLES if name in os.environ})
+    local_rank = _hidden_variables.get("LOCAL_RANK", "0")
     os.environ.setdefault(LOCAL_RANK, local_rank)
     if count > 1:  # without a launcher a framework takes the first one, or all
-        os.environ[DEVICES] = visible_device_name(os.environ.get(DEVICES, ""), count, int(local_rank))
+        os.environ[VISIBLE_DEVICES] = visible_device_name(os.environ.get(VISIBLE_DEVICES, ""), count, int(local_rank))
         # The driver may have read the variable before, for another package.
         if not this_worker.is_on_host and torch._C._cuda_getDeviceCount() != 1:
             device_index = int(local_rank) % count
             torch.cuda.set_device(device_index)
 
 
-def is_hidden() -> bool:
-    return bool(_hidden)
+def is_launcher_hidden() -> bool:
+    return bool(_hidden_variables)
 
 
 @contextmanager
 def _launcher_variables_restored() -> Iterator[None]:
     """Restore the launcher's environment in this context."""
-    os.environ.update(_hidden)
+    os.environ.update(_hidden_variables)
     try:
         yield
     finally:
-        for name in _hidden:
+        for name in _hidden_variables:
             os.environ.pop(name, None)
 
 
-def check() -> None:
+def check_launcher() -> None:
     """Refuse workers that a launcher has started without a common job, or that have a process group already."""
-    if unedited and in_job() and torch.distributed.is_initialized():
-        raise ConfigError("torch.distributed", "the default process group", OWN_GROUP)
-    if not in_job() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+    if unedited_script and has_launcher() and torch.distributed.is_initialized():
+        raise ConfigError("torch.distributed", "the default process group", OWN_GROUP_REFUSAL)
+    if not has_launcher() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         why = "start them with torchrun --rdzv-backend=elaswave, see docs/starting.md"
         raise ConfigError("WORLD_SIZE", os.environ["WORLD_SIZE"], f"the workers have no job in common; {why}")
 
 
 def refuse_fsdp() -> None:
     """Refuse what `accelerate launch` sets for FSDP; each worker looks alone to Accelerate, which then ignores it."""
-    if os.environ.get(FSDP, "").lower() in ("1", "true", "yes", "on"):
-        raise ConfigError(FSDP, os.environ[FSDP], NO_FSDP)
+    if os.environ.get(FSDP_VARIABLE, "").lower() in ("1", "true", "yes", "on"):
+        raise ConfigError(FSDP_VARIABLE, os.environ[FSDP_VARIABLE], FSDP_REFUSAL)
 
 
 def join(seed: int | None) -> Job:
@@ -118,8 +123,10 @@ def join(seed: int | None) -> Job:
     if seed is not None:  # otherwise the seed that the script has given to torch counts
         config = config.model_copy(update={"training": config.training.model_copy(update={"seed": seed})})
     global _is_announced
-    if unedited and not _is_announced and starts_first():
-        sys.stderr.write(f"elaswave: {unedited} trains elastically as it is: if a worker is lost, the others go on\n")
+    if unedited_script and not _is_announced and starts_as_main():
+        sys.stderr.write(
+            f"elaswave: {unedited_script} trains elastically as it is: if a worker is lost, the others go on\n"
+        )
     _is_announced = True
     with _launcher_variables_restored():
         job = join_job(config)
@@ -134,9 +141,9 @@ def check_joined(job: Job, package: str, entry: str) -> None:
         raise ConfigError(package, entry, why)
 
 
-def workers() -> int:
+def initial_workers() -> int:
     """Workers that the job starts with; this sets the size of a step, which never changes."""
-    return int(os.environ.get(WORKERS) or _hidden.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
+    return int(os.environ.get(WORKERS) or _hidden_variables.get("WORLD_SIZE") or os.environ.get("WORLD_SIZE", "1"))
 
 
 def job_state(job: Job) -> dict[str, Any]:
@@ -149,12 +156,12 @@ def job_state(job: Job) -> dict[str, Any]:
     }
 
 
-def starts_first() -> bool:
+def starts_as_main() -> bool:
     """Whether this process is the main one until it is in its job; a spare or a later worker is not."""
-    return _hidden.get("RANK", "0") == "0" and not arrival.is_late()
+    return _hidden_variables.get("RANK", "0") == "0" and not arrival.is_late()
 
 
-role = Role(starts_first)
+role = Role(starts_as_main)
 
 
 @contextmanager
@@ -199,10 +206,10 @@ def _release_held_job() -> None:
 
 
 PATIENCE_S = 12 * 3600.0  # longest time that a process waits for another one, which may download for hours
-LOOK_S = 0.05
-FOLDER = "prepared"  # in the run folder
+POLL_S = 0.05
+PREPARED_FOLDER = "prepared"  # in the run folder
 
-_numbers = itertools.count(1)
+_preparation_numbers = itertools.count(1)
 
 
 @contextmanager
@@ -217,11 +224,11 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
     """
     role.pass_barrier()
     run = current_run_folder()
-    number = next(_numbers)
+    number = next(_preparation_numbers)
     if run is None:
         yield True
         return
-    lock_path = run / FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
+    lock_path = run / PREPARED_FOLDER / (f"{number}" if everywhere else f"{number}-{socket.gethostname()}")
     lock_path.parent.mkdir(exist_ok=True)
     if arrival.is_spare():  # it is sealed, and could not do the work for the others
         arrival.wait_for_first_step()
@@ -231,11 +238,10 @@ def prepare_once(*, everywhere: bool = False, patience_s: float = PATIENCE_S) ->
             if deadline.passed():
                 text = f"another process still prepares data after {patience_s:g} s; prepare it before the job starts"
                 raise DeadlineExceeded(text)
-            time.sleep(LOOK_S)
+            time.sleep(POLL_S)
         if not lock_path.stat().st_size:
-            with role.working_alone(
-                as_main=True
-            ):  # scripts expect the first one to be the main one: `download=is_main`
+            # Scripts expect the first process to be the main one: `download=is_main`.
+            with role.working_alone(as_main=True):
                 yield True
             file.write("done\n")
             return
@@ -257,16 +263,16 @@ def main_process_first(_: Any, local: bool = True, desc: str = "") -> Iterator[N
         yield
 
 
-def replace_roles(kind: Any, roles: tuple[str, ...], **waiting: Any) -> None:
+def replace_roles(kind: Any, roles: tuple[str, ...], **barriers: Any) -> None:
     """Let a framework's class tell a script that this process logs and writes, or not.
 
     Every worker computes whole batches alone, and gathers nothing. So to a script each looks like the only process,
-    with index 0, which only one of them is for logs and files. `roles` are the properties to replace, and `waiting`
+    with index 0, which only one of them is for logs and files. `roles` are the properties to replace, and `barriers`
     methods that wait for other processes.
     """
     for name in roles:
         setattr(kind, name, property(lambda _: role.claim_main_task()))
-    for name, method in waiting.items():
+    for name, method in barriers.items():
         setattr(kind, name, method)
 
 

@@ -25,7 +25,7 @@ from elaswave.job import Job
 
 __all__ = ["FabricStrategy", "TrainerStrategy"]
 
-launched.hide()  # before a script makes a Trainer
+launched.hide_launcher()  # before a script makes a Trainer
 
 NAME = "elaswave"
 POSITION_KEY = "elaswave"  # position of the training in a checkpoint
@@ -40,7 +40,7 @@ class FabricStrategy(SingleDeviceStrategy):
     """
 
     def __init__(self, accumulate: int = 1, job: Job | None = None, **more: Any) -> None:
-        launched.check()
+        launched.check_launcher()
         super().__init__(**more)
         self.job = launched.hold_job(job, seed_of_lightning())
         self.__training = BatchwiseTraining(self.job, accumulate, "fabric.backward")
@@ -151,7 +151,7 @@ def refuse_fsdp(strategy: Any) -> None:
     """Refuse Lightning's own strategies for sharded models, which would wait for processes of their own."""
     names = [strategy] if isinstance(strategy, str) else [base.__name__ for base in type(strategy).__mro__]
     if any(word in name.lower() for name in names for word in ("fsdp", "modelparallel", "model_parallel")):
-        raise ConfigError("strategy", names[0], launched.NO_FSDP)
+        raise ConfigError("strategy", names[0], launched.FSDP_REFUSAL)
 
 
 def devices_of_worker(devices: Any, nodes: int) -> Any:
@@ -163,9 +163,9 @@ def devices_of_worker(devices: Any, nodes: int) -> Any:
         count = int(text)
     else:
         count = 1  # "auto"
-    if count == -1 or count * nodes in (1, launched.workers()):
+    if count == -1 or count * nodes in (1, launched.initial_workers()):
         return devices if count == 1 else "auto"
-    why = f"the job has {launched.workers()} workers with a device each; start as many, or write devices='auto'"
+    why = f"the job has {launched.initial_workers()} workers with a device each; start as many, or write devices='auto'"
     raise ConfigError("devices", devices, f"{why}, and leave num_nodes out" if nodes > 1 else why)
 
 
@@ -175,9 +175,9 @@ def _adapt_connector(connector: Any, kind: type) -> None:
 
     @wraps(plain_init)
     def init(self: Any, *, strategy: Any = "auto", devices: Any = "auto", num_nodes: int = 1, **more: Any) -> None:
-        if launched.in_job() or launched.unedited:
+        if launched.has_launcher() or launched.unedited_script:
             refuse_fsdp(strategy)
-            strategy = elastic_strategy(strategy) if launched.unedited else strategy
+            strategy = elastic_strategy(strategy) if launched.unedited_script else strategy
             if strategy == NAME or isinstance(strategy, kind):
                 devices = devices_of_worker(devices, num_nodes)
                 num_nodes = 1

@@ -225,7 +225,7 @@ class TrainerStrategy(SingleDeviceStrategy):
     """Makes a Trainer elastic; `job`: by default a new one, which ends with `fit`."""
 
     def __init__(self, job: Job | None = None, **more: Any) -> None:
-        launched.check()
+        launched.check_launcher()
         super().__init__(**more)
         self.job: Any = job
         self.__owns_job = job is None
@@ -284,7 +284,7 @@ class TrainerStrategy(SingleDeviceStrategy):
         self.__sigterm_handler = signal.getsignal(signal.SIGTERM)
         self.accumulate = self.trainer.accumulate_grad_batches
         self.trainer.accumulate_grad_batches = 1
-        self.workers = launched.workers()
+        self.workers = launched.initial_workers()
         for logger in self.trainer.loggers:  # a new worker would otherwise log to a folder with the next version
             if (folder := os.environ.get(RUN_FOLDER_VARIABLE)) and getattr(logger, "_version", "") is None:
                 logger._version = Path(folder).name

@@ -9,7 +9,7 @@ from inspect import Parameter
 from packaging.requirements import Requirement
 
 from elaswave.errors import ConfigError
-from elaswave.integrations.launched import starts_first
+from elaswave.integrations.launched import starts_as_main
 
 
 def check_releases(package: str, classes: Collection[type], own_methods: Collection[str] = ()) -> None:
@@ -25,7 +25,7 @@ def check_releases(package: str, classes: Collection[type], own_methods: Collect
     for kind in classes:
         for problem in _incompatibilities(kind, own_methods):
             raise ConfigError(package, version, f"{problem}, which elaswave replaces; install '{tested}'")
-    if starts_first():
+    if starts_as_main():
         sys.stderr.write(f"elaswave: {package} {version} is not tested with this release; {tested} is\n")
 
 

@@ -16,7 +16,7 @@ __all__ = ["TrainingArguments"]
 
 def choose_device(args: Any) -> torch.device:
     """Replaces the method that would create a process group, take the first GPU for the model, and count all."""
-    launched.hide()
+    launched.hide_launcher()
     device = _choose_device(args)
     if device.type != "cuda" or launched.device_index is None:
         return device
@@ -28,7 +28,7 @@ def choose_device(args: Any) -> torch.device:
 def post_init(args: Any) -> None:
     """The configs of TRL call this before they derive their own sizes."""
     _post_init(args)
-    divide_generation_batch(args, launched.workers())
+    divide_generation_batch(args, launched.initial_workers())
 
 
 _post_init = TrainingArguments.__post_init__

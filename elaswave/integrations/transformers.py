@@ -37,7 +37,7 @@ from elaswave.script.variables import openings
 
 __all__ = ["Elastic", "Seq2SeqTrainer", "Trainer"]
 
-launched.hide()  # before a script makes its TrainingArguments
+launched.hide_launcher()  # before a script makes its TrainingArguments
 
 HOW_TO_RESUME = "To go on, start the same again with trainer.train(resume_from_checkpoint=True), which finds"
 SET_BY_SAVING = ("best_model_checkpoint", "stateful_callbacks")  # fields of the state, on the worker that saves
@@ -67,7 +67,7 @@ class Elastic(_AnyTrainer):
         self.__job: Any = job
         self.job = job  # for scripts; a subclass may have any attribute, so only mangled names are used here
         self.__has_given_job = job is not None
-        self.__workers = launched.workers()
+        self.__workers = launched.initial_workers()
         self.__first_step: Step | None = None
         self.__steps: Any = iter(())
         self.__is_training = False

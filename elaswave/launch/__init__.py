@@ -8,11 +8,12 @@ EXPORTS = {
     "exit_report": "NODE_SOCKET exit_status_of exit_with install report_of send this_worker",
     "import_hooks": "replace_everywhere",
     "late_compiler": "import_compiler",
-    "launch_settings": "CHECKPOINT FOLLOWED GRACE JOURNAL SETTINGS SPARES TRAINER as_launched for_workers free_port "
-    "seeds_of settings_of",
+    "launch_settings": "CHECKPOINT_VARIABLE_PREFIX ELASTICITY_VARIABLE FOLLOWED_VARIABLE GRACE_VARIABLE "
+    "JOURNAL_VARIABLE SPARES_VARIABLE TRAINER_MODULE elasticity_of free_port seeds_of "
+    "variables_for_workers with_launcher_settings",
     "launcher.fork_server": "AdoptedProcess ForkServer",
     "launcher.started_script": "StartedScript original_of",
-    "launcher.torch_contract": "problems too_old",
+    "launcher.torch_contract": "problems why_too_old",
     "node_client": "BIND NodeClient given_local_rank",
     "notices": "Notice forwarded_signal launcher_signals leave_at_notice outlast_terminal",
     "on_host": "before_move",

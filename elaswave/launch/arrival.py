@@ -10,7 +10,7 @@ from elaswave.errors import DeadlineExceeded
 from elaswave.launch import seal
 from elaswave.launch.exit_report import ERROR_FILE, exit_with, is_worker, this_worker
 from elaswave.launch.import_hooks import AfterImport
-from elaswave.launch.launch_settings import OWN_PROCESSES, settings_of
+from elaswave.launch.launch_settings import OWN_PROCESSES, elasticity_of
 from elaswave.run.run_folder import current_run_folder, has_begun, of_first_training
 
 SPARE = "ELASWAVE_SPARE"
@@ -81,7 +81,7 @@ def wait_for_first_step() -> None:
     folder = _first_folder()
     if folder is None or has_begun(folder) or not seal.is_sealed():
         return
-    settings = settings_of({}, os.environ)
+    settings = elasticity_of({}, os.environ)
     deadline = Deadline(settings.wait_for_workers_s + settings.start_timeout_s + settings.collective_timeout_s)
     while not has_begun(folder):
         if deadline.passed():

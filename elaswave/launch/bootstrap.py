@@ -73,7 +73,8 @@ def is_worker_itself() -> bool:
     worker_pid = os.environ.get(WORKER_PID)
     parent = os.environ.get(PARENT_PID, "")
     if worker_pid is None and parent.isdigit() and _descends_from(int(parent)):
-        worker_pid = os.environ[WORKER_PID] = str(os.getpid())
+        worker_pid = str(os.getpid())
+        os.environ[WORKER_PID] = worker_pid
     return worker_pid == str(os.getpid())
 
 
@@ -87,7 +88,7 @@ def _descends_from(ancestor: int) -> bool:
 
 
 @contextlib.contextmanager
-def without_collections() -> Iterator[None]:
+def without_garbage_collection() -> Iterator[None]:
     """For imports: what they make is no garbage, and to look for some would take a sixth of their time."""
     was_enabled = gc.isenabled()
     gc.disable()
@@ -105,7 +106,7 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # ends an agent without a traceback, until it has workers to tell
     sys.argv = sys.argv[1:]
     if package := sys.argv[0].rpartition(".")[0]:
-        with without_collections(), contextlib.suppress(ImportError):  # which is raised again below
+        with without_garbage_collection(), contextlib.suppress(ImportError):  # which is raised again below
             importlib.import_module(package)
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

@@ -18,19 +18,27 @@ EPHEMERAL_RANGE_FILE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 DEFAULT_FIRST_EPHEMERAL = 32768
 PORT_CANDIDATES = 12_000
 PORT_TRIES = 100
-SETTINGS = "ELASWAVE_ELASTICITY"
+ELASTICITY_VARIABLE = "ELASWAVE_ELASTICITY"
 """A JSON object of `[elasticity]` settings; those of `--rdzv-conf` win over it. Workers get both from their agent."""
-SPARES = "ELASWAVE_SPARES"  # warm spares per node; wins over both
-CHECKPOINT = "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in capitals: its value, see `as_launched`
-GRACE = "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
-TRAINER = "elaswave.train"  # the module that trains what a config says
+SPARES_VARIABLE = "ELASWAVE_SPARES"  # warm spares per node; wins over both
+CHECKPOINT_VARIABLE_PREFIX = (
+    "ELASWAVE_CHECKPOINT_"  # followed by a key of `[checkpoint]` in capitals: its value, see `with_launcher_settings`
+)
+GRACE_VARIABLE = (
+    "ELASWAVE_GRACE_S"  # seconds the first node waits for an existing primary; short where there can be none
+)
+TRAINER_MODULE = "elaswave.train"  # the module that trains what a config says
 OWN_PROCESSES = "ELASWAVE_OWN_PROCESSES"
 """Set for a script that doesn't import elaswave, and must keep its processes: an elastic class may have refused it."""
 COUNTS_WITH_NVML = "PYTORCH_NVML_BASED_CUDA_CHECK"  # with this variable, torch looks for GPUs without initializing CUDA
 RANKS_PENDING = "ELASWAVE_RANKS_PENDING"
 """For workers of a job that may have several nodes: 1 until these have agreed on ranks for a process group, then 0."""
-JOURNAL = "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed
-FOLLOWED = "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
+JOURNAL_VARIABLE = (
+    "ELASWAVE_JOURNAL"  # path of the file in which the workers of a node tell new ones what they have missed
+)
+FOLLOWED_VARIABLE = (
+    "ELASWAVE_FOLLOWED"  # set to 1 when another process prints the run's events: agents and workers then don't
+)
 TORCH_CONF_KEYS = frozenset(
     {
         "timeout",
@@ -95,11 +103,11 @@ def _first_ephemeral() -> int:
     return max(first, PORT_CANDIDATES + 1025)
 
 
-def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
+def elasticity_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Sequence[str] = ()) -> Elasticity:
     """An agent's settings: `conf`, torchrun's `--rdzv-conf`, wins over `environ`, and that over `command`."""
     values: dict[str, Any] = {}
-    if command and command[0] == TRAINER:
-        values.update(load_command(command[1:], TRAINER).elasticity.model_dump(exclude_unset=True))
+    if command and command[0] == TRAINER_MODULE:
+        values.update(load_command(command[1:], TRAINER_MODULE).elasticity.model_dump(exclude_unset=True))
     values.update(_elasticity_in(environ))
     for key, value in conf.items():
         if key in Elasticity.model_fields:
@@ -107,18 +115,18 @@ def settings_of(conf: Mapping[str, Any], environ: Mapping[str, str], command: Se
         elif key not in TORCH_CONF_KEYS:
             known_keys = ", ".join(sorted(Elasticity.model_fields))
             raise ConfigError(f"--rdzv-conf {key}", value, f"unknown key; use one of {known_keys}")
-    if environ.get(SPARES):
-        values["spares"] = environ[SPARES]
+    if environ.get(SPARES_VARIABLE):
+        values["spares"] = environ[SPARES_VARIABLE]
     return _validated(values)
 
 
-def for_workers(settings: Elasticity) -> dict[str, str]:
-    """Environment variables that pass an agent's settings on to its workers; see `as_launched`."""
+def variables_for_workers(settings: Elasticity) -> dict[str, str]:
+    """Environment variables that pass an agent's settings on to its workers; see `with_launcher_settings`."""
     values = settings.model_dump(mode="json", exclude_unset=True, exclude={"spares"})
-    return {SETTINGS: json.dumps(values)} if values else {}
+    return {ELASTICITY_VARIABLE: json.dumps(values)} if values else {}
 
 
-def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
+def with_launcher_settings(config: Config, environ: Mapping[str, str]) -> Config:
     """A worker's config with the settings that its launcher was given.
 
     Those of `[elasticity]` win, as the node acts on them. Those of `[checkpoint]` hold where the script leaves the
@@ -136,16 +144,16 @@ def as_launched(config: Config, environ: Mapping[str, str]) -> Config:
 
 
 def _checkpoint_in(environ: Mapping[str, str]) -> dict[str, str]:
-    values = {key: environ.get(CHECKPOINT + key.upper(), "") for key in Checkpoint.model_fields}
+    values = {key: environ.get(CHECKPOINT_VARIABLE_PREFIX + key.upper(), "") for key in Checkpoint.model_fields}
     return {key: value for key, value in values.items() if value}
 
 
 def _elasticity_in(environ: Mapping[str, str]) -> dict[str, Any]:
-    text = environ.get(SETTINGS)
+    text = environ.get(ELASTICITY_VARIABLE)
     try:
         return dict(json.loads(text)) if text else {}
     except (TypeError, ValueError) as error:
-        raise ConfigError(SETTINGS, text, f"must be a JSON object: {error}") from None
+        raise ConfigError(ELASTICITY_VARIABLE, text, f"must be a JSON object: {error}") from None
 
 
 def _validated(values: Mapping[str, Any]) -> Elasticity:

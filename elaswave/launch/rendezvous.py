@@ -27,7 +27,7 @@ from elaswave.base.clock import Deadline
 from elaswave.base.topology import LOOPBACK_ONLY
 from elaswave.errors import ElasWaveError, LaunchError
 from elaswave.launch import bootstrap
-from elaswave.launch.launcher.output import Monitor
+from elaswave.launch.launcher.output import MonitorProcess
 from elaswave.launch.notices import end_as_first_process
 from elaswave.run import run_folder
 
@@ -54,16 +54,16 @@ def get_handler() -> Callable[[RendezvousParameters], "ElasticRendezvous"]:
 def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
     """Check all settings before any process is started, and replace torchrun's agent by ours."""
     from elaswave.control.protocol.secret import variables_on_one_machine
-    from elaswave.launch.launch_settings import FOLLOWED, RANKS_PENDING, are_loopback, seeds_of, settings_of
+    from elaswave.launch.launch_settings import FOLLOWED_VARIABLE, RANKS_PENDING, are_loopback, elasticity_of, seeds_of
     from elaswave.launch.launcher import torch_contract
 
     _show_our_errors_plainly()
     end_as_first_process()
-    if os.environ.get(FOLLOWED) == "1":
+    if os.environ.get(FOLLOWED_VARIABLE) == "1":
         log.setLevel(logging.ERROR)
-    if (message := torch_contract.too_old()) is not None:
+    if (message := torch_contract.why_too_old()) is not None:
         raise LaunchError(message)
-    settings = settings_of(params.config, os.environ, _module_of_workers())
+    settings = elasticity_of(params.config, os.environ, _module_of_workers())
     handler = ElasticRendezvous(params, settings, seeds_of(params.endpoint, params.max_nodes))
     if params.max_nodes == 1 or are_loopback(handler.seeds):
         os.environ.update(variables_on_one_machine())
@@ -80,7 +80,7 @@ def create_handler(params: RendezvousParameters) -> "ElasticRendezvous":
         local_agent.install()
         gc.freeze()  # imported modules are never garbage: skipping them lets the agent exit faster
         return handler
-    handler.supervised = True
+    handler.is_supervised = True
     os.environ[bootstrap.SUPERVISE] = "1"
     log.warning(
         "elaswave: torchrun's agent cannot be replaced; each worker gets a supervisor instead "
@@ -95,8 +95,8 @@ class ElasticRendezvous(RendezvousHandler):
 
     Attributes:
         local_world_size: workers of this node; set by the agent, as torchrun doesn't pass it to handlers.
-        leaving: SIGTERM arrived: this node leaves, and the job continues.
-        supervised: torchrun's own agent runs the workers, and supervisors replace them.
+        is_leaving: SIGTERM arrived: this node leaves, and the job continues.
+        is_supervised: torchrun's own agent runs the workers, and supervisors replace them.
         has_parent_launcher: another process of ElasWave runs this agent, and tells the user about signals.
     """
 
@@ -106,14 +106,14 @@ class ElasticRendezvous(RendezvousHandler):
         self.settings = settings
         self.seeds = seeds
         self.local_world_size: int | None = None
-        self.leaving = False
-        self.supervised = False
+        self.is_leaving = False
+        self.is_supervised = False
         self.has_parent_launcher = bootstrap.PARENT_PID in os.environ
         self.max_nodes = params.max_nodes
         self._params = params
         self._service: NodeService | None = None
         self._events = JsonlSink()
-        self._monitor = Monitor(settings.monitor)
+        self._monitor = MonitorProcess(settings.monitor)
         self._known_folder = run_folder.known_before_start(params.run_id, os.environ)
 
     def get_backend(self) -> str:
@@ -146,8 +146,8 @@ class ElasticRendezvous(RendezvousHandler):
         from elaswave.launch.launch_settings import free_port
 
         if self._service is None:
-            self.enter()
-        elif self.supervised:
+            self.enter_job()
+        elif self.is_supervised:
             raise self._service.error or LaunchError("a worker of this node failed for good; see its message above")
         # torchrun then assigns ranks without the store, on which nodes that join later would block
         os.environ["TORCH_ELASTIC_WORKER_IDENTICAL"] = "1"
@@ -158,20 +158,21 @@ class ElasticRendezvous(RendezvousHandler):
         store = RendezvousStoreInfo("127.0.0.1", free_port())  # for a script that creates its own process group
         return RendezvousInfo(cast("Store", ExitBarrier(self)), index, size, store)
 
-    def enter(self) -> "NodeService":
+    def enter_job(self) -> "NodeService":
         """Join the job or found it; a node that was in it before only joins. Returns early if this node leaves."""
-        from elaswave.launch.launch_settings import for_workers
+        from elaswave.launch.launch_settings import variables_for_workers
 
         self._stop_service()
         former_peers = [] if self._service is None else self._service.peers
-        service = self._service = self._make_service(former_peers)
+        service = self._make_service(former_peers)
+        self._service = service
         service.start()
         if not self._await_admission(service):
             return service
         folder = self._folder_of(service.job_started)
         self._events.open(run_folder.ensure(folder, service.node_index), service.node_id)
         self._monitor.start(folder)
-        os.environ.update(service.worker_env() | for_workers(self.settings))
+        os.environ.update(service.worker_env() | variables_for_workers(self.settings))
         os.environ[run_folder.RUN_FOLDER_VARIABLE] = str(folder)
         os.environ[bootstrap.PARENT_PID] = str(os.getpid())
         return service
@@ -180,7 +181,7 @@ class ElasticRendezvous(RendezvousHandler):
         """False if this node is told to leave before. The service's search has a limit, and raises when it is over."""
         next_report = Deadline(SEARCH_REPORTED_S)
         while not service.wait_admitted(Deadline(POLL_S)):
-            if self.leaving:
+            if self.is_leaving:
                 return False
             if next_report.passed():
                 next_report = Deadline(2 * next_report.timeout_s)
@@ -193,7 +194,7 @@ class ElasticRendezvous(RendezvousHandler):
 
     def wait_for_others(self, deadline: Deadline) -> None:
         """After the end of this node's workers, wait until the view has no members, or this node leaves the job."""
-        while not (self.leaving or deadline.passed()):
+        while not (self.is_leaving or deadline.passed()):
             view = self.node().wait_empty(Deadline(POLL_S))
             if view is None or not view.members or self.node().error is not None:
                 return
@@ -211,12 +212,14 @@ class ElasticRendezvous(RendezvousHandler):
         from elaswave.control.protocol.secret import job_secret
         from elaswave.control.protocol.tls import Tls
         from elaswave.control.service.node import NodeService
-        from elaswave.launch.launch_settings import GRACE
+        from elaswave.launch.launch_settings import GRACE_VARIABLE
         from elaswave.run.events import Recorder
 
         timeouts = Timeouts.from_settings(self.settings)
-        if os.environ.get(GRACE) or self.max_nodes == 1:  # a single-node job has no other primary
-            timeouts = dataclasses.replace(timeouts, grace_s=float(os.environ.get(GRACE) or SINGLE_NODE_GRACE_S))
+        if os.environ.get(GRACE_VARIABLE) or self.max_nodes == 1:  # a single-node job has no other primary
+            timeouts = dataclasses.replace(
+                timeouts, grace_s=float(os.environ.get(GRACE_VARIABLE) or SINGLE_NODE_GRACE_S)
+            )
         run_id = self.get_run_id()
         # all nodes must derive the same path before they have agreed on anything
         witness_folder = self._known_folder or run_folder.parent_of_runs(os.environ)

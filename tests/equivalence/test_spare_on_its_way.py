@@ -7,7 +7,7 @@ from support.training import MiniJob, Starter, digests, fault, wait_until
 
 from elaswave.core.choice import Choice
 from elaswave.faults.orders import release
-from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.run.event_files import Follower
 from elaswave.run.events import Kind
 
@@ -20,7 +20,7 @@ def test_the_first_loss_is_not_waited_for_and_the_second_is(starter: Starter, fo
     with MiniJob(starter, tmp_path / "one", workers=1, steps=STEPS) as job:
         reference = digests(job.wait())
     faults = fault([0], "forward", 3, "hold") + fault([1], "backward", 2) + fault([1], "backward", 8)
-    options = {"module": given_times.__name__, "variables": {given_times.MODULE: TRAINER}, "replace": False}
+    options = {"module": given_times.__name__, "variables": {given_times.MODULE: TRAINER_MODULE}, "replace": False}
     with MiniJob(starter, folder, workers=2, steps=STEPS, faults=faults, **options) as job:
         job.await_loss(Kind.RECOVERY)
         job.spawn(1)

@@ -16,7 +16,7 @@ from support.launch_job import ToyJob
 
 from elaswave.launch import bootstrap
 from elaswave.launch.launcher import fork_server
-from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, Server
+from elaswave.launch.launcher.fork_server import SIGNAL_HANDLERS, AdoptedProcess, ForkServer, ForkServerLoop
 from elaswave.launch.launcher.started_script import PYTHON, StartedScript
 
 WAIT_S = 150
@@ -174,7 +174,7 @@ def test_an_import_that_copies_the_environment_has_read_no_variable(monkeypatch:
     def imported(name: str) -> None:
         _ = os.environ.copy(), dict(os.environ), {**os.environ}, [*os.environ.items()], os.environ.get("ASKED")
 
-    monkeypatch.setattr(fork_server, "TRAINING", ())
+    monkeypatch.setattr(fork_server, "PRELOADED_MODULES", ())
     monkeypatch.setattr(fork_server, "_import_name", imported)
     monkeypatch.setenv(fork_server.COUNTS_WITH_NVML, "1")
     assert fork_server.import_early(["library"]) == {"ASKED"}
@@ -200,7 +200,7 @@ def test_a_server_that_was_killed_is_started_again(folder: Path, server: ForkSer
         assert worker.poll() is None, "a worker outlives the server"
         worker.kill()
         assert worker.wait(WAIT_S) == -signal.SIGKILL
-    server._is_first = True  # wait for the imports
+    server._is_first_wait = True  # wait for the imports
     assert outcome(server, folder, "show.py")[0] == 0
 
 
@@ -208,7 +208,7 @@ def test_a_server_ends_quietly_when_its_agent_has_ended():
     for unread in (b"", b"unread"):  # which makes the kernel reset the connection
         ours, theirs = socket.socketpair()
         theirs.sendall(unread)
-        server = Server.__new__(Server)
+        server = ForkServerLoop.__new__(ForkServerLoop)
         server._channel = theirs
         ours.close()
         with pytest.raises(SystemExit) as ended:

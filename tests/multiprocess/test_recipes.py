@@ -14,7 +14,7 @@ from support.slurm import Slurm
 
 from elaswave.cli.serve import address_of
 from elaswave.config import load
-from elaswave.launch.launch_settings import seeds_of, settings_of
+from elaswave.launch.launch_settings import elasticity_of, seeds_of
 from elaswave.launch.unedited import marks
 from elaswave.run.run_folder import EVENTS_FOLDER
 
@@ -105,7 +105,7 @@ def check_command(words: list[str], hosts: list[str]) -> dict[str, str]:
     """What torchrun is told makes sense to it; returns the options."""
     options = dict(re.fullmatch(r"--([^=]+)=(.*)", word).groups() for word in words if word.startswith("--"))
     assert {host.partition(".")[0] for host, _ in seeds_of(options["rdzv-endpoint"], 4)} <= set(hosts)
-    settings_of(dict(item.split("=") for item in options.get("rdzv-conf", "").split(",") if item), {})
+    elasticity_of(dict(item.split("=") for item in options.get("rdzv-conf", "").split(",") if item), {})
     return options
 
 

@@ -26,7 +26,7 @@ from elaswave.engines.deepspeed import settings as deepspeed
 from elaswave.engines.deepspeed.settings import batch_of, overrides_for
 from elaswave.errors import ConfigError, ElasWaveError, LaunchError, ProtocolError
 from elaswave.faults import checker, scenario
-from elaswave.launch.launch_settings import SETTINGS, seeds_of, settings_of
+from elaswave.launch.launch_settings import ELASTICITY_VARIABLE, elasticity_of, seeds_of
 from elaswave.links.inbox import Inbox
 from elaswave.links.link import FrameKind, Link, pack
 from elaswave.run.monitor.live_server import RunPages
@@ -241,7 +241,7 @@ def launch(data: bytes) -> None:
     given, _, words = rest.partition("\n")
     for part in (
         lambda: seeds_of(endpoint, 2),
-        lambda: settings_of({}, {SETTINGS: given}),
+        lambda: elasticity_of({}, {ELASTICITY_VARIABLE: given}),
         lambda: load(None, words.split(" ")),
     ):
         try:

@@ -11,7 +11,7 @@ from functools import cache
 from pathlib import Path
 
 from elaswave.launch import bootstrap
-from elaswave.launch.launcher.fork_server import READ_EARLY, AdoptedProcess, ForkServer, first_environment
+from elaswave.launch.launcher.fork_server import EARLY_PREFIXES, AdoptedProcess, ForkServer, environment_at_start
 from elaswave.launch.launcher.started_script import StartedScript
 
 TESTS = Path(__file__).parents[1]
@@ -23,7 +23,7 @@ ENVIRONMENT = {
     **bootstrap.worker_variables({}),  # as `elaswave run` sets them, so that workers are forked from their agent
 }
 """What a program needs to be forked; those with other such variables get an interpreter of their own."""
-FIRST = {**first_environment(), "CUDA_VISIBLE_DEVICES": ""}
+FIRST = {**environment_at_start(), "CUDA_VISIBLE_DEVICES": ""}
 Process = subprocess.Popen[bytes] | AdoptedProcess
 
 
@@ -37,7 +37,7 @@ def _server(path: str) -> ForkServer:
 
 def inherited() -> dict[str, str]:
     """Variables of this process, without those of its imports: with scikit-learn's, no program would be forked."""
-    return {name: value for name, value in os.environ.items() if name in FIRST or not name.startswith(READ_EARLY)}
+    return {name: value for name, value in os.environ.items() if name in FIRST or not name.startswith(EARLY_PREFIXES)}
 
 
 def start(words: Sequence[str], environment: Mapping[str, str], folder: Path, output: int, errors: int) -> Process:

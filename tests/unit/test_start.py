@@ -8,7 +8,7 @@ from support.training import TINY
 
 from elaswave import train
 from elaswave.config import from_mapping
-from elaswave.launch.launch_settings import FOLLOWED
+from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
 CODE = """
 import sys
@@ -52,6 +52,6 @@ def test_one_worker_names_the_files_that_are_left_out(tmp_path, monkeypatch, cap
     config = from_mapping({"data": {"source": "text", "path": str(tmp_path)}})
     for rank, followed, says in (("0", "0", True), ("1", "0", False), ("0", "1", False)):
         monkeypatch.setenv("RANK", rank)
-        monkeypatch.setenv(FOLLOWED, followed)
+        monkeypatch.setenv(FOLLOWED_VARIABLE, followed)
         train._name_skipped(config)
         assert ("1 texts; skipped: b.bin (not a text)" in capsys.readouterr().err) == says

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from elaswave.core.recheck.verdict import Cause, Verdict
-from elaswave.launch.launch_settings import FOLLOWED
+from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 
 BURN_IN = "elaswave doctor --burn-in 600"
 NOT_COMPARED = "Nobody leaves, and batches aren't compared any more"
@@ -113,6 +113,6 @@ def _result_of(finding: Finding) -> str:
 
 def tell_user(message: str) -> None:
     """Print the message of an event, unless the launcher prints the run's events."""
-    if os.environ.get(FOLLOWED) != "1":
+    if os.environ.get(FOLLOWED_VARIABLE) != "1":
         sys.stderr.write(f"elaswave: {message}\n")
         sys.stderr.flush()

@@ -42,7 +42,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     session.connect_to_launcher()
     engine.warm_up()
     config = config or Config()
-    batch = batch_of(deepspeed_settings, launched.workers())
+    batch = batch_of(deepspeed_settings, launched.initial_workers())
     sizes = {**asdict(batch), "steps": steps, "numerics": Numerics.FAST}  # for readers of the run folder
     config = config.model_copy(
         update={

@@ -7,7 +7,7 @@ from elaswave.errors import ConfigError
 from elaswave.integrations import launched
 
 REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
-    "fsdp": (bool, launched.NO_FSDP),
+    "fsdp": (bool, launched.FSDP_REFUSAL),
     "deepspeed": (bool, "leave it out, or see docs/deepspeed.md"),
     "parallelism_config": (bool, "every worker computes whole batches; leave it out"),
     "auto_find_batch_size": (bool, "a step must be the same on every worker; set per_device_train_batch_size"),
@@ -24,7 +24,7 @@ REFUSED: dict[str, tuple[Callable[[Any], Any], str]] = {
 
 def check_arguments(args: Any) -> None:
     """Refuse options that are not elastic."""
-    launched.check()
+    launched.check_launcher()
     for name, (is_refused, why) in REFUSED.items():
         value = getattr(args, name, None)
         if is_refused(value):

@@ -9,7 +9,7 @@ from pathlib import Path
 from elaswave.config import Config
 from elaswave.lab.bench import jobs, train
 from elaswave.lab.bench.jobs import FaultKind, InjectedFault, LoggedJob, Processes, RecoveryCost
-from elaswave.launch.launch_settings import SPARES, free_port
+from elaswave.launch.launch_settings import SPARES_VARIABLE, free_port
 from elaswave.run import run_folder
 from elaswave.run.event_fields import FaultInjected
 from elaswave.run.event_files import JsonlSink
@@ -41,7 +41,7 @@ class ElasWaveJob(LoggedJob):
             self._start_node(processes, number, workers)
 
     def _start_node(self, processes: Processes, number: int, workers: int) -> None:
-        variables = {SPARES: str(self._config.elasticity.spares)}
+        variables = {SPARES_VARIABLE: str(self._config.elasticity.spares)}
         variables[run_folder.PARENT_VARIABLE] = str(processes.folder / "runs")
         self._launch(processes, f"torchrun-{number}", workers, self._rendezvous, variables)
 

@@ -20,7 +20,7 @@ from elaswave.errors import BenchError
 from elaswave.faults.scenario import FAULTS
 from elaswave.lab.bench.forked import FORK, Child
 from elaswave.launch import bootstrap
-from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import StartedScript
 from elaswave.run.event_files import JsonlSink
@@ -46,7 +46,9 @@ class Starter:
     def __init__(self, *modules: str, **variables: str) -> None:
         of_workers = {"OMP_NUM_THREADS": "1", bootstrap.PARENT_PID: str(os.getpid()), VARIABLE: SECRET}
         self._environment = {**os.environ, **bootstrap.worker_variables(os.environ), **of_workers, **variables}
-        trainer = StartedScript(["-m", TRAINER, "--config", os.devnull])  # without any, its parser prints an error
+        trainer = StartedScript(
+            ["-m", TRAINER_MODULE, "--config", os.devnull]
+        )  # without any, its parser prints an error
         self._server = ForkServer(trainer, [STACKS, *modules], self._environment)
 
     def wait_for_imports(self) -> None:
@@ -80,7 +82,7 @@ class MiniJob:
         faults: str = "",  # a scenario as TOML; none when empty
         replace: bool = True,  # start dead workers again in `wait`, as a launcher would
         suspicion_s: float = 2.0,
-        module: str = TRAINER,  # that every worker runs, with the config's words as its arguments
+        module: str = TRAINER_MODULE,  # that every worker runs, with the config's words as its arguments
         script: Sequence[str] = (),  # and its arguments, which every worker runs instead
         variables: Mapping[str, str] | None = None,  # of the workers
     ) -> None:

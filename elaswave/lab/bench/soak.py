@@ -192,10 +192,10 @@ class SoakJob:
         environment = {
             **self._variables,
             run_folder.RUN_FOLDER_VARIABLE: str(self.folder),
-            launch_settings.SETTINGS: json.dumps(_ELASTICITY),
-            launch_settings.SPARES: "1",
-            launch_settings.GRACE: "0.05",
-            launch_settings.FOLLOWED: "1",
+            launch_settings.ELASTICITY_VARIABLE: json.dumps(_ELASTICITY),
+            launch_settings.SPARES_VARIABLE: "1",
+            launch_settings.GRACE_VARIABLE: "0.05",
+            launch_settings.FOLLOWED_VARIABLE: "1",
         }
         arguments = torchrun_arguments(WORKERS, *self._words, more=more)
         self._started.start(name, "torch.distributed.run", arguments, environment)

@@ -32,7 +32,7 @@ from elaswave.lab.bench.forked import connect
 from elaswave.lab.bench.miniature import local_node
 from elaswave.lab.bench.part_meter import BACKWARD, FORWARD, METER, OPTIMIZER, REDUCE, REST, SUMS
 from elaswave.lab.bench.workload import Workload
-from elaswave.launch.launch_settings import FOLLOWED
+from elaswave.launch.launch_settings import FOLLOWED_VARIABLE
 from elaswave.run.run_folder import RUN_FOLDER_VARIABLE
 from elaswave.state.numerics.threads import pin_threads
 
@@ -47,7 +47,7 @@ def node_service(name: str, config: Config, workers: int) -> Iterator[Mapping[st
         tempfile.TemporaryDirectory(prefix="elaswave-bench-") as folder,
         local_node(run_id, workers, Timeouts.from_settings(config.elasticity)) as environment,
     ):
-        yield {**environment, RUN_FOLDER_VARIABLE: folder, FOLLOWED: "1"}
+        yield {**environment, RUN_FOLDER_VARIABLE: folder, FOLLOWED_VARIABLE: "1"}
 
 
 class LayersTrainer:

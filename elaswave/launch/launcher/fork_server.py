@@ -36,23 +36,23 @@ from elaswave.launch import bootstrap, exit_report
 from elaswave.launch.exit_report import NODE_SOCKET
 from elaswave.launch.launch_settings import COUNTS_WITH_NVML
 from elaswave.launch.launcher import started_script
-from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN, StartedScript
+from elaswave.launch.launcher.started_script import PYTHON, UNKNOWN_VARIABLE, StartedScript
 
-TRAINING = (
+PRELOADED_MODULES = (
     "torch",
     "elaswave.job",
     "elaswave.engines.loop.engine",
     "elaswave.engines.layers.handles",
     "elaswave.engines.layers.models.build",
 )
-READ_EARLY = (
+EARLY_PREFIXES = (
     *("FX_", "KINETO_", "PYTHON", "PYTORCH_", "TORCH"),
     *("ATEN_", "DNNL_", "GOMP_", "KMP_", "MKL_", "OMP_", "ONEDNN_", "OPENBLAS_"),
     *("GLIBC_", "LD_", "MALLOC_"),
 )
 """Prefixes of variables that are read when Python starts, or when torch and its libraries are loaded."""
-READ_LATE = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
-"""Prefixes of variables that are read later, although `READ_EARLY` matches them."""
+LATE_PREFIXES = ("TORCHELASTIC_", "TORCH_ELASTIC_", "TORCH_NCCL_")
+"""Prefixes of variables that are read later, although `EARLY_PREFIXES` matches them."""
 AGENT_ENDS_S = 1.0  # within this time a killed agent is gone, after its workers
 PID_BYTES = 4
 SIGNAL_HANDLERS = {
@@ -95,8 +95,8 @@ def import_early(script_modules: Sequence[str]) -> frozenset[str]:
     os.environ.__class__ = _WatchedEnvironment
     os.environ[COUNTS_WITH_NVML] = "1"
     try:
-        with bootstrap.without_collections():
-            for name in TRAINING:
+        with bootstrap.without_garbage_collection():
+            for name in PRELOADED_MODULES:
                 importlib.import_module(name)
             for name in script_modules:
                 _import_name(name)
@@ -139,7 +139,11 @@ def _import_name(name: str) -> None:
 
 def affects_imports(name: str, variables_read: frozenset[str]) -> bool:
     """Whether the result of imports, which were seen to read some variables, may depend on an environment variable."""
-    return name == UNKNOWN or name in variables_read or (name.startswith(READ_EARLY) and not name.startswith(READ_LATE))
+    return (
+        name == UNKNOWN_VARIABLE
+        or name in variables_read
+        or (name.startswith(EARLY_PREFIXES) and not name.startswith(LATE_PREFIXES))
+    )
 
 
 def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], variables_read: frozenset[str]) -> bool:
@@ -148,7 +152,7 @@ def imports_would_differ(first: Mapping[str, str], second: Mapping[str, str], va
     return any(affects_imports(name, variables_read) for name in changed_names)
 
 
-def first_environment() -> dict[str, str]:
+def environment_at_start() -> dict[str, str]:
     words = Path("/proc/self/environ").read_bytes().split(b"\0")
     return dict(os.fsdecode(word).split("=", 1) for word in words if b"=" in word)
 
@@ -218,14 +222,16 @@ def exit_as_python_would(error: BaseException | None) -> NoReturn:
     os._exit(status & 0xFF)
 
 
-class Server:
+class ForkServerLoop:
+    """What runs in the fork server's process; `ForkServer` is the agent's handle of it."""
+
     def __init__(self, agent: int, channel: socket.socket) -> None:
         self._agent = agent
         self._channel = channel
-        self._workers: dict[int, int] = {}  # the process id of each, by a descriptor that tells of its end
+        self._worker_pids: dict[int, int] = {}  # by a descriptor that tells of the process's end
         for number in SIGNAL_HANDLERS:
             signal.signal(number, signal.SIG_IGN)
-        self._environment = first_environment()
+        self._environment = environment_at_start()
         setup = self._receive()[0]
         words = setup["words"]
         is_script = words[0].lower().endswith(".py")
@@ -256,7 +262,7 @@ class Server:
                 self._watch_workers()
                 request, descriptors = self._receive()
             except SystemExit:
-                for worker in self._workers.values():
+                for worker in self._worker_pids.values():
                     kill_session(worker)
                 raise
             if self._is_usable and not imports_would_differ(
@@ -264,7 +270,7 @@ class Server:
             ):
                 if self._fork():
                     self._channel.close()
-                    for descriptor in self._workers:
+                    for descriptor in self._worker_pids:
                         os.close(descriptor)
                     become_worker(**request, descriptors=descriptors, agent=self._agent)
                     return request["words"]
@@ -279,11 +285,11 @@ class Server:
         If they have ended with the agent, its connection breaks a moment later.
         """
         channel = self._channel.fileno()
-        while channel not in (ready := select.select([channel, *self._workers], [], [])[0]):
+        while channel not in (ready := select.select([channel, *self._worker_pids], [], [])[0]):
             if select.select([channel], [], [], AGENT_ENDS_S)[0]:
                 return
             for descriptor in ready:
-                del self._workers[descriptor]
+                del self._worker_pids[descriptor]
                 os.close(descriptor)
 
     def _fork(self) -> bool:
@@ -318,7 +324,7 @@ class Server:
         self._answer(pid=worker)
         if worker:
             if (descriptor := open_process(worker)) is not None:
-                self._workers[descriptor] = worker
+                self._worker_pids[descriptor] = worker
             os.write(start_writer, b"1")
         os.close(start_writer)
         return False
@@ -347,7 +353,7 @@ def serve(channel: socket.socket, agent: int) -> NoReturn:
     try:
         show_command(["elaswave: fork server"])
         bootstrap.die_with_parent(agent)
-        started_script.run(Server(agent, channel).serve())
+        started_script.run(ForkServerLoop(agent, channel).serve())
     except BaseException as raised:
         error = raised
     exit_as_python_would(error)
@@ -360,7 +366,9 @@ class AdoptedProcess(subprocess.Popen[bytes]):
         self.pid = pid
         self.args = list(args)
         self.returncode = None
-        self.stdin = self.stdout = self.stderr = None
+        self.stdin = None
+        self.stdout = None
+        self.stderr = None
         self._child_created = True
         self._waitpid_lock = threading.Lock()
         self._sigint_wait_secs = 0.0
@@ -386,14 +394,14 @@ class ForkServer:
         }
         self._environment = environment
         self._folder = os.getcwd()
-        self._starts = 0
-        self._is_first = True
+        self._start_count = 0
+        self._is_first_wait = True
         self._start()
 
     def _start(self) -> None:
-        self._starts = self._starts + 1
+        self._start_count += 1
         self._is_ready = False
-        if self._starts > STARTS_MAX:
+        if self._start_count > STARTS_MAX:
             return  # `fork` would not use it
         self._socket, server_end = socket.socketpair()
         self._socket.settimeout(FORK_TIMEOUT_S)
@@ -421,8 +429,8 @@ class ForkServer:
 
     def wait_for_imports(self) -> bool:
         """Whether the server can fork now; only the first call waits for that."""
-        patience_s = IMPORT_TIMEOUT_S if self._is_first else 0.0
-        self._is_first = False
+        patience_s = IMPORT_TIMEOUT_S if self._is_first_wait else 0.0
+        self._is_first_wait = False
         if not self._is_ready and select.select([self._socket], [], [], patience_s)[0]:
             self._is_ready = bool(receive_message(self._socket)[0]["ready"])
         return self._is_ready
@@ -431,7 +439,7 @@ class ForkServer:
         self, words: Sequence[str], environment: Mapping[str, str], stdout: int, stderr: int
     ) -> AdoptedProcess | None:
         """Start a worker; None if the caller has to. The first call waits until the server has done its imports."""
-        if self._starts > STARTS_MAX:
+        if self._start_count > STARTS_MAX:
             return None
         try:
             if not self.wait_for_imports():
@@ -455,7 +463,7 @@ class ForkServer:
 
 def _can_serve(environment: Mapping[str, str]) -> bool:
     """Whether a fork of this process can be the server: it has imported torch as a worker would, and has one thread."""
-    is_alike = not imports_would_differ(first_environment(), environment, frozenset())
+    is_alike = not imports_would_differ(environment_at_start(), environment, frozenset())
     return is_alike and "torch" in sys.modules and threading.active_count() == 1
 
 

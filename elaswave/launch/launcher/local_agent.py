@@ -31,7 +31,9 @@ if TYPE_CHECKING:
     from elaswave.launch.rendezvous import ElasticRendezvous
 
 EXIT_AFTER_LEAVE_S = 5.0  # how long workers may take to exit after they have left
-OTHERS_S = 2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
+WAIT_FOR_OTHERS_S = (
+    2.0  # how long a node that has left waits for the others to leave, too, which decides its exit status
+)
 TORCH_SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"  # at which torch kills all workers; from torch 2.9 on
 
 log = logging.getLogger("elaswave.launch")
@@ -57,7 +59,7 @@ class ElasticAgent(LocalElasticAgent):
         self._handler: ElasticRendezvous = spec.rdzv_handler  # type: ignore[assignment]
         self._handler.local_world_size = spec.local_world_size
         self._notice = notices.Notice()
-        self._notices = notices.launcher_signals()
+        self._notice_signals = notices.launcher_signals()
         self._spot_notice = threading.Event()
         self._why_leaving = ""  # if not for a signal
         notices.outlast_terminal()
@@ -69,7 +71,7 @@ class ElasticAgent(LocalElasticAgent):
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, Any]:
         # torch's context starts each worker with this function
         processes.get_subprocess_handler = partial(WorkerProcess, self._program)  # type: ignore[assignment]
-        with _hangups_as_before():
+        with _keeping_sighup_ignored():
             pids = super()._start_workers(worker_group)
         if type(self._pcontext) is SubprocessContext:  # a function entry point keeps torch's own behaviour
             self._supervise(self._pcontext, worker_group.spec.max_restarts)
@@ -101,13 +103,13 @@ class ElasticAgent(LocalElasticAgent):
         if settings.spot_cloud:
             self._spot_notice = spot.watch(settings.spot_cloud, settings.metadata_url)
         if threading.current_thread() is threading.main_thread():
-            for number in self._notices:
+            for number in self._notice_signals:
                 signal.signal(number, self._on_notice)
 
     def _on_notice(self, number: int, _frame: FrameType | None) -> None:
         """Leave at the next check; a second signal kills all workers of this node at once."""
         if not self._notice.record(number):
-            self._handler.leaving = True
+            self._handler.is_leaving = True
             return
         if isinstance(self._pcontext, PerRankContext):
             self._pcontext.workers.kill_all()
@@ -118,7 +120,7 @@ class ElasticAgent(LocalElasticAgent):
         if not isinstance(context, PerRankContext):
             return super()._monitor_workers(worker_group)
         self._check_other_notices()
-        if self._handler.leaving:
+        if self._handler.is_leaving:
             self._leave(context)
             if status := self._status_after_leave(context):
                 raise SystemExit(status)
@@ -126,7 +128,7 @@ class ElasticAgent(LocalElasticAgent):
                 state=WorkerState.SUCCEEDED, return_values={worker.global_rank: None for worker in worker_group.workers}
             )
         self._check_membership(context)
-        if self._handler.leaving:  # it was told to while it looked for its job
+        if self._handler.is_leaving:  # it was told to while it looked for its job
             return RunResult(state=WorkerState.HEALTHY)
         self._update_pids(context, worker_group)
         result = super()._monitor_workers(worker_group)
@@ -139,13 +141,13 @@ class ElasticAgent(LocalElasticAgent):
 
     def _check_other_notices(self) -> None:
         """Notices of the cloud and of other nodes act like SIGTERM, but a real one that follows is no second signal."""
-        if self._handler.leaving:
+        if self._handler.is_leaving:
             return
         if self._spot_notice.is_set():
             self._why_leaving = "the cloud takes this machine back"
         elif self._handler.node().is_told_to_stop:
             self._why_leaving = "another node has got notice"
-        self._handler.leaving |= bool(self._why_leaving)
+        self._handler.is_leaving |= bool(self._why_leaving)
 
     def _exit_barrier(self) -> None:
         """After the end of this node's workers, wait until the view has no members."""
@@ -171,8 +173,8 @@ class ElasticAgent(LocalElasticAgent):
             raise error
         log.warning("elaswave: this node is no longer part of the job (%s); joining again as a new node", error)
         context.workers.kill_all()
-        service = self._handler.enter()
-        if not self._handler.leaving:
+        service = self._handler.enter_job()
+        if not self._handler.is_leaving:
             context.workers.restart_all(service)
 
     def _update_pids(self, context: PerRankContext, worker_group: WorkerGroup) -> None:
@@ -182,16 +184,15 @@ class ElasticAgent(LocalElasticAgent):
 
     def _leave(self, context: PerRankContext) -> None:
         timeout_s = self._handler.settings.leave_timeout_s
-        name = (self._notice.signal or signal.SIGTERM).name
+        received = self._notice.signal or signal.SIGTERM
         if not self._handler.has_parent_launcher:
             when = "" if context.workers.rounds.keeps_processes else " after the current step"
             hint = "" if self._why_leaving else "; repeat it to end at once"
-            log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", self._why_leaving or name, when, timeout_s, hint)
+            why = self._why_leaving or received.name
+            log.warning("elaswave: %s: leaving%s (at most %.0f s)%s", why, when, timeout_s, hint)
         if self._handler.settings.stop_together:
             self._handler.node().stop_job()
-        context.workers.rounds.ask_to_end(
-            notices.forwarded_signal(self._notice.signal or signal.SIGTERM), Deadline(timeout_s)
-        )
+        context.workers.rounds.ask_to_end(notices.forwarded_signal(received), Deadline(timeout_s))
         context.workers.kill_newcomers()
         is_interrupt = self._notice.signal == signal.SIGINT
         is_at_rest = self._handler.node().at_rest()
@@ -208,7 +209,7 @@ class ElasticAgent(LocalElasticAgent):
         service = self._handler.node()
         settings = self._handler.settings
         # a scheduler that stops all together may kill the others as soon as this node has ended
-        view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else OTHERS_S))
+        view = service.wait_empty(Deadline(settings.leave_timeout_s if settings.stop_together else WAIT_FOR_OTHERS_S))
         if view is not None and view.finished:
             return 0
         if view is not None and context.workers.rounds.others_go_on(view) and not settings.stop_together:
@@ -217,7 +218,7 @@ class ElasticAgent(LocalElasticAgent):
 
 
 @contextlib.contextmanager
-def _hangups_as_before() -> Iterator[None]:
+def _keeping_sighup_ignored() -> Iterator[None]:
     """Go on ignoring SIGHUP if `nohup` has asked for that, although torch sets its handlers while it starts workers."""
     is_ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     if is_ignored and TORCH_SIGNALS in os.environ:

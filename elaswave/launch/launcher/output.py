@@ -211,7 +211,7 @@ class WaitNotice:
         )
 
 
-class Monitor:
+class MonitorProcess:
     """Runs `elaswave serve` at `listen` while the agent lives; waits while another agent of this host has the port."""
 
     def __init__(self, listen: str) -> None:

@@ -28,23 +28,23 @@ from elaswave.config.loading import load_command
 from elaswave.errors import ConfigError
 from elaswave.launch import arrival
 from elaswave.launch.late_compiler import COMPILER
-from elaswave.launch.launch_settings import TRAINER
+from elaswave.launch.launch_settings import TRAINER_MODULE
 from elaswave.launch.unedited import frameworks
 
-FACTS = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
+FACTS_VARIABLE = "ELASWAVE_SCRIPT_FACTS"  # for workers: `ScriptFacts` as JSON
 PYTHON = (sys.executable, "-u")
 FILES_MAX = 100
 SOURCE_BYTES_MAX = 1 << 20
-INSTALLED = frozenset({"site-packages", "dist-packages"})
+INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 RANK_AT_IMPORT = frozenset({"lightning", "lightning_fabric", "pytorch_lightning", "torchmetrics"})
 """Packages that read their rank when they are imported, so that each worker has to import them itself."""
-UNKNOWN = "*"  # stands for variables whose names are not in the text
+UNKNOWN_VARIABLE = "*"  # stands for variables whose names are not in the text
 _USES_COMPILER = re.compile(
     rb"torch\.compile\b|torch\.utils\.checkpoint\b|torch\.utils import .*\bcheckpoint\b"
     rb"|\b(?:DistributedDataParallel|FullyShardedDataParallel|fully_shard|deepspeed\.initialize)\b"
 )
 """torch imports its compiler when something is compiled, but also when activations are recomputed, and for these."""
-_OF_GROUPS = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
+_PROCESS_GROUP_VARIABLES = frozenset({"LOCAL_RANK", "MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE"})
 """Variables for process groups, which scripts set for processes of their own; no import depends on them."""
 _IMPORTS_ELASWAVE = re.compile(rb"^[ \t]*(?:from[ \t]+elaswave\b|import\b.*\belaswave\b)", re.MULTILINE)
 _IMPORTS_ACCELERATE = re.compile(
@@ -58,7 +58,7 @@ _SETS_ANY = frozenset({"update", "clear", "load_dotenv"})
 @dataclass(frozen=True, slots=True)
 class ScriptImports:
     modules: tuple[str, ...] = ()  # installed modules that it imports, in order
-    # environment variables that it sets before it imports torch; `UNKNOWN` for computed names
+    # environment variables that it sets before it imports torch; `UNKNOWN_VARIABLE` for computed names
     variables: frozenset[str] = frozenset()
     uses_elaswave: bool = False  # it or a module of the user's imports it, perhaps in a function
     uses_accelerate: bool = False  # the same for accelerate and more than its tools
@@ -91,7 +91,7 @@ class StartedScript:
         self.imports = ScriptImports()
         self._program = ""
         self._text: bytes | None = None
-        self._copy: int | None = None  # descriptor
+        self._copy_descriptor: int | None = None
         if len(words) > 1 and words[0] == "-m":
             self._program = words[1]
             self.imports = _imports_of_module(words[1], words[2:])
@@ -104,7 +104,7 @@ class StartedScript:
     @property
     def joins_job(self) -> bool:
         """Whether its spares should start with the workers; those of the trainer have no files to find."""
-        return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER
+        return self.imports.uses_elaswave and not self.imports.creates_group and self._program != TRAINER_MODULE
 
     def variables(self) -> dict[str, str]:
         """What a worker needs in its environment to `run` this script."""
@@ -115,21 +115,23 @@ class StartedScript:
             uses_accelerate=self.imports.uses_accelerate,
             creates_group=self.imports.creates_group,
         )
-        return {FACTS: json.dumps(asdict(facts))}
+        return {FACTS_VARIABLE: json.dumps(asdict(facts))}
 
     def _copy_path(self) -> str:
         if self._text is None:
             return ""
-        if self._copy is None:
-            self._copy = os.memfd_create("script")  # in memory, so that no file is left when the agent is killed
-            with open(self._copy, "wb", closefd=False) as file:
+        if self._copy_descriptor is None:
+            self._copy_descriptor = os.memfd_create(
+                "script"
+            )  # in memory, so that no file is left when the agent is killed
+            with open(self._copy_descriptor, "wb", closefd=False) as file:
                 file.write(self._text)
-        return f"/proc/{os.getpid()}/fd/{self._copy}"
+        return f"/proc/{os.getpid()}/fd/{self._copy_descriptor}"
 
     def close(self) -> None:
-        if self._copy is not None:
-            os.close(self._copy)
-            self._copy = None
+        if self._copy_descriptor is not None:
+            os.close(self._copy_descriptor)
+            self._copy_descriptor = None
 
 
 def _read_file(path: Path) -> bytes | None:
@@ -141,32 +143,32 @@ def _read_file(path: Path) -> bytes | None:
 
 
 def _imports_of_script(script: str, text: bytes) -> ScriptImports:
-    reader = _Reader(os.path.dirname(os.path.realpath(script)))
-    reader.read_text(Path(script), text, package="")
-    return reader.imports()
+    scanner = _ImportScanner(os.path.dirname(os.path.realpath(script)))
+    scanner.read_text(Path(script), text, package="")
+    return scanner.imports()
 
 
 def _imports_of_module(name: str, arguments: Sequence[str]) -> ScriptImports:
-    reader = _Reader(os.getcwd())
-    reader.import_module(name)
-    reader.modules = [module for module in reader.modules if module != name]  # it runs as `__main__`
-    reader.uses_elaswave |= name.startswith("elaswave.")
-    if name == TRAINER:
-        reader.modules += _modules_of_trainer(arguments)
-    return reader.imports()
+    scanner = _ImportScanner(os.getcwd())
+    scanner.import_module(name)
+    scanner.modules = [module for module in scanner.modules if module != name]  # it runs as `__main__`
+    scanner.uses_elaswave |= name.startswith("elaswave.")
+    if name == TRAINER_MODULE:
+        scanner.modules += _modules_of_trainer(arguments)
+    return scanner.imports()
 
 
 def _modules_of_trainer(words: Sequence[str]) -> Iterator[str]:
     """Modules that the trainer imports only with some settings. Wrong settings are ignored: the worker reports them."""
     with contextlib.suppress(ConfigError, SystemExit):
-        config = load_command(words, TRAINER)
+        config = load_command(words, TRAINER_MODULE)
         if config.checkpoint.every_steps:
             yield "elaswave.state.checkpoint.tensors"
         if config.training.activation_checkpointing:
             yield COMPILER
 
 
-class _Reader:
+class _ImportScanner:
     """Reads statements in the order in which Python runs them, also those of the user's own modules."""
 
     def __init__(self, first_folder: str) -> None:
@@ -175,18 +177,18 @@ class _Reader:
         self.uses_elaswave = False
         self._uses_accelerate = False
         self._creates_group = False
-        self._has_torch = False  # it has been imported by now
+        self._has_imported_torch = False
         self._compiles = False
         self._variables: set[str] = set()  # that are set before torch is imported
         self._variables_in_functions: set[str] = set()
         self._has_changed_imports = False  # later imports may depend on what the script has done
         self._paths = [first_folder, *sys.path[1:]]
-        self._seen = set[Path]()
+        self._files_read = set[Path]()
 
     def imports(self) -> ScriptImports:
         may_set_variables = self._has_changed_imports or self._variables_in_functions  # which may say how to compile
         modules = [*self.modules, COMPILER] if self._compiles and not may_set_variables else self.modules
-        variables = self._variables if self._has_torch else self._variables | self._variables_in_functions
+        variables = self._variables if self._has_imported_torch else self._variables | self._variables_in_functions
         return ScriptImports(
             modules=tuple(dict.fromkeys(modules)),
             variables=frozenset(variables),
@@ -208,8 +210,8 @@ class _Reader:
             return
         folders = [Path(folder) for folder in spec.submodule_search_locations or ()]  # a package may have no file
         files = [Path(spec.origin)] if spec.origin else folders
-        if root == "torch" or any(INSTALLED & set(file.parts) for file in files):
-            self._has_torch |= root == "torch"
+        if root == "torch" or any(INSTALL_FOLDERS & set(file.parts) for file in files):
+            self._has_imported_torch |= root == "torch"
             if not self._has_changed_imports and root not in RANK_AT_IMPORT:
                 self.modules.append(name)
             return
@@ -223,19 +225,23 @@ class _Reader:
 
     def _read_module(self, path: Path, package: str) -> None:
         """Read a file of the user's, a module of `package`."""
-        if path not in self._seen and len(self._seen) < FILES_MAX and (text := _read_file(path)) is not None:
+        if (
+            path not in self._files_read
+            and len(self._files_read) < FILES_MAX
+            and (text := _read_file(path)) is not None
+        ):
             self.read_text(path, text, package)
 
     def read_text(self, path: Path, text: bytes, package: str) -> None:
         """Errors are ignored: the worker reports them."""
-        is_first_file = not self._seen
-        self._seen.add(path)
+        is_first_file = not self._files_read
+        self._files_read.add(path)
         self._compiles |= _USES_COMPILER.search(text) is not None
         self.uses_elaswave |= _IMPORTS_ELASWAVE.search(text) is not None
         self._uses_accelerate |= _IMPORTS_ACCELERATE.search(text) is not None
         self._creates_group |= is_first_file and _CREATES_GROUP.search(text) is not None
         if len(text) > SOURCE_BYTES_MAX:
-            self._variables.add(UNKNOWN)
+            self._variables.add(UNKNOWN_VARIABLE)
             return
         try:
             statements = ast.parse(text).body
@@ -254,20 +260,21 @@ class _Reader:
             for alias in statement.names:
                 self.import_module(".".join([*base, *filter(None, (statement.module,)), alias.name]).removesuffix(".*"))
         elif isinstance(statement, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef):
-            self._variables_in_functions |= set(_variables_set(statement)) - _OF_GROUPS
+            self._variables_in_functions |= set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES
         elif isinstance(statement, ast.Try | ast.If | ast.With):
             handlers = [inner for handler in getattr(statement, "handlers", ()) for inner in handler.body]
             ends = (*getattr(statement, "orelse", ()), *getattr(statement, "finalbody", ()))
             for inner in (*statement.body, *handlers, *ends):
                 self._read_statement(inner, package)
         else:
-            names = set(_variables_set(statement)) - _OF_GROUPS
+            names = set(_variables_set(statement)) - _PROCESS_GROUP_VARIABLES
             self._has_changed_imports |= bool(names) or "sys.path" in ast.unparse(statement)
-            if not self._has_torch:
+            if not self._has_imported_torch:
                 self._variables |= names
 
 
 def _variables_set(code: ast.AST) -> Iterator[str]:
+    """Names of the environment variables that a piece of code sets or removes."""
     for node in ast.walk(code):
         if (
             isinstance(node, ast.Subscript)
@@ -276,22 +283,24 @@ def _variables_set(code: ast.AST) -> Iterator[str]:
         ):
             yield _variable_name(node.slice)
         elif isinstance(node, ast.AugAssign) and _last_name(node.target) == "environ":
-            yield UNKNOWN
+            yield UNKNOWN_VARIABLE
         elif isinstance(node, ast.Call):
             function = node.func
             of_environment = isinstance(function, ast.Attribute) and _last_name(function.value) in {"environ", "os"}
             if _last_name(function) in _SETS_NAMED and of_environment:
-                yield _variable_name(node.args[0]) if node.args else UNKNOWN
+                yield _variable_name(node.args[0]) if node.args else UNKNOWN_VARIABLE
             elif _last_name(function) == "load_dotenv" or (_last_name(function) in _SETS_ANY and of_environment):
-                yield UNKNOWN
+                yield UNKNOWN_VARIABLE
 
 
 def _last_name(node: ast.AST) -> str:
-    return node.attr if isinstance(node, ast.Attribute) else node.id if isinstance(node, ast.Name) else ""
+    if isinstance(node, ast.Attribute):
+        return node.attr
+    return node.id if isinstance(node, ast.Name) else ""
 
 
 def _variable_name(node: ast.AST) -> str:
-    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else UNKNOWN
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else UNKNOWN_VARIABLE
 
 
 # -- in a worker -----------------------------------------------------------------------------------------------
@@ -302,17 +311,18 @@ def run(words: Sequence[str]) -> None:
     logging.getLogger("__main__").setLevel(logging.NOTSET)  # torchrun's, in a fork of its process
     _print_whole_lines()
     arrival.seal_if_late()
-    main = sys.modules["__main__"] = ModuleType("__main__")
+    main = ModuleType("__main__")
+    sys.modules["__main__"] = main
     main.__annotations__ = {}
     if words[0] == "-m":
         sys.argv = ["-m", *words[2:]]
-        _serve_if_unedited(words[1])
+        _make_elastic_if_unedited(words[1])
         runpy._run_module_as_main(words[1])  # type: ignore[attr-defined]
     else:
         sys.argv = list(words)
         sys.path[0] = os.path.dirname(os.path.realpath(words[0]))
         path = os.path.abspath(words[0])
-        _serve_if_unedited(path)
+        _make_elastic_if_unedited(path)
         _run_file(path, main)
 
 
@@ -330,13 +340,13 @@ def original_of(path: str, environ: Mapping[str, str]) -> Path:
 
 def _facts_about(program: str, environ: Mapping[str, str]) -> ScriptFacts | None:
     """None without an agent, and for any other program, such as one that the script has started."""
-    if FACTS not in environ:
+    if FACTS_VARIABLE not in environ:
         return None
-    facts = ScriptFacts(**json.loads(environ[FACTS]))
+    facts = ScriptFacts(**json.loads(environ[FACTS_VARIABLE]))
     return facts if facts.program == program else None
 
 
-def _serve_if_unedited(program: str) -> None:
+def _make_elastic_if_unedited(program: str) -> None:
     facts = _facts_about(program, os.environ)
     if facts is not None and not facts.uses_elaswave:
         frameworks.install(uses_accelerate=facts.uses_accelerate, creates_group=facts.creates_group)

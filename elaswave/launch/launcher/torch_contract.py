@@ -72,7 +72,7 @@ def torch_version() -> tuple[int, int]:
     return int(major), int(minor)
 
 
-def too_old() -> str | None:
+def why_too_old() -> str | None:
     if torch_version() >= MINIMUM_TORCH:
         return None
     wanted = ".".join(map(str, MINIMUM_TORCH))

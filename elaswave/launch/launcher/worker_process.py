@@ -19,7 +19,7 @@ from elaswave.base.processes import kill_session, open_process
 from elaswave.launch import bootstrap
 from elaswave.launch.bootstrap import WORKER_ID
 from elaswave.launch.exit_report import ERROR_FILE
-from elaswave.launch.launch_settings import JOURNAL
+from elaswave.launch.launch_settings import JOURNAL_VARIABLE
 from elaswave.launch.launcher import copies, started_script
 from elaswave.launch.launcher.fork_server import AdoptedProcess, ForkServer
 from elaswave.launch.launcher.started_script import PYTHON, StartedScript
@@ -69,8 +69,8 @@ class WorkerProcess(SubprocessHandler):
     ) -> None:
         self.worker_id = secrets.token_hex(6)
         self._program = program
-        self._copy = copy
-        variables = {**env, JOURNAL: _journal_path(), WORKER_ID: self.worker_id}
+        self._copy_connection = copy
+        variables = {**env, JOURNAL_VARIABLE: _journal_path(), WORKER_ID: self.worker_id}
         variables |= bootstrap.worker_variables(os.environ)
         variables |= program.script.variables()
         super().__init__(env=variables, **options)
@@ -78,9 +78,9 @@ class WorkerProcess(SubprocessHandler):
     def _popen(self, args: tuple[str, ...], env: dict[str, str]) -> Any:
         stdout = 1 if self._stdout is None else self._stdout.fileno()
         stderr = 2 if self._stderr is None else self._stderr.fileno()
-        if self._copy is not None:
+        if self._copy_connection is not None:
             variables = {name: env[name] for name in (WORKER_ID, ERROR_FILE) if name in env}
-            return copies.adopt(self._copy, args, variables, stdout, stderr)
+            return copies.adopt(self._copy_connection, args, variables, stdout, stderr)
         words = _words_of(args)  # torch may have put another program in front, such as numactl
         if not words or not self._program.script.is_known:
             return super()._popen(args, env)

@@ -66,9 +66,9 @@ def _install_integration(name: str) -> None:
     if name not in INTEGRATION_MODULES:
         return
     launched: Any = importlib.import_module(LAUNCHED)
-    launched.unedited = os.path.basename(sys.argv[0])
+    launched.unedited_script = os.path.basename(sys.argv[0])
     if name == "accelerate" and not _uses_accelerate:
-        launched.idle = True
+        launched.is_hiding_deferred = True
     integration = importlib.import_module(INTEGRATION_MODULES[name])
     for elastic in [getattr(integration, exported) for exported in integration.__all__]:
         plain = next((base for base in elastic.__mro__[1:] if base.__name__ == elastic.__name__), None)
@@ -116,8 +116,8 @@ def _watch_groups(name: str) -> None:
 def _refuse_group_if_elastic() -> None:
     """A framework that has become elastic creates no process group, and has hidden what one is created from."""
     launched: Any = sys.modules.get(LAUNCHED)
-    if launched is not None and launched.is_hidden():
-        raise ConfigError("torch.distributed", "the default process group", launched.OWN_GROUP)
+    if launched is not None and launched.is_launcher_hidden():
+        raise ConfigError("torch.distributed", "the default process group", launched.OWN_GROUP_REFUSAL)
 
 
 def _exit_if_ranks_are_pending() -> None:

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
-from elaswave.launch.launch_settings import JOURNAL
+from elaswave.launch.launch_settings import JOURNAL_VARIABLE
 
 RECENT = 8  # lines that every worker holds, in case the one that writes them is lost
 BLOCK_BYTES = 1 << 20
@@ -63,7 +63,7 @@ class Journal:
     def _file(self) -> int:
         if self._descriptor < 0:
             with suppress(KeyError, OSError):
-                self._descriptor = posix.open(os.environ[JOURNAL], os.O_RDWR | os.O_APPEND)  # past a seal
+                self._descriptor = posix.open(os.environ[JOURNAL_VARIABLE], os.O_RDWR | os.O_APPEND)  # past a seal
         if self._descriptor < 0:
             self._descriptor, path = tempfile.mkstemp()
             os.unlink(path)
@@ -73,7 +73,7 @@ class Journal:
     @property
     def is_shared(self) -> bool:
         """Whether all processes of this node have the same file."""
-        return JOURNAL in os.environ
+        return JOURNAL_VARIABLE in os.environ
 
     @property
     def size(self) -> int:

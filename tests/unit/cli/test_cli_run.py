@@ -7,7 +7,7 @@ import torch
 
 from elaswave.cli.main import main
 from elaswave.config import load
-from elaswave.launch.launch_settings import as_launched
+from elaswave.launch.launch_settings import with_launcher_settings
 
 
 @pytest.mark.parametrize(("device", "workers"), [("nvidiactl", 2), ("nvidia0", 3), ("kfd", 3), ("dri/renderD128", 3)])
@@ -33,7 +33,7 @@ def test_options_before_the_script_set_its_checkpoints_where_it_has_not_chosen(t
     main(["run", *options, "train.py", "--checkpoint", "mine.pt"])
     (job,) = jobs
     assert job.command == ("train.py", "--checkpoint", "mine.pt")
-    checkpoint = as_launched(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
+    checkpoint = with_launcher_settings(load(None, ["--checkpoint.every_steps=7"]), job.environment).checkpoint
     assert (checkpoint.every_steps, checkpoint.resume) == (7, "auto")
-    assert as_launched(load(None, []), job.environment).elasticity.recheck == 0
+    assert with_launcher_settings(load(None, []), job.environment).elasticity.recheck == 0
     assert main(["run", "--checkpoint.every_steps=often", "train.py"]) == 2

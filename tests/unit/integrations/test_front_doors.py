@@ -502,7 +502,7 @@ def test_what_is_not_elastic_is_refused_with_the_remedy(start, told):
     ],
 )
 def test_sharded_models_are_refused_however_they_are_asked_for(start, monkeypatch):
-    monkeypatch.setenv(launched.FSDP, "true")  # as `accelerate launch` does
+    monkeypatch.setenv(launched.FSDP_VARIABLE, "true")  # as `accelerate launch` does
     with pytest.raises(ConfigError, match=r"is not elastic; .* with fully_shard, see docs/sharded.md"):
         start()
 
@@ -517,17 +517,17 @@ def test_each_worker_sees_a_device_of_its_own():
 def test_a_worker_takes_its_device_also_if_another_package_has_looked_for_devices_before(seen, index, monkeypatch):
     """The driver reads the variable once: a stand-in for it still counts all four GPUs."""
     chosen = []
-    for name in (*launched.LAUNCHER_VARIABLES, launched.LOCAL_RANK, launched.DEVICES):
+    for name in (*launched.LAUNCHER_VARIABLES, launched.LOCAL_RANK, launched.VISIBLE_DEVICES):
         monkeypatch.setenv(name, "2")
-    monkeypatch.setenv(launched.DEVICES, "")
-    monkeypatch.setenv(launched.SOCKET, "a job's")
-    monkeypatch.setattr(launched, "_hidden", {})
+    monkeypatch.setenv(launched.VISIBLE_DEVICES, "")
+    monkeypatch.setenv(launched.NODE_SOCKET, "a job's")
+    monkeypatch.setattr(launched, "_hidden_variables", {})
     monkeypatch.setattr(launched, "device_index", None)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     monkeypatch.setattr(torch.cuda, "set_device", chosen.append)
     monkeypatch.setattr(torch._C, "_cuda_getDeviceCount", lambda: seen, raising=False)
-    launched.hide()
-    assert (launched.device_index, os.environ[launched.DEVICES]) == (index, "2")
+    launched.hide_launcher()
+    assert (launched.device_index, os.environ[launched.VISIBLE_DEVICES]) == (index, "2")
     monkeypatch.setattr("elaswave.integrations.training_arguments._choose_device", lambda args: torch.device("cuda:0"))
     arguments = type("Arguments", (), {"_n_gpu": seen})()
     assert Lazy("elaswave.integrations.training_arguments").choose_device(arguments) == torch.device("cuda", index or 0)

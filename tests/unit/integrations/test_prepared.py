@@ -25,7 +25,7 @@ def _in_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 @contextmanager
 def another_process(**options):
     """Enter the block as a process does that has just started."""
-    launched._numbers = itertools.count(1)
+    launched._preparation_numbers = itertools.count(1)
     with launched.prepare_once(**options) as is_first:
         yield is_first
 
@@ -60,6 +60,8 @@ def test_the_frameworks_let_one_process_go_first_in_the_same_way(tmp_path: Path)
     assert elastic_transformers.Trainer
     for first in (arguments.main_process_first, accelerator.main_process_first, accelerator.local_main_process_first):
         with first():
-            place = max((tmp_path / launched.FOLDER).iterdir(), key=lambda path: int(path.name.partition("-")[0]))
+            place = max(
+                (tmp_path / launched.PREPARED_FOLDER).iterdir(), key=lambda path: int(path.name.partition("-")[0])
+            )
             assert not place.stat().st_size  # others wait
         assert place.stat().st_size

@@ -9,13 +9,13 @@ from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
 from elaswave.launch.launch_settings import (
     DEFAULT_PORT,
-    SETTINGS,
-    SPARES,
-    as_launched,
-    for_workers,
+    ELASTICITY_VARIABLE,
+    SPARES_VARIABLE,
+    elasticity_of,
     free_port,
     seeds_of,
-    settings_of,
+    variables_for_workers,
+    with_launcher_settings,
 )
 
 
@@ -44,22 +44,27 @@ def test_wrong_endpoints_are_named(endpoint: str):
 
 
 def test_the_command_line_wins_over_the_environment():
-    environ = {SETTINGS: json.dumps({"suspicion_s": 3.0, "heartbeat_s": 0.5, "spares": 4}), SPARES: "2"}
-    settings = settings_of({"timeout": 900, "suspicion_s": "5"}, environ)
+    environ = {
+        ELASTICITY_VARIABLE: json.dumps({"suspicion_s": 3.0, "heartbeat_s": 0.5, "spares": 4}),
+        SPARES_VARIABLE: "2",
+    }
+    settings = elasticity_of({"timeout": 900, "suspicion_s": "5"}, environ)
     assert (settings.suspicion_s, settings.heartbeat_s, settings.spares) == (5.0, 0.5, 2)
 
 
 def test_workers_get_what_their_agent_was_told():
-    told = for_workers(settings_of({"tries": "5", "timeout": 900}, {SETTINGS: '{"hang_s": 30}', SPARES: "2"}))
+    told = variables_for_workers(
+        elasticity_of({"tries": "5", "timeout": 900}, {ELASTICITY_VARIABLE: '{"hang_s": 30}', SPARES_VARIABLE: "2"})
+    )
     own = from_mapping({"elasticity": {"tries": 3, "collective_timeout_s": 99}, "training": {"seed": 5}})
-    config = as_launched(own, told)
+    config = with_launcher_settings(own, told)
     assert config.elasticity.model_dump(exclude_unset=True) == {"tries": 5, "hang_s": 30, "collective_timeout_s": 99}
     assert config.training.seed == 5
-    assert as_launched(own, for_workers(settings_of({}, {SPARES: "2"}))) == own
+    assert with_launcher_settings(own, variables_for_workers(elasticity_of({}, {SPARES_VARIABLE: "2"}))) == own
 
 
 def test_many_workers_may_be_required():
-    assert settings_of({"min_workers": "1000"}, {}).min_workers == 1000
+    assert elasticity_of({"min_workers": "1000"}, {}).min_workers == 1000
 
 
 @pytest.mark.parametrize(
@@ -68,30 +73,30 @@ def test_many_workers_may_be_required():
         ({"suspicion": "5"}, {}, "unknown key; use one of .*suspicion_s"),
         ({"suspicion_s": "soon"}, {}, "elasticity.suspicion_s"),
         ({"heartbeat_s": "2", "suspicion_s": "1"}, {}, "at most half"),
-        ({}, {SETTINGS: "{"}, "must be a JSON object"),
-        ({}, {SETTINGS: "[1]"}, "must be a JSON object"),
-        ({}, {SPARES: "many"}, "elasticity.spares"),
+        ({}, {ELASTICITY_VARIABLE: "{"}, "must be a JSON object"),
+        ({}, {ELASTICITY_VARIABLE: "[1]"}, "must be a JSON object"),
+        ({}, {SPARES_VARIABLE: "many"}, "elasticity.spares"),
     ],
 )
 def test_wrong_settings_are_named(conf: dict[str, str], environ: dict[str, str], complaint: str):
     with pytest.raises(ConfigError, match=complaint):
-        settings_of(conf, environ)
+        elasticity_of(conf, environ)
 
 
 def test_the_trainers_own_config_is_read_and_everything_else_wins_over_it(tmp_path: Path):
     config = tmp_path / "config.toml"
     config.write_text("[elasticity]\nmin_workers = 2\nsuspicion_s = 4\nspares = 3\n")
     command = ["elaswave.train", "--config", str(config), "--elasticity.min_workers=3"]
-    settings = settings_of({"suspicion_s": "5"}, {SPARES: "0"}, command)
+    settings = elasticity_of({"suspicion_s": "5"}, {SPARES_VARIABLE: "0"}, command)
     assert (settings.min_workers, settings.suspicion_s, settings.spares) == (3, 5.0, 0)
-    assert settings_of({}, {}, ["another.module", *command[1:]]).min_workers == 1
+    assert elasticity_of({}, {}, ["another.module", *command[1:]]).min_workers == 1
 
 
 def test_a_wrong_config_of_the_trainer_is_told_before_anything_starts(tmp_path: Path):
     config = tmp_path / "config.toml"
     config.write_text("[training]\nstepz = 2\n")
     with pytest.raises(ConfigError, match=r"training.stepz = 2: unknown key"):
-        settings_of({}, {}, ["elaswave.train", "--config", str(config)])
+        elasticity_of({}, {}, ["elaswave.train", "--config", str(config)])
 
 
 def test_free_ports_are_not_those_that_the_kernel_hands_out():

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from elaswave.launch.launcher.started_script import UNKNOWN, ScriptImports, StartedScript
+from elaswave.launch.launcher.started_script import UNKNOWN_VARIABLE, ScriptImports, StartedScript
 
 
 def read(folder: Path, text: str) -> ScriptImports:
@@ -57,9 +57,9 @@ def test_packages_that_read_their_rank_are_left_to_the_workers(tmp_path: Path):
         ("os.environ['OMP_NUM_THREADS'] = '2'", {"OMP_NUM_THREADS"}),
         ("environ.setdefault('A', '1')", {"A"}),
         ("os.putenv('A', '1'); del os.environ['B']", {"A", "B"}),
-        ("os.environ.update(settings)", {UNKNOWN}),
-        ("for name in names: os.environ[name] = ''", {UNKNOWN}),
-        ("load_dotenv()", {UNKNOWN}),
+        ("os.environ.update(settings)", {UNKNOWN_VARIABLE}),
+        ("for name in names: os.environ[name] = ''", {UNKNOWN_VARIABLE}),
+        ("load_dotenv()", {UNKNOWN_VARIABLE}),
         ("rank = int(os.environ['RANK'])", set()),
         ("cache = {}; cache.update(a=1); cache.pop('A')", set()),
     ],

@@ -41,6 +41,6 @@ def test_supervisors_can_be_forced(monkeypatch: pytest.MonkeyPatch):
 
 
 def test_an_old_torch_is_refused_in_words(monkeypatch: pytest.MonkeyPatch):
-    assert torch_contract.too_old() is None
+    assert torch_contract.why_too_old() is None
     monkeypatch.setattr(torch_contract.torch, "__version__", "2.4.1+cpu")
-    assert "2.4.1+cpu is too old" in (torch_contract.too_old() or "")
+    assert "2.4.1+cpu is too old" in (torch_contract.why_too_old() or "")

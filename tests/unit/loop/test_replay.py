@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.launch.launch_settings import JOURNAL
+from elaswave.launch.launch_settings import JOURNAL_VARIABLE
 from elaswave.script.replay import journal, numbers
 from elaswave.script.replay.journal import Journal
 from elaswave.script.replay.shortcuts import Shortcuts
@@ -22,7 +22,7 @@ from elaswave.script.replay.shortcuts import Shortcuts
 def journals(tmp_path, monkeypatch):
     """Makes the journals of the processes of one node."""
     (tmp_path / "journal").touch()
-    monkeypatch.setenv(JOURNAL, str(tmp_path / "journal"))
+    monkeypatch.setenv(JOURNAL_VARIABLE, str(tmp_path / "journal"))
     monkeypatch.setattr(journal, "BLOCK_BYTES", 1 << 12)
     made = []
     yield lambda: made.append(Journal()) or made[-1]
@@ -41,7 +41,7 @@ def test_readers_get_each_line_once_whoever_is_killed_while_writing(journals, se
         size = workers[0].size
         workers[0].write()
         if draw.random() < 0.2 and len(workers) > 1:
-            os.truncate(os.environ[JOURNAL], draw.randint(size, workers.pop(0).size))
+            os.truncate(os.environ[JOURNAL_VARIABLE], draw.randint(size, workers.pop(0).size))
             workers[0].write()
         while draw.random() < 0.5 and understudy.read(understudy.size):
             read.append(understudy.next_line())

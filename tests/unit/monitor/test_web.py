@@ -17,7 +17,7 @@ from support.events import CONFIG, Kill, MadeUpRun, write_run
 from elaswave.base.clock import Deadline
 from elaswave.errors import LaunchError
 from elaswave.launch.launch_settings import free_port
-from elaswave.launch.launcher.output import Monitor
+from elaswave.launch.launcher.output import MonitorProcess
 from elaswave.run.monitor.live_server import LiveServer, RunPages
 
 CHROMIUM = shutil.which("chromium") or shutil.which("google-chrome")
@@ -98,7 +98,7 @@ def test_beside_an_agent_the_next_monitor_takes_the_port_when_the_first_is_gone(
         write_run(tmp_path / name, MadeUpRun(steps=steps).events, CONFIG) for name, steps in (("a", 3), ("b", 5))
     ]
     port, deadline = free_port(), Deadline(60)
-    monitors = [Monitor(f"127.0.0.1:{port}") for _ in folders]
+    monitors = [MonitorProcess(f"127.0.0.1:{port}") for _ in folders]
     try:
         for monitor, folder, steps in zip(monitors, folders, (3, 5), strict=True):
             monitor.start(folder)
