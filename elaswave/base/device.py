@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NamedTuple, TypedDict
 
 import torch
 from torch.utils._pytree import tree_map_only
@@ -56,7 +56,7 @@ def scratch(num_elements: int) -> torch.Tensor:
     return allocate(num_elements, torch.float32) if large else torch.empty(num_elements, dtype=torch.float32)
 
 
-def touch(memory: torch.Tensor) -> None:
+def touch_pages(memory: torch.Tensor) -> None:
     """Make the kernel allocate all pages of a flat uint8 tensor now; overwrites its content."""
     memory[:: mmap.PAGESIZE].zero_()
 
@@ -85,7 +85,7 @@ _MALLOPT = getattr(ctypes.CDLL(None), "mallopt", None)
 
 
 Scalars = Mapping[str, float | int | bool | None]  # JSON-able values by name
-SCALES = "scale."  # name prefix of scalars that belong to the sums of gradients, not to an optimizer
+SCALES_PREFIX = "scale."  # name prefix of scalars that belong to the sums of gradients, not to an optimizer
 
 ALIGNMENT = 64  # in bytes; every tensor begins at a multiple of this, which keeps vector loads aligned
 
@@ -126,7 +126,7 @@ AUTO = "auto"
 DRIVER = Path("/dev/nvidia0")  # exists where NVIDIA's driver has found a GPU
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 WORKSPACE = "CUBLAS_WORKSPACE_CONFIG"
-REPRODUCIBLE = (":4096:8", ":16:8")  # with other workspaces, products differ in their bits
+REPRODUCIBLE_WORKSPACES = (":4096:8", ":16:8")  # with other workspaces, products differ in their bits
 FREED_TIMEOUT_S = 10.0  # timeout for the driver to free the memory of a dead process
 FREED_POLL_S = 0.1  # interval at which the free memory is checked
 FREED_STABLE_POLLS = 5  # after so many checks without a change, all memory is taken to be free
@@ -191,12 +191,12 @@ def enter(device: torch.device, *, exactly: bool = True, replaces: bool = False)
     torch.accelerator.set_device_index(device.index)
     if exactly:
         torch.backends.cudnn.benchmark = False  # kernels must not be chosen by their speed
-        if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE:
-            remedy = f"leave it out, use {REPRODUCIBLE[0]!r}, or {FAST_NUMERICS_REMEDY}"
+        if device.type == "cuda" and (workspace := os.environ.get(WORKSPACE, "")) not in REPRODUCIBLE_WORKSPACES:
+            remedy = f"leave it out, use {REPRODUCIBLE_WORKSPACES[0]!r}, or {FAST_NUMERICS_REMEDY}"
             problem = f"matrix products have other bits each time; {remedy}"
             raise ConfigError(WORKSPACE, workspace, problem)
     if replaces:
-        wait_until_freed(lambda: memory(device)[0])
+        wait_until_freed(lambda: memory(device).free_bytes)
 
 
 def wait_until_freed(
@@ -222,19 +222,24 @@ def _accelerators() -> list[torch.device]:
 
 def kinds_and_sizes() -> list[tuple[str, int]]:
     """Kind and memory size of each accelerator that this process finds."""
-    return [(kind(device), memory(device)[1]) for device in _accelerators()]
+    return [(kind(device), memory(device).total_bytes) for device in _accelerators()]
 
 
 def free_memory_and_utilization() -> list[tuple[int, int | None]]:
     """Free memory of each accelerator that this process finds, and its utilization as in `utilization`."""
-    return [(memory(device)[0], utilization(device)) for device in _accelerators()]
+    return [(memory(device).free_bytes, utilization(device)) for device in _accelerators()]
 
 
-def memory(device: torch.device) -> tuple[int, int]:
+class DeviceMemory(NamedTuple):
+    free_bytes: int
+    total_bytes: int
+
+
+def memory(device: torch.device) -> DeviceMemory:
     """Free and total memory of a device in bytes; zeros where torch doesn't report them."""
     if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
-        return 0, 0
-    return torch.accelerator.get_memory_info(device)
+        return DeviceMemory(0, 0)
+    return DeviceMemory(*torch.accelerator.get_memory_info(device))
 
 
 def peak_memory(device: torch.device) -> int:
@@ -248,7 +253,7 @@ def never_used_memory(device: torch.device) -> int:
     """Bytes of a device that this process has never needed, and no other one uses; 0 where torch doesn't report it."""
     if device == CPU or not hasattr(torch.accelerator, "get_memory_info"):
         return 0
-    return max(0, memory(device)[0] + torch.accelerator.memory_reserved(device) - peak_memory(device))
+    return max(0, memory(device).free_bytes + torch.accelerator.memory_reserved(device) - peak_memory(device))
 
 
 def utilization(device: torch.device) -> int | None:
@@ -273,6 +278,7 @@ class Usage(TypedDict, total=False):
 
 
 def usage(device: torch.device, *, exactly: bool = True) -> Usage:
+    """A device's fields in the event of a step. With `exactly`, also refuses kernels that are chosen by speed."""
     if device == CPU:
         return {}
     if exactly and torch.backends.cudnn.benchmark:
@@ -280,13 +286,17 @@ def usage(device: torch.device, *, exactly: bool = True) -> Usage:
             f"kernels chosen by their speed give other bits on each worker; remove it, or use {FAST_NUMERICS_REMEDY}"
         )
         raise ConfigError("torch.backends.cudnn.benchmark", True, problem)
-    fields: Usage = {"device": str(device), "device_bytes": peak_memory(device), "device_total": memory(device)[1]}
+    fields: Usage = {
+        "device": str(device),
+        "device_bytes": peak_memory(device),
+        "device_total": memory(device).total_bytes,
+    }
     if (percent := utilization(device)) is not None:
         fields["device_busy"] = percent
     return fields
 
 
-def explain(error: BaseException, device: torch.device, remedy: str) -> None:
+def explain_error(error: BaseException, device: torch.device, remedy: str) -> None:
     """Add a note to a device's error that says what it means for this worker; `remedy` is against too little memory."""
     if isinstance(error, torch.OutOfMemoryError):
         error.add_note(f"elaswave: {device} has too little memory for this worker: {remedy}")
@@ -356,7 +366,7 @@ PendingRead = tuple[torch.Tensor, Callable[[torch.Tensor], object]]
 """A tensor that may be on a device, and the function that takes its copy on the host."""
 
 
-class _Registered(mmap.mmap):
+class _RegisteredMapping(mmap.mmap):
     """A mapping registered with CUDA, which devices can access by DMA as long as it exists."""
 
     def __init__(self, *_: object, **__: object) -> None:
@@ -382,11 +392,11 @@ def _driver() -> Any:
 def pinned(num_elements: int, dtype: torch.dtype, spare: int = 0, *, device: torch.device) -> torch.Tensor:
     """As `allocate`, but pinned; for CUDA, plain memory is registered: other workers can't always read CUDA's own."""
     if device.type == "cuda":
-        return allocate(num_elements, dtype, spare, _Registered)
+        return allocate(num_elements, dtype, spare, _RegisteredMapping)
     return torch.zeros(num_elements + spare, dtype=dtype, pin_memory=num_elements > 0)
 
 
-def bring(value: Any, device: torch.device) -> Any:
+def copy_to_device(value: Any, device: torch.device) -> Any:
     """Copy all tensors of a value to a device. The host doesn't wait, and may overwrite its tensors at once."""
     if device == CPU:
         return value
@@ -399,6 +409,7 @@ def _pinned(x: torch.Tensor) -> torch.Tensor:
 
 
 def fetch(value: Any) -> Any:
+    """Copy all tensors of a value to the host, and wait for them."""
     return tree_map_only(torch.Tensor, lambda x: x.detach().cpu(), value)
 
 

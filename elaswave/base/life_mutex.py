@@ -60,12 +60,12 @@ class LifeMutex:
         _check(_libc.pthread_mutex_lock(self._mutex), "pthread_mutex_lock")
         # when the thread ends, the kernel walks its list of held mutexes: the page must still be mapped
         _PAGES.append(self._page)
-        self._held = True
+        self._is_held = True
 
     def release(self) -> None:
         """Unlock the mutex for an orderly end: the watcher sees that the process hasn't died."""
-        if self._held:
-            self._held = False
+        if self._is_held:
+            self._is_held = False
             _libc.pthread_mutex_unlock(self._mutex)
             os.close(self.descriptor)
 
@@ -79,7 +79,7 @@ class DeathWatch:
 
     def __init__(self, descriptor: int, on_death: Callable[[], None]) -> None:
         self._on_death = on_death
-        self._cancelled = False
+        self._is_cancelled = False
         try:
             seals = fcntl.fcntl(descriptor, fcntl.F_GET_SEALS)
             if seals & _SEALS != _SEALS or os.fstat(descriptor).st_size != PAGE_BYTES:
@@ -93,7 +93,7 @@ class DeathWatch:
         self._thread.start()
 
     def cancel(self) -> None:
-        self._cancelled = True
+        self._is_cancelled = True
 
     def join(self, timeout_s: float) -> bool:
         self._thread.join(timeout_s)
@@ -106,13 +106,13 @@ class DeathWatch:
             self._page.close()
 
     def _wait_for_owner(self) -> None:
-        while not self._cancelled:
+        while not self._is_cancelled:
             until = SYSTEM.wall() + POLL_S  # pthread_mutex_timedlock counts in wall time
             limit = _Timespec(int(until), int(until % 1 * 1e9))
             code = _libc.pthread_mutex_timedlock(self._mutex, ctypes.byref(limit))
             if code == errno.ETIMEDOUT:
                 continue
-            if code == errno.EOWNERDEAD and not self._cancelled:
+            if code == errno.EOWNERDEAD and not self._is_cancelled:
                 self._on_death()
             if code == errno.EOWNERDEAD:
                 _libc.pthread_mutex_consistent(self._mutex)

@@ -118,8 +118,8 @@ MOVED: Mapping[str, str] = {
 
 
 def keep_old_names() -> None:
-    if not any(isinstance(finder, _Finder) for finder in sys.meta_path):
-        sys.meta_path.insert(0, _Finder())  # first, as the old folder may still exist with its __pycache__
+    if not any(isinstance(finder, _MovedModuleFinder) for finder in sys.meta_path):
+        sys.meta_path.insert(0, _MovedModuleFinder())  # first, as the old folder may still exist with its __pycache__
 
 
 def new_name(name: str) -> str | None:
@@ -133,7 +133,7 @@ def new_name(name: str) -> str | None:
     return None
 
 
-class _Finder(MetaPathFinder):
+class _MovedModuleFinder(MetaPathFinder):
     def find_spec(
         self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
@@ -141,10 +141,10 @@ class _Finder(MetaPathFinder):
         spec = name and importlib.util.find_spec(name)
         if not name or not spec:
             return None
-        return ModuleSpec(fullname, _Loader(name), is_package=spec.submodule_search_locations is not None)
+        return ModuleSpec(fullname, _MovedModuleLoader(name), is_package=spec.submodule_search_locations is not None)
 
 
-class _Loader(Loader):
+class _MovedModuleLoader(Loader):
     def __init__(self, name: str) -> None:
         self._name = name
 

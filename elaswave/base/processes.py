@@ -9,7 +9,7 @@ from pathlib import Path
 
 from elaswave.base.topology import MACHINE_DIGITS
 
-_STOPPED = frozenset("tT")
+_STOPPED_STATES = frozenset("tT")
 
 
 def _stat(pid: int) -> list[str] | None:
@@ -24,7 +24,7 @@ def _stat(pid: int) -> list[str] | None:
 def is_stopped(pid: int) -> bool:
     """Whether a process is in state T: stopped by a signal or a debugger."""
     fields = _stat(pid)
-    return fields is not None and fields[0] in _STOPPED
+    return fields is not None and fields[0] in _STOPPED_STATES
 
 
 def parent_pid(pid: int) -> int:

@@ -43,6 +43,7 @@ def intersect(ranges: Sequence[Range], spans: Sequence[Range]) -> Ranges:
 
 
 def within(ranges: Iterable[Range], start: int, stop: int) -> list[int]:
+    """The numbers of the ranges that lie from `start` to before `stop`."""
     return [n for low, high in ranges for n in range(max(low, start), min(high, stop))]
 
 

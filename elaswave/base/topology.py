@@ -39,8 +39,8 @@ def _is_reachable_from_other_machines(address: Mapping[str, object]) -> bool:
 
 def failure_domains(members: Sequence[ViewMember]) -> tuple[str, ...]:
     """The failure domain of each member: its machine, or its agent if all members are on one machine."""
-    several = len(machines(members)) > 1
-    return tuple([member.host_id[:MACHINE_DIGITS] if several else member.node_id for member in members])
+    has_several_machines = len(machines(members)) > 1
+    return tuple([member.host_id[:MACHINE_DIGITS] if has_several_machines else member.node_id for member in members])
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -100,11 +100,11 @@ def _check_files(arguments: argparse.Namespace) -> None:
     config = arguments.config
     if not os.path.isdir(config) and (remedy := REMEDY_BY_SUFFIX.get(Path(config).suffix.lower())):
         raise ConfigError("config", config, remedy.format(config))
-    check_file("config", config, like=".toml", once=False)
+    check_file("config", config, suffix=".toml", may_be_pipe=False)
     if arguments.faults is not None:
-        check_file("--faults", arguments.faults, like=".toml", once=False)
+        check_file("--faults", arguments.faults, suffix=".toml", may_be_pipe=False)
     if arguments.deepspeed is not None:  # importing DeepSpeed takes seconds
-        check_file("--deepspeed", arguments.deepspeed, like=".json")
+        check_file("--deepspeed", arguments.deepspeed, suffix=".json")
 
 
 def _copy_into_run(file: str, copy: Path) -> str:

@@ -98,7 +98,7 @@ def _command(arguments: argparse.Namespace) -> tuple[str, ...]:
         raise ConfigError(
             "SCRIPT", arguments.script, f"is a config; start it with: elaswave launch {script} --workers 4"
         )
-    check_file("SCRIPT", script, once=False)
+    check_file("SCRIPT", script, may_be_pipe=False)
     return (arguments.script, *arguments.script_arguments)
 
 

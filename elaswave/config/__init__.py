@@ -16,11 +16,11 @@ from elaswave.config.layers import (
 from elaswave.config.loading import check_file, check_paths, from_mapping, load, load_command, read_toml, settings_in
 from elaswave.config.schema import Config
 from elaswave.config.training import (
+    DEEPSPEED_MODEL_NAME,
     DENORMALS_MARK,
     ENDLESS,
-    ENGINE,
     FILE_SOURCES,
-    LOOP,
+    LOOP_MODEL_NAME,
     MODELS,
     OPTIMIZERS,
     SOURCES,

@@ -23,21 +23,21 @@ FORMER_DEFAULTS: Mapping[str, Mapping[str, Any]] = {"training": {"denormals": De
 """Former behaviour, for settings whose default differs from it."""
 
 
-def check_file(key: str, path: str | Path, *, like: str = "", once: bool = True) -> None:
+def check_file(key: str, path: str | Path, *, suffix: str = "", may_be_pipe: bool = True) -> None:
     """Raise ConfigError, which names `key`, unless `path` leads to a file with content that this user can read.
 
-    If it is missing, files of the package with the suffix `like` are suggested; only a file read `once` may be a pipe.
+    If it is missing, files of the package with this `suffix` are suggested. `may_be_pipe`: it is read only once.
     """
     file = path_or_bundled(path)
     if file.is_dir():
         problem = "is a folder; name a file in it"
     elif not file.exists():
-        bundled = {Path(name).stem: name for name in bundled_files(like)} if like else {}
+        bundled = {Path(name).stem: name for name in bundled_files(suffix)} if suffix else {}
         name = closest_name(Path(path).stem, bundled)
         problem = f"no such file; did you mean {bundled[name]}?" if name else "no such file; check the path"
     elif not os.access(file, os.R_OK):
         problem = "cannot be read by this user; change its permissions"
-    elif not once and not file.is_file():
+    elif not may_be_pipe and not file.is_file():
         problem = "must be a regular file; a pipe can be read only once"
     elif file.is_file() and not file.stat().st_size:
         problem = "is empty; check how it was saved"
@@ -51,7 +51,7 @@ def from_mapping(values: Mapping[str, Any]) -> Config:
     try:
         return Config.model_validate(values)
     except ValidationError as error:
-        raise _explain(error) from error
+        raise _as_config_error(error) from error
 
 
 def load(path: str | Path | None, overrides: Sequence[str] = ()) -> Config:
@@ -89,7 +89,7 @@ def read_toml(path: Path, option: str) -> dict[str, Any]:
         text = read_text(path_or_bundled(path))
         return tomllib.loads(text)
     except (OSError, ValueError, RecursionError) as error:
-        check_file(option, path, like=".toml")
+        check_file(option, path, suffix=".toml")
         problem = f"cannot be read as TOML: {error}{_line_of(text, str(error))}"
         raise ConfigError(option, str(path), problem) from error
 
@@ -134,9 +134,11 @@ def apply_overrides(values: Mapping[str, Any], overrides: Sequence[str]) -> dict
             if not isinstance(target, dict):
                 table = ".".join(path[:depth])
                 raise ConfigError(table, target, f"must be a section, [{table}]")
-        target[path[-1]] = value if len(path) == 2 else _parsed(value)
+        target[path[-1]] = value if len(path) == 2 else _parse_toml_value(value)
         if _is_list(section, path[1]) and len(path) == 2:
-            target[path[-1]] = _parsed(value) if value.startswith("[") else [item for item in value.split(",") if item]
+            target[path[-1]] = (
+                _parse_toml_value(value) if value.startswith("[") else [item for item in value.split(",") if item]
+            )
     return merged
 
 
@@ -147,14 +149,14 @@ def _is_list(section: str, key: str) -> bool:
     return field is not None and get_origin(field.annotation) is tuple
 
 
-def _parsed(word: str) -> Any:
+def _parse_toml_value(word: str) -> Any:
     try:
         return tomllib.loads(f"value = {word}")["value"]
     except (tomllib.TOMLDecodeError, RecursionError):
         return word
 
 
-def _explain(error: ValidationError) -> ConfigError:
+def _as_config_error(error: ValidationError) -> ConfigError:
     problem = error.errors()[0]
     cause = problem.get("ctx", {}).get("error")
     if isinstance(cause, ConfigError):

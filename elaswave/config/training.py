@@ -10,8 +10,8 @@ from elaswave.config.section import Count, Option, PositiveInt, Section, Share
 from elaswave.errors import ConfigError
 
 MODELS = ("binary", "encoder", "gpt", "mixer", "perceptron", "transformers")
-ENGINE = "deepspeed"
-LOOP = "loop"
+DEEPSPEED_MODEL_NAME = "deepspeed"
+LOOP_MODEL_NAME = "loop"
 """`model.name` in the run folder of a DeepSpeed engine, and of a training loop written by the user."""
 
 

@@ -14,7 +14,7 @@ from elaswave.base import device
 from elaswave.base.device import Usage
 from elaswave.base.kernels import in_torch
 from elaswave.base.topology import View
-from elaswave.config import ENGINE, Collectives, Config, Numerics
+from elaswave.config import DEEPSPEED_MODEL_NAME, Collectives, Config, Numerics
 from elaswave.core.carrier import Carrier
 from elaswave.core.checkpoints import Checkpoints
 from elaswave.core.engine import Engine
@@ -118,7 +118,7 @@ class Member:
         kind = config.elasticity.collectives
         self.carrier = Carrier(kind, mesh, recorder)
         if kind not in (Collectives.AUTO, Collectives.LINKS):
-            if config.model.name == ENGINE:
+            if config.model.name == DEEPSPEED_MODEL_NAME:
                 why = "DeepSpeed's sums travel by links; leave this out"
                 raise ConfigError("elasticity.collectives", str(kind), why)
             check(kind, device.choose(config.training.device, 0))
@@ -200,7 +200,7 @@ class Member:
 
     def explain_error(self, error: BaseException) -> None:
         if "device" in vars(self):
-            device.explain(error, self.device, self.engine.saves_memory)
+            device.explain_error(error, self.device, self.engine.saves_memory)
         if seal.is_sealed() and self.view is not None and not this_worker.lacks_state:
             error.add_note(
                 "elaswave: this has happened while a resumed run lived through its past steps, without their batches. "

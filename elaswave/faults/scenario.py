@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import ConfigDict, SerializeAsAny, ValidationError
 
 from elaswave.base.spelling import did_you_mean
-from elaswave.config import ENGINE, LOOP, Config, read_toml
+from elaswave.config import DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME, Config, read_toml
 from elaswave.config.section import Section
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Fault, Limits, Refusal, Victim
@@ -111,5 +111,5 @@ def limits_of(config: Config, run_folder: Path, workers: int, agents: int, hosts
         steps=config.training.steps,
         copies=config.snapshot.copies,
         free_bytes=shutil.disk_usage(existing).free,
-        checked=config.model.name not in (ENGINE, LOOP),
+        checked=config.model.name not in (DEEPSPEED_MODEL_NAME, LOOP_MODEL_NAME),
     )

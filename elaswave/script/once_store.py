@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import safetensors.torch
 import torch
 
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.base.files import write_file
 from elaswave.errors import ConfigError
 from elaswave.launch import seal
@@ -62,7 +62,9 @@ def decode(data: bytes, device: torch.device) -> Any:
         skeleton, were_on_device = json.loads(entries.pop(SKELETON).numpy().tobytes())
         tensors = [entries[str(number)].clone() for number in range(len(entries))]  # aligned, as new tensors are
         pairs = zip(tensors, were_on_device, strict=True)
-        return states.unpack(skeleton, [bring(tensor, device) if is_moved else tensor for tensor, is_moved in pairs])
+        return states.unpack(
+            skeleton, [copy_to_device(tensor, device) if is_moved else tensor for tensor, is_moved in pairs]
+        )
     except torch.OutOfMemoryError:
         raise
     except Exception as error:  # each parser has errors of its own

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from elaswave.base.device import CPU, bring
+from elaswave.base.device import CPU, copy_to_device
 from elaswave.errors import ConfigError, ProtocolError
 from elaswave.links.group import Group
 
@@ -367,7 +367,9 @@ def _transfer(
             torch._foreach_copy_(host_parts, list(message.split([len(part) for part in host_parts])))
     if group.rank == source:
         return value
-    return unpack(skeleton, [bring(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers])
+    return unpack(
+        skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
+    )
 
 
 def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
@@ -415,7 +417,9 @@ def from_text(text: str, device: torch.device = CPU) -> Any:
     for number, (buffer, _) in enumerate(buffers):
         memory = _memory(buffer).view(torch.uint8).numpy()
         memory[:] = 0 if data is None else np.frombuffer(base64.b64decode(data[number]), np.uint8)
-    return unpack(skeleton, [bring(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers])
+    return unpack(
+        skeleton, [copy_to_device(buffer, device) if was_on_device else buffer for buffer, was_on_device in buffers]
+    )
 
 
 def copy_state(value: Any, copy_of: Callable[[torch.Tensor], torch.Tensor]) -> Any:

@@ -24,7 +24,7 @@ from torch._C._distributed_c10d import ErrorType
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring, finish_reads
+from elaswave.base.device import copy_to_device, finish_reads
 from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job
@@ -323,7 +323,7 @@ def test_a_step_keeps_within_its_budget(job: Job, group: TorchGroup, monkeypatch
     optimizer, counts = torch.optim.SGD(model.parameters(), lr=0.1, foreach=False), [pretend.counts()]
 
     def compute(x: torch.Tensor) -> torch.Tensor:
-        loss = model(bring(x, job.device)).square().mean()
+        loss = model(copy_to_device(x, job.device)).square().mean()
         loss.backward()
         return loss
 

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.errors import PeerLost
 from elaswave.script.loop.workers import ActiveWorkers
 from elaswave.state.zero.adamw import AdamW
@@ -61,7 +61,7 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
         job.member.mesh.attach(heard, partial(_hear, job, heard))
         for step in job.steps(DataLoader(torch.ones(12, 4), 4), batches_per_step=1):
             for x in step:
-                model(bring(x, job.device)).sum().backward()
+                model(copy_to_device(x, job.device)).sum().backward()
                 if step.number == 2 and not late and not entered:
                     _hang(heard)
             optimizer.step()

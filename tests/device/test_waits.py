@@ -7,7 +7,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.lab.bench.accelerator_parts import CONTENDERS, LAYERS, LOOP, PLAIN, step
 
 DEVICE = torch.device("pretend", 0)
@@ -38,7 +38,7 @@ def test_statistics_and_logged_numbers_are_read_with_the_rest(numerics: str, mos
         job.keep(model, optimizer)
         for one in job.steps(DataLoader(torch.randn(32, 4), 4), batches_per_step=4, epochs=2):
             for x in one:
-                loss = model(bring(x, job.device)).square().sum()
+                loss = model(copy_to_device(x, job.device)).square().sum()
                 loss.backward()
                 one.log(loss=loss)
             optimizer.step()

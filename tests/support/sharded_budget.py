@@ -12,7 +12,7 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.links.group import Group
 from elaswave.links.torch_group import TorchGroup
 
@@ -72,7 +72,7 @@ with ew.join() as job:
         if by_nccl > 2 and (step.number - 1).bit_count() > 1:
             break
         for x in step:
-            model(bring(x, job.device)).square().mean().backward()
+            model(copy_to_device(x, job.device)).square().mean().backward()
         nn.utils.clip_grad_norm_(model.parameters(), 0.1)
         optimizer.step()
     if job.is_main:

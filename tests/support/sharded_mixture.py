@@ -25,7 +25,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.utils.data import DataLoader
 
 import elaswave as ew
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.engines.sharded import neighbours, rows
 from elaswave.script.loop.workers import ActiveWorkers
 
@@ -108,7 +108,7 @@ def train():
             torch._foreach_mul_([parameter.data for parameter in model.head.parameters()], 0.9)
         for x in step:
             step.weigh(1 + int(x[0, 0] > 0))
-            loss = model(bring(x, job.device), is_seldom=step.number % 3 == 1 and x[0, 1] > -1).square().mean()
+            loss = model(copy_to_device(x, job.device), is_seldom=step.number % 3 == 1 and x[0, 1] > -1).square().mean()
             loss.backward()
             step.log(loss=loss)
         reach("clip")
@@ -129,7 +129,7 @@ def evaluate():
     with torch.no_grad():
         for x in evaluation:
             reach("evaluation")
-            evaluation.log(loss=model(bring(x, job.device), is_seldom=True).square().mean())
+            evaluation.log(loss=model(copy_to_device(x, job.device), is_seldom=True).square().mean())
     return evaluation["loss"].hex()
 
 

@@ -79,7 +79,9 @@ def current(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 def test_products_repeat_their_bits_unless_fast_ones_are_wanted(current: list[int], monkeypatch: pytest.MonkeyPatch):
     cuda = torch.device("cuda", 3)
-    assert os.environ[device.WORKSPACE] in device.REPRODUCIBLE  # set when elaswave was imported, before any product
+    assert (
+        os.environ[device.WORKSPACE] in device.REPRODUCIBLE_WORKSPACES
+    )  # set when elaswave was imported, before any product
     monkeypatch.setenv(device.WORKSPACE, ":4096:2:16:8")
     device.enter(cuda, exactly=False)
     assert torch.backends.cudnn.benchmark
@@ -102,7 +104,7 @@ def test_products_repeat_their_bits_unless_fast_ones_are_wanted(current: list[in
 )
 def test_an_operation_without_deterministic_kernels_is_explained(message: str, remedy: str):
     error = RuntimeError(message.replace("{}", "'torch.use_deterministic_algorithms(True)'"))
-    device.explain(error, torch.device("cuda", 0), "less")
+    device.explain_error(error, torch.device("cuda", 0), "less")
     (note,) = error.__notes__
     assert remedy in note
     assert "training.numerics = 'fast'" in note

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, ShardSlot, bring
+from elaswave.base.device import CPU, ShardSlot, copy_to_device
 from elaswave.core.carrier import Carrying, Via
 from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.sharded_state import select_ranges
@@ -69,7 +69,7 @@ def _gather_buckets(
             stage.weights.mark_filled(key, version)
             continue
         own_part = select_ranges(state.tensors[MASTER] if device_master is None else device_master, pieces[number])
-        own_part = bring(own_part, stage.device).to(dtype)
+        own_part = copy_to_device(own_part, stage.device).to(dtype)
         on_device[key] = own_part
         if group.size > 1:
             on_device[key] = own_part.new_empty(stage.weights.buckets.size(key))

@@ -43,7 +43,7 @@ class Pacing(Speeds):
         """Set the model; only the first call, before the first plan, has an effect."""
         if self._agreed is None:
             self._stage = stage
-            self._memory = device.memory(stage.device)[1]
+            self._memory = device.memory(stage.device).total_bytes
             self.set_profile(stage.layers.profile())
 
     @property

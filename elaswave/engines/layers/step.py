@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import torch
 
-from elaswave.base.device import CPU, bring, finish_reads, retain_freed_memory
+from elaswave.base.device import CPU, copy_to_device, finish_reads, retain_freed_memory
 from elaswave.base.ranges import count as num_elements
 from elaswave.core.carrier import Via
 from elaswave.core.engine import StepResult
@@ -253,7 +253,7 @@ def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: 
                     sums = torch.empty(num_elements(ranges), dtype=gradients.dtype, device=device)
                 reduce_next(sums)
                 if other_sums is not None:
-                    sums += bring(select_ranges(other_sums, ranges), device)
+                    sums += copy_to_device(select_ranges(other_sums, ranges), device)
                 if is_float:
                     spread(sums, ranges, shard)
                 else:

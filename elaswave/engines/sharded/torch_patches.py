@@ -19,7 +19,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Replicate, placement_types
 from torch.nn.utils import clip_grad
 
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.engines.sharded.torch_fsdp import own_rows, part_of, with_rows
 
 aten = torch.ops.aten
@@ -167,7 +167,7 @@ def _sum(reductions: Reductions, tensor: DTensor, dtype: Any = None, *, averages
 
 def _replicated(value: float, like: Any, dtype: torch.dtype | None) -> DTensor:
     """A number that all workers of a sharded tensor have."""
-    local = bring(torch.tensor(value, dtype=torch.float64).to(dtype or like.dtype), like.device)
+    local = copy_to_device(torch.tensor(value, dtype=torch.float64).to(dtype or like.dtype), like.device)
     return DTensor.from_local(local, like.device_mesh, [Replicate()] * like.device_mesh.ndim, run_check=False)
 
 

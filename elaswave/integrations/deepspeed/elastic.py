@@ -6,7 +6,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from elaswave.config import ENGINE, Config, Numerics
+from elaswave.config import DEEPSPEED_MODEL_NAME, Config, Numerics
 from elaswave.core import session
 from elaswave.core.ending import leave_with_block
 from elaswave.core.joining import connect
@@ -46,7 +46,7 @@ def join(settings: str | Path | Mapping[str, Any], build: Build, *, steps: int, 
     sizes = {**asdict(batch), "steps": steps, "numerics": Numerics.FAST}  # for readers of the run folder
     config = config.model_copy(
         update={
-            "model": config.model.model_copy(update={"name": ENGINE}),
+            "model": config.model.model_copy(update={"name": DEEPSPEED_MODEL_NAME}),
             "training": config.training.model_copy(update=sizes),
         }
     )

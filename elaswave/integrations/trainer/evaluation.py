@@ -8,7 +8,7 @@ from typing import Any
 from torch.utils.data import IterableDataset
 from transformers.trainer_utils import EvalLoopOutput
 
-from elaswave.base.device import bring, fetch
+from elaswave.base.device import copy_to_device, fetch
 from elaswave.integrations.trainer.metrics import metric_lists
 from elaswave.job import Job, loop_of
 from elaswave.script.replay.replay import ReplayKind
@@ -70,7 +70,7 @@ def _shared_predictions(trainer: Any, job: Job, loader: Any) -> Iterator[None]:
         prediction, metrics_of_batch = predictions.popleft()
         for name, values in metrics_of_batch.items():
             metrics.setdefault(name, []).extend(values)
-        return bring(prediction, trainer.args.device)
+        return copy_to_device(prediction, trainer.args.device)
 
     trainer.prediction_step = next_prediction
     trainer.preprocess_logits_for_metrics = None

@@ -324,7 +324,7 @@ def _script(config: Config) -> Iterator[Job]:
         job.keep(model, optimizer)
         for step in job.steps(DataLoader(data, 4, shuffle=True), batches_per_step=4, steps=STEPS):
             for batch in step:
-                shown, sizes, answers = devices.bring(batch, job.device)
+                shown, sizes, answers = devices.copy_to_device(batch, job.device)
                 cross_entropy(model(shown, sizes), answers).backward()
             optimizer.step()
             yield job

@@ -8,7 +8,7 @@ import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, fully_shard
 
-from elaswave.base.device import CPU, bring
+from elaswave.base.device import CPU, copy_to_device
 from elaswave.config import Config
 from elaswave.engines.layers.build import MicroBatches
 from elaswave.engines.layers.data.dataset import build_dataset
@@ -114,7 +114,7 @@ class Workload:
 
     def batch(self, step: int, micro_batch: int) -> tuple[torch.Tensor, torch.Tensor]:
         """Inputs and targets, (micro_batch_size, sequence) int64 where these are tokens."""
-        return bring(self._source.batch(self._source.ids(step, micro_batch)), self._device)
+        return copy_to_device(self._source.batch(self._source.ids(step, micro_batch)), self._device)
 
     def draw_for(self, step: int, micro_batch: int) -> None:
         """Dropout of what is computed next belongs to the samples of this micro-batch."""

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from itertools import islice, pairwise
 from statistics import median
 
-from elaswave.config import LOOP
+from elaswave.config import LOOP_MODEL_NAME
 from elaswave.run.event_fields import Commit
 from elaswave.run.monitor.history import History
 
@@ -78,7 +78,7 @@ def ledger(history: History) -> Ledger:
         num_gaps=numbers.stop - numbers.start - len(groups),
         samples_per_micro_batch=size if isinstance(size, int) else 1,
         micro_batches_per_step=expected,
-        unit="batches" if history.setting("model", "name") == LOOP else "samples",
+        unit="batches" if history.setting("model", "name") == LOOP_MODEL_NAME else "samples",
     )
 
 

@@ -16,7 +16,7 @@ import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from elaswave.base.device import PendingRead, bring
+from elaswave.base.device import PendingRead, copy_to_device
 from elaswave.errors import ConfigError
 from elaswave.script.kept import set_buffer
 from elaswave.script.loop.changed_parameters import ForwardUpdatedParameters, RenormalizedEmbeddings
@@ -300,7 +300,7 @@ class Statistics:
         """Set the statistics to the mean over the batches; unchanged ones keep their bits."""
         if not self.refs:
             return
-        total = bring(total, self.start_values.device)
+        total = copy_to_device(total, self.start_values.device)
         high, low = total.double()
         mean = ((high / HIGH_SCALE + low / LOW_SCALE) / batches).to(self._dtype)
         self.start_values = torch.where(
@@ -322,7 +322,7 @@ class Counts(Statistics):
         return present - self.start_values
 
     def commit(self, total: torch.Tensor, batches: int) -> None:
-        high, low = bring(total, self.start_values.device).double()
+        high, low = copy_to_device(total, self.start_values.device).double()
         self.start_values = self.start_values + (high / HIGH_SCALE + low / LOW_SCALE)
         self._put_back()
 

@@ -5,7 +5,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from elaswave.config import ENDLESS, LOOP, Numerics
+from elaswave.config import ENDLESS, LOOP_MODEL_NAME, Numerics
 from elaswave.run.event_fields import Ballot, Commit, CommitFields, RecheckFields, SizeFields
 from elaswave.run.run_folder import write_config
 from elaswave.script.data.epochs import Epochs
@@ -38,7 +38,7 @@ class Reports:
         self._batches_per_step = self._batches_per_step or epochs.batches_per_step
         last_step = epochs.last_step if steps is None else steps
         sizes = {"steps": last_step, "train_batch_size": self._batches_per_step, "micro_batch_size": 1}
-        model = member.config.model.model_copy(update={"name": LOOP})
+        model = member.config.model.model_copy(update={"name": LOOP_MODEL_NAME})
         training = member.config.training.model_copy(update=sizes)
         member.config = member.config.model_copy(update={"model": model, "training": training})
         if member.run_folder is not None and (

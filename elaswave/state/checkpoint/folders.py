@@ -26,7 +26,7 @@ from urllib.request import url2pathname
 from pydantic import TypeAdapter
 
 from elaswave.base import files
-from elaswave.config import LOOP, Config, Denormals, settings_in
+from elaswave.config import LOOP_MODEL_NAME, Config, Denormals, settings_in
 from elaswave.errors import ConfigError
 from elaswave.run.run_folder import RUN_NAME
 
@@ -162,7 +162,7 @@ def check_manifest(manifest: Manifest, config: Config, folder: Path) -> tuple[st
         if name.startswith("model."):
             why = f"was written with {name} = {value!r}, which this release does not know; use the one that wrote it"
             raise ConfigError(RESUME_SETTING, str(folder), why)
-    if manifest.step > config.training.steps and config.model.name != LOOP:  # which may have later loops
+    if manifest.step > config.training.steps and config.model.name != LOOP_MODEL_NAME:  # which may have later loops
         raise ConfigError(
             RESUME_SETTING, str(folder), f"is of step {manifest.step}, beyond training.steps = {config.training.steps}"
         )

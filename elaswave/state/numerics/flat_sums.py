@@ -13,7 +13,7 @@ from weakref import WeakMethod
 
 import torch
 
-from elaswave.base.device import CPU, PendingRead, allocate, bring, pinned
+from elaswave.base.device import CPU, PendingRead, allocate, copy_to_device, pinned
 from elaswave.base.kernels import in_torch, loops
 from elaswave.base.ranges import Range
 from elaswave.config import Numerics
@@ -104,7 +104,7 @@ def to_float(
 
 def divisor_on(device: torch.device, weight: float) -> torch.Tensor:
     """What turns sums into means: a tensor, as some devices divide by a number by multiplying with its reciprocal."""
-    return bring(torch.tensor(weight, dtype=torch.float32), device)
+    return copy_to_device(torch.tensor(weight, dtype=torch.float32), device)
 
 
 class MagnitudeReader(Generic[Key]):

@@ -13,7 +13,7 @@ from typing import Self
 
 import numpy as np
 
-from elaswave.base.device import SCALES, Scalars
+from elaswave.base.device import SCALES_PREFIX, Scalars
 from elaswave.base.kernels.in_torch import FRACTION_BITS
 
 BOUND = 128.0
@@ -124,14 +124,18 @@ class Scales:
     def to_scalars(self) -> dict[str, int]:
         if not self.changes:
             return {}
-        gradients = {f"{SCALES}{index}": exponent for index, exponent in self.gradients.items()}
-        squares = {f"{SCALES}{SQUARE}{index}": exponent for index, exponent in self.squares.items()}
-        return {**gradients, **squares, f"{SCALES}{COUNT}": self.changes}
+        gradients = {f"{SCALES_PREFIX}{index}": exponent for index, exponent in self.gradients.items()}
+        squares = {f"{SCALES_PREFIX}{SQUARE}{index}": exponent for index, exponent in self.squares.items()}
+        return {**gradients, **squares, f"{SCALES_PREFIX}{COUNT}": self.changes}
 
     @classmethod
     def from_scalars(cls, scalars: Scalars) -> Self:
         """States of older releases have none."""
-        stored = ((name.removeprefix(SCALES), value) for name, value in scalars.items() if name.startswith(SCALES))
+        stored = (
+            (name.removeprefix(SCALES_PREFIX), value)
+            for name, value in scalars.items()
+            if name.startswith(SCALES_PREFIX)
+        )
         numbers = {name: int(value or 0) for name, value in stored}
         changes = numbers.pop(COUNT, 0)
         squares = {int(name.removeprefix(SQUARE)): numbers[name] for name in numbers if name.startswith(SQUARE)}

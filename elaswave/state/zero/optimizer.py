@@ -14,7 +14,7 @@ from typing import Any, Protocol, runtime_checkable
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, Scalars, ShardSlot, Wait, allocate, pinned, touch
+from elaswave.base.device import CPU, Scalars, ShardSlot, Wait, allocate, pinned, touch_pages
 from elaswave.base.kernels.loops import to_float
 from elaswave.base.ranges import Range, count, intersect, join
 from elaswave.errors import ConfigError
@@ -159,7 +159,7 @@ class ShardedOptimizer:
 
     def prefault(self) -> None:
         """Touch the memory that the next step will fill; no step may be running."""
-        touch(self._slots[1 - self._current].raw)
+        touch_pages(self._slots[1 - self._current].raw)
 
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:

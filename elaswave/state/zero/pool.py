@@ -17,7 +17,7 @@ from typing import Protocol
 
 import torch
 
-from elaswave.base.device import CPU, Scalars, ShardSlot, allocate, touch
+from elaswave.base.device import CPU, Scalars, ShardSlot, allocate, touch_pages
 from elaswave.base.ranges import count
 from elaswave.links.group import Group
 from elaswave.links.inbox import PendingMessage
@@ -65,7 +65,7 @@ class ShardCopy:
 
     def prefault_tasks(self) -> list[Callable[[], object]]:
         """Functions that touch memory of a new copy which its first version does not fill."""
-        return [partial(touch, self._complete.raw)]
+        return [partial(touch_pages, self._complete.raw)]
 
     def state_target(self) -> torch.Tensor:
         """Memory to receive a whole version into; `accept` completes it."""

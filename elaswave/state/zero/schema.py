@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from elaswave.base.device import CPU, SCALES, Scalars
+from elaswave.base.device import CPU, SCALES_PREFIX, Scalars
 from elaswave.base.ranges import Range, Ranges, join
 from elaswave.errors import ConfigError
 
@@ -126,7 +126,7 @@ def match_scalars(scalars: Scalars, groups: Groups) -> Scalars:
     if now == before or scalars.get(FRESH):
         return scalars
     by_group: dict[str, dict[str, float | int | bool | None]] = {}
-    others = {name: value for name, value in scalars.items() if name.startswith(SCALES)}
+    others = {name: value for name, value in scalars.items() if name.startswith(SCALES_PREFIX)}
     for name, value in scalars.items():
         if name != FRESH and name not in before and name not in others:
             group, _, rest = name.partition(".")

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 
-from elaswave.config import ENGINE, Config, Model
+from elaswave.config import DEEPSPEED_MODEL_NAME, Config, Model
 from elaswave.core.member import Member
 from elaswave.errors import ConfigError
 from elaswave.faults.fault import KINDS, Limits
@@ -28,7 +28,7 @@ SMALL = Limits(workers=2, agents=1, hosts=0, stages=1, micro_batches=4, steps=10
 
 
 def test_nobody_flips_bits_that_nobody_would_miss():
-    config = Config(model=Model(name=ENGINE))
+    config = Config(model=Model(name=DEEPSPEED_MODEL_NAME))
     limits = limits_of(config, Path(), workers=2, agents=1, hosts=0)
     with pytest.raises(ConfigError, match="nobody would notice"):
         check_limits("s.toml", (Fault(what=What.FLIP, ranks=(1,), phase="vote"),), limits)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from elaswave.base.device import bring
+from elaswave.base.device import copy_to_device
 from elaswave.config import Model
 from elaswave.errors import ConfigError
 
@@ -45,7 +45,7 @@ class KeyedDropout(StreamUser):
             return x
         keep = 1.0 - self.rate
         mask = self.streams.mask(self.layer, self.site, tuple(x.shape), keep)
-        return _Masked.apply(x, bring(mask, x.device), 1.0 / keep)
+        return _Masked.apply(x, copy_to_device(mask, x.device), 1.0 / keep)
 
 
 class _Masked(torch.autograd.Function):

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn import functional
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from elaswave.base.device import CPU, bring, fetch
+from elaswave.base.device import CPU, copy_to_device, fetch
 from elaswave.errors import ConfigError, NumericsError
 
 IGNORED = -100  # integer targets of this value do not count, unless a loss of torch names another
@@ -64,7 +64,7 @@ def sum_and_count_of(loss: Callable[..., Any], device: torch.device = CPU) -> tu
     count = partial(_count_targets, name, settings)
 
     def sum_and_count(output: Any, targets: Any) -> tuple[torch.Tensor, TargetCount]:
-        return summed(output, bring(targets, device)), count(output, targets)
+        return summed(output, copy_to_device(targets, device)), count(output, targets)
 
     return sum_and_count, True
 
@@ -74,7 +74,9 @@ def _on_device(loss: Any, device: torch.device) -> Any:
         return loss
     if isinstance(loss, nn.Module):
         return copy.deepcopy(loss).to(device)
-    return partial(loss.func, *loss.args, **bring(loss.keywords, device)) if isinstance(loss, partial) else loss
+    return (
+        partial(loss.func, *loss.args, **copy_to_device(loss.keywords, device)) if isinstance(loss, partial) else loss
+    )
 
 
 def _torch_loss_of(loss: Any) -> tuple[str, Mapping[str, Any]]:
@@ -135,7 +137,7 @@ def _count_except(ignored: int, targets: torch.Tensor) -> int:
 def _sum_and_count_custom(
     loss: Callable[..., Any], device: torch.device, output: Any, targets: Any
 ) -> tuple[torch.Tensor, TargetCount]:
-    result = loss(output, bring(targets, device))
+    result = loss(output, copy_to_device(targets, device))
     total, weight = result if isinstance(result, tuple) and len(result) == 2 else (result, None)
     if not isinstance(total, torch.Tensor) or total.numel() != 1:
         given = f"a tensor of shape {tuple(total.shape)}" if isinstance(total, torch.Tensor) else type(total).__name__

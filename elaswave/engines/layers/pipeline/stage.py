@@ -12,7 +12,7 @@ from torch import nn
 from torch.autograd.graph import GradientEdge, get_gradient_edge
 from torch.utils.checkpoint import checkpoint
 
-from elaswave.base.device import CPU, HostCopies, bring, generators, pinned
+from elaswave.base.device import CPU, HostCopies, copy_to_device, generators, pinned
 from elaswave.base.ranges import Range, within
 from elaswave.engines.layers.pipeline import modules
 from elaswave.engines.layers.pipeline.copies import ChangeWatch, refusing_changes
@@ -258,12 +258,12 @@ class Stage:
         inputs, targets = self._source.batch(ids) if start == 0 or is_last_leg else ((), torch.empty(0))
         if start:
             flags = [flag and needs_gradients for flag in takes_gradient]
-            received = bring(received, self.device)
+            received = copy_to_device(received, self.device)
             incoming = tuple(tensor.requires_grad_(flag) for tensor, flag in zip(received, flags, strict=True))
             x = as_argument(incoming)
         else:  # no input of the model takes a gradient
             incoming = ()
-            x = cast(bring(inputs, self.device), self._dtype)
+            x = cast(copy_to_device(inputs, self.device), self._dtype)
 
         def compute() -> Tensors:
             output = self._compute((step, ids), start, stop, x)
@@ -325,7 +325,7 @@ class Stage:
             return tuple(torch.zeros_like(x) for x in inputs)
         if at_once and not leg.sums_squares:
             leg.deferred = DeferredProducts(self._summing_sink(micro_batch, start, stop, leg.missing))
-        output_gradients = None if is_last_leg else bring(gradients, self.device)
+        output_gradients = None if is_last_leg else copy_to_device(gradients, self.device)
         results = modules.backward(leg.ends, output_gradients, [*inputs, *parameters], leg.deferred)
         for parameter, gradient in zip(parameters, results[len(inputs) :], strict=True):
             if gradient is not None:
