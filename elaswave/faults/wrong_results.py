@@ -30,7 +30,9 @@ def set_faults(device: torch.device, faults: Sequence["Wrong"]) -> None:
     for fault in faults:
         spoil = partial(_spoil, fault, random.Random(fault.seed))
         if fault.operations == "optimizer":
-            _installed.callback(register_optimizer_step_post_hook(partial(_after_optimizer, spoil)).remove)
+            hook: Any = register_optimizer_step_post_hook(partial(_after_optimizer, spoil))
+            hook.hooks_dict_ref().move_to_end(hook.id, last=False)  # no other hook sees the right results
+            _installed.callback(hook.remove)
         else:
             _replace_products(device, spoil)
 

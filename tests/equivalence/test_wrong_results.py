@@ -108,6 +108,34 @@ def test_a_wrong_step_of_the_optimizer_never_counts(job: TrainJob):
     assert not job.history().went_back
 
 
+def test_holders_of_copies_outvote_a_wrong_optimizer_and_the_job_goes_back(job: TrainJob):
+    faults = [wrong(1, 15, operations="optimizer")]
+    shown = train(job, faults, "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", SHARDED="1")
+    check_healed(job, shown)
+    assert findings(job) == [("processor", "weights", 1)]
+    assert job.history().wrong[0].step == 17
+    assert "step 15 was the first wrong one; all steps are right now" in shown
+
+
+@slow
+def test_an_optimizer_that_changes_the_sharded_model_itself_is_no_faulty_processor(job: TrainJob):
+    train(job, [], EACH_STEP, HABIT="clamps", SHARDED="1")
+    assert findings(job) == []
+
+
+@slow
+def test_of_tensor_parallel_partners_the_faulty_one_is_named(job: TrainJob, tmp_path):
+    with closing(TrainJob(tmp_path / "healthy")) as healthy:
+        expected = bits(train(healthy, [], EACH_STEP, workers=4, SHARDED="partners"))
+        assert findings(healthy) == []
+    shown = train(
+        job, [wrong(3, 15)], "--elasticity.recheck=0.15", "--checkpoint.every_steps=2", workers=6, SHARDED="partners"
+    )
+    assert findings(job) == [("processor", "gradients", 3)]
+    assert "step 15 was the first wrong one; all steps are right now" in shown
+    assert bits(shown) == expected != []
+
+
 @slow
 def test_without_a_checkpoint_the_steps_before_are_doubtful(job: TrainJob):
     shown = train(job, [wrong(2, 10)], EACH_STEP)
@@ -152,8 +180,9 @@ def test_of_two_workers_nobody_knows_which_is_wrong(job: TrainJob):
 
 
 @slow
-def test_a_worker_whose_sums_are_wrong_leaves(job: TrainJob):
-    shown = train(job, [], EACH_STEP, HABIT="sums")
+@pytest.mark.parametrize("more", [{}, {"SHARDED": "1"}])
+def test_a_worker_whose_sums_are_wrong_leaves(more, job: TrainJob):
+    shown = train(job, [], EACH_STEP, HABIT="sums", **more)
     assert findings(job) == [("once", "sums", 1)] * 5 + [("processor", "sums", 1)]
     check_healed(job, shown)
 

@@ -18,15 +18,17 @@ HABIT = os.environ.get("HABIT", "")
 STEPS = int(os.environ.get("STEPS", "24"))
 SLOW_UNTIL = os.environ.get("SLOW_UNTIL")  # a file; so long steps wait for new workers
 IS_SHARDED = "SHARDED" in os.environ
+HAS_PARTNERS = os.environ.get("SHARDED") == "partners"
 
 if IS_SHARDED:
     from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 if HABIT == "sums" and os.environ.get("LOCAL_RANK") == "1":
     from elaswave.state.numerics.audit import SumAudit
 
     add_total = SumAudit.add_total
-    SumAudit.add_total = lambda audit, ranges, sums: add_total(audit, ranges, sums.bitwise_xor_(1 << 40))
+    SumAudit.add_total = lambda audit, ranges, sums: add_total(audit, ranges, sums.bitwise_xor_(sums.sign() << 40))
 
 torch.manual_seed(0)
 inputs = torch.randn(512, 16)
@@ -37,11 +39,23 @@ losses = []
 best = float("inf")
 scale = 1.0
 
+
+class Clamping(torch.optim.AdamW):
+    """Changes a few weights by way of the model, so that holders of copies can't follow."""
+
+    def step(self):
+        super().step()
+        model[5].bias.data.clamp_(max=0.0)
+
+
 with ew.join(ew.load_config(None, sys.argv[1:])) as job:
     if IS_SHARDED:
+        mesh = job.mesh(tp=2) if HAS_PARTNERS else None
+        if mesh:
+            parallelize_module(model, mesh["tp"], {"3": ColwiseParallel(), "5": RowwiseParallel()})
         for part in (model[0], model[3], model):
-            fully_shard(part)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=3e-3)
+            fully_shard(part, mesh=mesh and mesh["dp"])
+    optimizer = (Clamping if HABIT == "clamps" else torch.optim.AdamW)(model.parameters(), lr=3e-3)
     job.keep(model, optimizer)
     for step in job.steps(loader, batches_per_step=6, steps=STEPS):
         for x, y in step:

@@ -240,7 +240,8 @@ class Referee:
         assert ruling.suspect is not None
         cause = finding.verdict.cause
         last = self._member.step
-        has_spoiled_steps = finding.subject is not Subject.WEIGHTS and ruling.suspect.joined < last
+        is_found_at_once = finding.subject is Subject.WEIGHTS and chance_of_check >= 1
+        has_spoiled_steps = not is_found_at_once and ruling.suspect.joined < last
         if ruling.ends_job or cause not in LEAVING or not has_spoiled_steps:
             return ruling
         search = Search(joined=ruling.suspect.joined, last=last, origin=last)

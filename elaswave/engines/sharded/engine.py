@@ -272,10 +272,8 @@ class ShardedEngine(LoopEngine):
         self.kept.reshard()
 
     def before_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
-        end_twins = None
-        if self.loop.is_in_step and self.neighbours.are_current:
-            end_twins = self.exchange(lambda: self.neighbours.join_step(optimizer))
-        self.kept.by_row.begin(optimizer, end_twins)
+        callbacks = self.exchange(lambda: self.neighbours.join_step(optimizer)) if self.loop.is_in_step else None
+        self.kept.by_row.begin(optimizer, callbacks)
 
     def agree_on_step(self) -> StepResult | None:
         """A step counts when all copies of its rows are complete."""
@@ -355,6 +353,9 @@ class ShardedEngine(LoopEngine):
     def shift(self, device: torch.device, sends: Messages, receives: Messages) -> None:
         """Queue sends and receives between devices, which count after `confirm_results` and a vote; raises PeerLost."""
         group = self.loop.workers.group
+        if device == CPU:
+            group.shift(sends, receives)
+            return
         self.member.carrier.order(group, self._carried_groups(), device, lambda via: via(group).shift(sends, receives))
 
     def _carried_groups(self) -> list[Group]:

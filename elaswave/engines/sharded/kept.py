@@ -33,7 +33,6 @@ class RoundAssignment(BatchAssignment):
     """
 
     adds_gradients = True
-    partners = 1
 
     def own_batches(self) -> Iterator[bool]:
         own_numbers = self.even_share(len(self.all_batches))
@@ -149,7 +148,12 @@ class ShardedGradients(Gradients):
         sharded_parts = [parts[id(parameter)] for parameter in parameters[size:]]
         engine = self._engine
         self.sharded_sums = ShardedSums(
-            self._numerics, sharded_parts, exponents[size:], engine.carry, engine.batch_weight
+            self._numerics,
+            sharded_parts,
+            exponents[size:],
+            engine.carry,
+            engine.batch_weight,
+            lambda: engine.loop.rechecks.wants_audit,
         )
         return cast(Sums, BothSums(super()._make_sums(parameters[:size], exponents[:size]), self.sharded_sums))
 

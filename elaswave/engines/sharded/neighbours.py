@@ -4,6 +4,9 @@ A step changes weights and moments, but all of it follows from the gradient, whi
 only that, and holders step their copies with the script's own optimizer, see `twins`. Whether that has led to the same
 bits is never taken on trust: before a step counts, digests are compared, segment by segment, and what differs is sent.
 So a script may change its rows in any other way, too; it only takes longer.
+
+On CPUs, copies are sent whole after each step. There holders step theirs only in the steps that are checked for wrong
+results, to compare them with those of the owner.
 """
 
 from collections import defaultdict
@@ -15,9 +18,10 @@ from torch import nn
 
 from elaswave.base import ranges
 from elaswave.base.device import PendingRead, Read
+from elaswave.engines.sharded.optimizers import StepCallbacks
 from elaswave.engines.sharded.pinned_shards import ArrivingShards, PinnedMemory
 from elaswave.engines.sharded.shards import CopyRoute, ShardRows, SplitState, layout, packed_on_device
-from elaswave.engines.sharded.torch_fsdp import leaf_of, memory_of
+from elaswave.engines.sharded.torch_fsdp import has_step_hooks, leaf_of, memory_of
 from elaswave.engines.sharded.twins import StepDigests, Twins, add_digest, outvoted, trained_parameters
 from elaswave.state.numerics.digests import Digests
 from elaswave.state.states import Leaf
@@ -95,18 +99,41 @@ class Neighbours:
 
     # -- in a step ---------------------------------------------------------------------------------------------
 
-    def join_step(self, optimizer: torch.optim.Optimizer) -> Callable[[], None] | None:
-        """An optimizer is about to step: let it step the copies, too. Returns what to call afterwards."""
-        parameters = trained_parameters(optimizer)
-        if not (parameters and self._routes):
+    def join_step(self, optimizer: torch.optim.Optimizer) -> StepCallbacks | None:
+        """An optimizer is about to step: let it step the copies, too."""
+        is_checked = self._engine.loop.rechecks.checks_updates
+        has_copies = self.are_current or (is_checked and self._take_copies_of_host(optimizer))
+        if not (has_copies and (parameters := trained_parameters(optimizer))):
             return None
-        gradients = self._exchange_gradients([parameter.grad for parameter in parameters if parameter.grad is not None])
-        assert self._pinned is not None
-        self._pinned.order_device_behind_copy()
+        own_gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+        gradients = self._exchange_gradients(own_gradients) if self._routes else {}
+        if self._pinned is not None and self._routes:
+            self._pinned.order_device_behind_copy()
         twins = Twins(optimizer, self._numbers, self._copies, gradients)
-        if not self._engine.loop.rechecks.checks_updates:
-            return twins.remove
+        if not is_checked:
+            return StepCallbacks(at_end=twins.remove)
         return self._verify(optimizer, {self._rank: dict(enumerate(parameters)), **twins.parameters}, twins.remove)
+
+    def _take_copies_of_host(self, optimizer: torch.optim.Optimizer) -> bool:
+        """For this step alone; false on a device, and where hooks of the script would see twins in some steps only."""
+        rows = self._engine.rows
+        tensors = rows.tensors()
+        if has_step_hooks(optimizer) or not all(tensor.is_cpu for tensor in tensors):
+            return False
+        if not self._tensors:  # otherwise another optimizer has stepped them
+            committed = rows.committed()
+            grid = self._engine.grid
+            self._note_tensors(tensors)
+            self._routes = committed.routes
+            shards = {owner: committed.shards[grid.part(owner)].clone() for owner in self._owners()}
+            self._copies = {owner: ShardRows(shard, committed.leaves, grid, owner) for owner, shard in shards.items()}
+        return True
+
+    def _note_tensors(self, tensors: Sequence[torch.Tensor]) -> None:
+        self._tensors = tensors
+        self._numbers = defaultdict(list)
+        for number, tensor in enumerate(tensors):
+            self._numbers[memory_of(tensor)].append(number)
 
     def _exchange_gradients(self, own_gradients: Sequence[torch.Tensor]) -> dict[int, ShardRows]:
         """Returns those of the owners of the copies, by rank."""
@@ -123,8 +150,8 @@ class Neighbours:
         optimizer: torch.optim.Optimizer,
         parameters: Mapping[int, Mapping[int, nn.Parameter]],
         remove_twins: Callable[[], None],
-    ) -> Callable[[], None]:
-        """Digest the `parameters` of each owner now, and in the function that is returned; see `wrong_steppers`."""
+    ) -> StepCallbacks:
+        """Digest the `parameters` of each owner now, and when the optimizer has stepped; see `wrong_steppers`."""
         digests = Digests(self._engine.member.mesh.read)
         self._verified.append(([*parameters], digests))
         for owner, its_parameters in parameters.items():
@@ -135,9 +162,11 @@ class Neighbours:
                 add_digest(digests, (owner, "outputs"), optimizer, its_parameters, with_gradients=False)
             remove_twins()
 
-        return end
+        # What the script does to its model meanwhile is a further input, which no twin gets.
+        return StepCallbacks(at_end=end, on_use=lambda: digests.note((self._rank, "inputs"), 1))
 
-    def _step_digests(self) -> list[StepDigests]:
+    def step_digests(self) -> list[StepDigests]:
+        """Of the optimizer steps that were checked since the last commit."""
         part_of = self._engine.grid.part
         step_digests = list[StepDigests]()
         for call, (owners, digests) in enumerate(self._verified):
@@ -163,10 +192,7 @@ class Neighbours:
             self._routes = routes
             self._copies = {owner: ShardRows.empty(state.leaves, grid, owner, device) for owner in self._owners()}
         self.are_current = False
-        self._tensors = state.tensors
-        self._numbers = defaultdict(list)
-        for number, tensor in enumerate(state.tensors):
-            self._numbers[memory_of(tensor)].append(number)
+        self._note_tensors(state.tensors)
         return ArrivingShards({grid.part(rank): shard for rank, shard in self._shards().items()})
 
     def _owners(self) -> list[int]:
@@ -201,7 +227,7 @@ class Neighbours:
             str(owner): [results[owner, start] for start, _ in segments_of(len(shard))]
             for owner, shard in self._compared_shards().items()
         }
-        return {"digests": digests, "steps": self._step_digests()}
+        return {"digests": digests, "steps": self.step_digests()}
 
     def wrong_steppers(self, reports: Sequence[Report]) -> tuple[str, ...]:
         """In a step that is checked: ids of the workers whose optimizers have been outvoted."""

@@ -4,30 +4,37 @@ torch would dispatch each operation for sharded tensors, which takes longer than
 members have just changed. Optimizers whose results depend on more than a row are refused, so the bits are the same.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from elaswave.engines.sharded.torch_fsdp import own_rows, with_rows
+from elaswave.engines.sharded.torch_fsdp import own_rows, unwatch, watch, with_rows
 from elaswave.script.kept import is_sharded
+
+
+class StepCallbacks(NamedTuple):
+    """Are called in the step of an optimizer."""
+
+    at_end: Callable[[], None] | None = None  # when it has its sharded parameters again
+    on_use: Callable[[], None] | None = None  # if the script uses one of these meanwhile, or its gradient
 
 
 class ByRow:
     """Lets optimizers see plain parameters with this worker's rows, from `begin` to the end of their step."""
 
     def __init__(self) -> None:
-        self._open = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], Callable[[], None] | None]]()
+        self._open = list[tuple[list[tuple[nn.Parameter, nn.Parameter]], StepCallbacks]]()
         self._hook = register_optimizer_step_post_hook(self._end)
 
     def close(self) -> None:
         self._hook.remove()
 
-    def begin(self, optimizer: torch.optim.Optimizer, at_end: Callable[[], None] | None = None) -> None:
-        """`at_end`: is called when the optimizer has its sharded parameters again."""
+    def begin(self, optimizer: torch.optim.Optimizer, callbacks: StepCallbacks | None = None) -> None:
+        callbacks = callbacks or StepCallbacks()
         pairs = list[tuple[nn.Parameter, nn.Parameter]]()
         for group in optimizer.param_groups:
             for index, sharded in enumerate(group["params"]):
@@ -39,7 +46,10 @@ class ByRow:
                 pairs.append((sharded, plain))
                 if state := optimizer.state.pop(sharded, None):
                     optimizer.state[plain] = {name: _plain(value) for name, value in state.items()}
-        self._open.append((pairs, at_end))
+        if callbacks.on_use is not None:
+            for tensor in _sharded_tensors(pairs):
+                watch(tensor, callbacks.on_use)
+        self._open.append((pairs, callbacks))
 
     @contextmanager
     def of(self, optimizer: torch.optim.Optimizer) -> Iterator[None]:
@@ -53,7 +63,10 @@ class ByRow:
     def _end(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if not self._open:
             return
-        pairs, at_end = self._open.pop()  # none within a step that another one calls
+        pairs, (at_end, on_use) = self._open.pop()  # none within a step that another one calls
+        if on_use is not None:
+            for tensor in _sharded_tensors(pairs):
+                unwatch(tensor)
         sharded_of = {id(plain): sharded for sharded, plain in pairs}
         for group in optimizer.param_groups:
             for index, plain in enumerate(group["params"]):
@@ -66,6 +79,10 @@ class ByRow:
                     }
         if at_end is not None:
             at_end()
+
+
+def _sharded_tensors(pairs: Sequence[tuple[nn.Parameter, nn.Parameter]]) -> list[torch.Tensor]:
+    return [tensor for sharded, _ in pairs for tensor in (sharded, sharded.grad) if tensor is not None]
 
 
 def _plain(value: Any) -> Any:

@@ -16,6 +16,7 @@ from elaswave.core.replacements import wait_for_replacements
 from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.checkpoints import read_rows
 from elaswave.engines.sharded.grid import Grid
+from elaswave.engines.sharded.neighbours import Report
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.engines.sharded.shards import (
     CopyRoute,
@@ -109,8 +110,9 @@ class CommittedRows:
         weights = weights or Digests()
         cut = self._committed.cut if self._committed else 0
         if state.device == CPU or not self._hold_on_devices(state, cut, activity, weights):
+            reports = self._gather_reports(activity, {"steps": self._engine.neighbours.step_digests()}, weights)
             self._engine.neighbours.forget()
-            weights_digest = combine(self._loop.workers.gather(activity, weights.total))
+            weights_digest = combine(report["weights"] for report in reports)
             self._hold_on_hosts(state.unsharded, packed(state.tensors), state.leaves, cut, weights_digest)
         self._versions = [(tensor, tensor._version) for tensor in state.tensors]
         self._engine.whole_tensors.receivers.clear()
@@ -136,14 +138,19 @@ class CommittedRows:
         for _ in range(SENDS_MAX + 1):
             finish_reads([*neighbours.start_digests(read), *weights.pending_reads()], read)
             engine.confirm_results()
-            reports = self._loop.workers.gather(activity, {**neighbours.report(), "weights": weights.total})
-            if suspects := neighbours.wrong_steppers(reports):
-                self._loop.rechecks.refuse_update(suspects, self._member.step)
+            reports = self._gather_reports(activity, neighbours.report(), weights)
             if not neighbours.send_stale(reports):
                 self._commit(self._arriving, combine(report["weights"] for report in reports))
                 neighbours.end_commit(shards)
                 return True
         return False
+
+    def _gather_reports(self, activity: str, own_report: Report, weights: Digests) -> list[Report]:
+        """Returns only if no optimizer was outvoted."""
+        reports = self._loop.workers.gather(activity, {**own_report, "weights": weights.total})
+        if suspects := self._engine.neighbours.wrong_steppers(reports):
+            self._loop.rechecks.refuse_update(suspects, self._member.step)
+        return reports
 
     def _routes(self) -> tuple[CopyRoute, ...]:
         workers = self._loop.workers
@@ -161,6 +168,7 @@ class CommittedRows:
             unsharded=unsharded,
             leaves=leaves,
             shards=shards,
+            routes=self._routes(),
         )
 
     def _commit(self, snapshot: ShardVersion, weights_digest: int) -> None:
@@ -240,7 +248,7 @@ class CommittedRows:
         able = self._engine.able_to_compute(workers.ids)
         if len(able) == len(workers.ids):
             return
-        if workers.all_begin:
+        if workers.all_begin and self._loop.rechecks.referee.going_back.request is None:
             self._wait_for_rows()
         if not able:
             why = "of each group of tensor-parallel partners, a worker was lost"

@@ -177,6 +177,7 @@ class ShardVersion:
         own_part: number of this worker's shard.
         unsharded: the state with marks, which `leaves` describe.
         shards: by number, this worker's shard and copies of others, on the host.
+        routes: of all workers' copies.
         weights_digest: of all weights; 0 if workers have not compared them after this step.
     """
 
@@ -187,6 +188,7 @@ class ShardVersion:
     unsharded: Any
     leaves: tuple[Leaf, ...]
     shards: Mapping[int, torch.Tensor]
+    routes: tuple["CopyRoute", ...] = ()
     weights_digest: int = 0
 
     @property

@@ -20,8 +20,9 @@ from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.guards import BatchGradients
 from elaswave.engines.sharded.torch_fsdp import ReduceScatter, Unit, own_rows
 from elaswave.errors import ConfigError
+from elaswave.state.numerics.audit import SumAudit, SumDigests
 from elaswave.state.numerics.collectives import Collectives
-from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.digests import Digests, combine
 from elaswave.state.numerics.flat_sums import MagnitudeReader, add_exactly, convert_all, divisor_on, dtype_of_sums
 from elaswave.state.numerics.scales import Scaled
 from elaswave.state.numerics.sums import Sums
@@ -51,6 +52,7 @@ class ShardedSums(Scaled):
         parts: torch's `FSDPParam`s.
         carry: runs an operation of all workers, given the tensors' device.
         weight: returns that of the present batch; None if another worker counts it.
+        is_audited: returns whether the sums of the present pass are checked.
     """
 
     def __init__(
@@ -60,11 +62,13 @@ class ShardedSums(Scaled):
         exponents: Sequence[int],
         carry: Callable[[torch.device, Callable[[Collectives], None]], object],
         weight: Callable[[], float | None],
+        is_audited: Callable[[], bool],
     ) -> None:
         self._parts = list(parts)
         self.exponents = list(exponents)
         self._carry = carry
         self._weight = weight
+        self._is_audited = is_audited
         self.parameters: list[nn.Parameter] = [part.sharded_param for part in parts]
         self._index = {id(parameter): index for index, parameter in enumerate(self.parameters)}
         self._numerics = numerics
@@ -96,6 +100,7 @@ class ShardedSums(Scaled):
         self._set_limits(batches)
         self._used_weights = list[float]()
         self._totals = dict[int, torch.Tensor]()  # by number of the parameter
+        self._audit: SumAudit | None = None
         self._magnitudes.clear()
         self.batch_gradients.forget()
         for parameter in self.parameters:
@@ -178,11 +183,12 @@ class ShardedSums(Scaled):
 
         `rows`: by number of the shard; with replicas, each is that of several workers.
         """
-        if rows.is_cpu and workers.size > 1:
+        is_audited = self._is_audited()
+        if rows.is_cpu and workers.size > 1 and not is_audited:
             own_sums = self._summed_from_memory(workers, rows if counts else None, rows.shape, columns)
             if own_sums is not None:
                 return UnitSums(own_sums)
-        dtype = dtype_of_sums(self._numerics, rows.device)
+        dtype = torch.int64 if is_audited else dtype_of_sums(self._numerics, rows.device)
         # The kernel that rounds can add the totals on its way, which saves two of three passes over them.
         has_totals = counts and self._is_exact and workers.size == len(rows)
         if counts:
@@ -195,7 +201,17 @@ class ShardedSums(Scaled):
             addends = addends.repeat(workers.size // len(rows), 1)
         own_sums = addends.new_empty(rows.shape[1])
         workers.reduce_scatter(addends.view(-1), own_sums)
+        if is_audited:
+            self._add_to_audit(addends, own_sums)
         return UnitSums(own_sums, has_totals)
+
+    def _add_to_audit(self, addends: torch.Tensor, own_sums: torch.Tensor) -> None:
+        """`addends`: a row for each worker of a reduction."""
+        self._audit = self._audit or SumAudit(len(addends))
+        whole_row = [(0, len(own_sums))]
+        for receiver, row in enumerate(addends):
+            self._audit.add_part(receiver, whole_row, row)
+        self._audit.add_total(whole_row, own_sums)
 
     def _rounded(
         self, rows: torch.Tensor, columns: Sequence[Columns], dtype: torch.dtype, row_of_totals: int | None
@@ -256,6 +272,17 @@ class ShardedSums(Scaled):
 
     def reduce(self, workers: Collectives, weight: float) -> None:
         self._divisor = weight
+
+    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+        """Of all reductions in the batches, which leave out the other tensor-parallel partners among the `workers`."""
+        self.reduce(workers, weight)
+        if self._audit is None:
+            return None
+        own_parts, total = self._audit.digests()
+        partners = workers.size // len(own_parts)
+        parts = [0] * workers.size
+        parts[workers.rank % partners :: partners] = own_parts
+        return SumDigests(parts, total)
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         """Set the mean over the step as the gradient of this worker's rows; that frees the sums."""
@@ -332,6 +359,14 @@ class BothSums:
         for sums in self._both:
             if sums.parameters:
                 sums.reduce(workers, weight)
+
+    def reduce_audited(self, workers: Collectives, weight: float) -> SumDigests | None:
+        results = [sums.reduce_audited(workers, weight) for sums in self._both if sums.parameters]
+        audits = [digests for digests in results if digests is not None]
+        if not audits:
+            return None
+        parts, totals = zip(*audits, strict=True)
+        return SumDigests([*map(combine, zip(*parts, strict=True))], combine(totals))
 
     def set_gradients(self, touched: Sequence[bool], largest: Sequence[float]) -> None:
         for (sums, is_touched), (_, magnitudes) in zip(self._parts(touched), self._parts(largest), strict=True):

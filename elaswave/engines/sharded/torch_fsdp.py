@@ -70,6 +70,10 @@ def name_of(group: dist.ProcessGroup) -> str:
     return distributed_c10d._world.pg_names[group]
 
 
+def has_step_hooks(optimizer: torch.optim.Optimizer) -> bool:
+    return bool(optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks)
+
+
 def in_backward() -> bool:
     """Whether this thread computes gradients for another one, as for each device."""
     return torch._C._current_graph_task_id() != -1
@@ -351,7 +355,7 @@ class _Watched(DTensor):
     @property
     def _local_tensor(self) -> torch.Tensor:  # pyrefly: ignore [bad-override]
         vars(self)["on_use"]()
-        _release(self)
+        unwatch(self)
         return _ROWS.__get__(self)
 
 
@@ -368,7 +372,7 @@ def is_watched(tensor: torch.Tensor) -> bool:
     return type(tensor) is _Watched
 
 
-def _release(tensor: Any) -> None:
+def unwatch(tensor: Any) -> None:
     tensor.__class__ = DTensor
     vars(tensor).pop("on_use", None)
 
@@ -391,6 +395,6 @@ def memory_of(tensor: torch.Tensor) -> tuple[int, int, torch.Size]:
 
 def point_to(tensor: Any, other: Any) -> None:
     """Make a sharded tensor another name for the rows of another one."""
-    _release(tensor)
+    unwatch(tensor)
     tensor._local_tensor = _ROWS.__get__(other).detach()
     tensor._spec = other._spec

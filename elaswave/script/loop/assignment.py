@@ -15,7 +15,10 @@ class BatchAssignment:
         done: this worker's results by number.
         current: number of the batch that the script computes.
         counts: that batch is this worker's own.
+        partners: workers, neighbours by rank, that compute each batch together.
     """
+
+    partners = 1
 
     def __init__(self, workers: "ActiveWorkers") -> None:
         self._workers = workers

@@ -20,7 +20,7 @@ from elaswave.core.recheck.verdict import Cause, Verdict, count_compared, disput
 from elaswave.script.data.streams import ShardedStream
 from elaswave.script.variables.objects import is_of_script
 from elaswave.state.numerics.audit import SumDigests
-from elaswave.state.numerics.digests import Digests
+from elaswave.state.numerics.digests import Digests, combine
 
 if TYPE_CHECKING:
     from elaswave.script.loop.loop import Loop
@@ -47,6 +47,7 @@ class Rechecks:
         self.pending: list[Recheck] = []
         self.num_compared = 0
         self._checks = NO_CHECKS
+        self._num_batches = 1  # of the last pass
         self._results: dict[int, list[Digests]] = {}  # by batch
         self._log = OperationLog()
         self._disputed_results: Sequence[int] = ()  # of this worker, in the check that has led to the inquiry
@@ -56,10 +57,13 @@ class Rechecks:
 
     @property
     def _can_swap_batches(self) -> bool:
-        """A worker has only its own lanes of a stream, and only its part of a tensor-parallel model."""
-        loop = self._loop
-        has_partners = loop.assignment.even_share(0).step < len(loop.workers.ids)
-        return not has_partners and not isinstance(loop.batches.stream, ShardedStream)
+        """A worker has only its own lanes of a stream."""
+        return not isinstance(self._loop.batches.stream, ShardedStream)
+
+    @property
+    def _num_teams(self) -> int:
+        """A team computes a batch: one worker, or tensor-parallel partners."""
+        return len(self._loop.workers.ids) // self._loop.assignment.partners
 
     @property
     def reviews_proofs(self) -> bool:
@@ -69,13 +73,11 @@ class Rechecks:
         return has_majority and loop.member.step > 0 and self.referee.share > 0 and self._can_swap_batches
 
     def _checks_of(self, step: int, num_batches: int) -> Checks:
-        loop = self._loop
-        checks = self.referee.checks_of(loop.seed, step, num_batches, len(loop.workers.ids))
+        checks = self.referee.checks_of(self._loop.seed, step, num_batches, self._num_teams)
         return checks if checks is NO_CHECKS or self._can_swap_batches else replace(checks, batches=())
 
     def _chance_of_check(self) -> float:
-        loop = self._loop
-        return chance_of_check(self.referee.share, len(loop.assignment.all_batches), len(loop.workers.ids))
+        return chance_of_check(self.referee.share, self._num_batches, self._num_teams)
 
     def batches_in(self, step: int, num_batches: int) -> Sequence[int]:
         """The batches of others that this worker will compute in a step, so that they are loaded in advance."""
@@ -91,6 +93,7 @@ class Rechecks:
 
     def begin_anew(self, step: int, num_batches: int) -> None:
         self._results = {}
+        self._num_batches = num_batches
         self._checks = self._checks_of(step, num_batches)
         if (disputed := self.referee.docket.inquiry) is not None:
             self._checks = NO_CHECKS
@@ -110,6 +113,11 @@ class Rechecks:
     def is_checked(self) -> bool:
         return bool(self._checks.batches) or self.referee.docket.inquiry is not None
 
+    @property
+    def wants_audit(self) -> bool:
+        """Whether the sums of the present pass are checked, as far as this worker knows."""
+        return self._checks.audits_sums and self._loop.member.is_exact and len(self._loop.workers.ids) > 1
+
     def is_compared(self, number: int) -> bool:
         """Whether another worker computes this batch, too."""
         return number in self._checks.batches
@@ -122,15 +130,12 @@ class Rechecks:
     def pending_reads(self) -> list[PendingRead]:
         return [read for results in self._results.values() for digests in results for read in digests.pending_reads()]
 
-    def _totals_of(self, number: int) -> list[int]:
-        return [digests.total for digests in self._results.get(number, ())]
-
     def report(self) -> dict[str, Any]:
         """Empty in most steps."""
-        if self._checks is NO_CHECKS:
+        if self._checks is NO_CHECKS and not self._results:
             return {}
-        results = {str(number): self._totals_of(number) for number in self._results}
-        return {"results": results, "audits_sums": self._checks.audits_sums}
+        totals = {str(number): [digests.total for digests in results] for number, results in self._results.items()}
+        return {"results": totals, "audits_sums": self.wants_audit}
 
     # -- the results of all workers: each method returns a ruling if the pass can't go on as it is ---------------
 
@@ -144,9 +149,8 @@ class Rechecks:
             return None
         worker_id, parameter = wrong
         verdict = Verdict(Cause.PROCESSOR, (worker_id,))
-        return self._rule_on(
-            Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
-        )
+        finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=loop.member.step, parameter=parameter)
+        return self._rule_on(finding, chance=1.0)
 
     def doubts_processor(self, failed_proofs: Sequence[int | None]) -> bool:
         """Whether a batch that hasn't repeated its gradients leads to an inquiry, and isn't refused.
@@ -166,28 +170,31 @@ class Rechecks:
     def review_batches(self, reports: Sequence[Mapping[str, Any]]) -> Ruling | None:
         loop = self._loop
         referee = self.referee
-        if referee.docket.inquiry is not None:
-            number = referee.docket.inquiry
-            finding = referee.hold_inquiry(loop.workers, number, self._evidence(number), needs_proof=loop.is_main)
-            return referee.set_inquiry(loop.workers, None) if finding is None else self._rule_on(finding)
-        disputed = disputed_batch([report["results"] for report in reports if report])
+        partners = loop.assignment.partners
+        results = _results_of_teams(reports, partners)
+        own_team = loop.workers.group.rank // partners
+        if (number := referee.docket.inquiry) is not None:
+            evidence = None if self.pending else self._evidence(results[own_team][str(number)], own_team)
+            finding = referee.hold_inquiry(loop.workers, number, evidence, needs_proof=loop.is_main or partners > 1)
+            return (
+                referee.set_inquiry(loop.workers, None)
+                if finding is None
+                else self._rule_on(finding, self._chance_of_check())
+            )
+        disputed = disputed_batch(results)
         if disputed is None:
             return None
-        self._disputed_results = self._totals_of(disputed)
+        self._disputed_results = results[own_team].get(str(disputed), ())
         self._disputing_ids = loop.workers.ids
         return referee.set_inquiry(loop.workers, disputed)
 
-    def _evidence(self, number: int) -> Evidence | None:
-        if self.pending:
-            return None
-        *repeated, logged = self._totals_of(number)
+    def _evidence(self, digests: Sequence[int], team: int) -> Evidence:
+        *repeated, logged = digests
         earlier = self._disputed_results if self._disputing_ids == self._loop.workers.ids else ()
-        return Evidence(earlier=earlier, repeated=repeated, log=self._log, logged=logged)
+        return Evidence(earlier=earlier, repeated=repeated, log=self._log, logged=logged, team=str(team))
 
     def audits_sums(self, reports: Sequence[Mapping[str, Any]]) -> bool:
-        loop = self._loop
-        can_audit = loop.engine.computes_alone and loop.member.is_exact and len(reports) > 1
-        return can_audit and all(report.get("audits_sums") for report in reports)
+        return all(report.get("audits_sums") for report in reports)
 
     def review_sums(self, own_digests: SumDigests | None) -> Ruling | None:
         if own_digests is None:
@@ -198,36 +205,52 @@ class Rechecks:
         if not suspects:
             return None
         verdict = judge_unproved(suspects, self.referee.docket.strikes, len(workers.ids))
-        return self._rule_on(Finding(verdict=verdict, subject=Subject.SUMS, step=self._loop.member.step + 1))
+        finding = Finding(verdict=verdict, subject=Subject.SUMS, step=self._loop.member.step + 1)
+        return self._rule_on(finding, self.referee.share)
 
-    def _rule_on(self, finding: Finding) -> Ruling:
+    def _rule_on(self, finding: Finding, chance: float) -> Ruling:
+        """`chance`: that a step has the check that has led to the finding."""
         loop = self._loop
-        chance = self.referee.share if finding.subject is Subject.SUMS else self._chance_of_check()
         steps_repeat = loop.member.is_exact and not loop.once.is_used  # its results of past steps are gone
         return self.referee.rule_on(loop.workers, finding, chance, steps_repeat=steps_repeat)
 
     def note_agreed(self, reports: Sequence[Mapping[str, Any]]) -> None:
         """The pass counts."""
-        self.num_compared += count_compared([report["results"] for report in reports if report])
+        self.num_compared += count_compared(_results_of_teams(reports, self._loop.assignment.partners))
 
     # -- rows of a sharded model that several workers step -------------------------------------------------------
 
     @property
     def checks_updates(self) -> bool:
-        return self._checks is not NO_CHECKS
+        """Whether an optimizer's step is checked now; before the batches, workers needn't know the same checks."""
+        step = self._loop.present_step
+        return self._checks is not NO_CHECKS and step is not None and step.whole
 
     def refuse_update(self, suspects: tuple[str, ...], step: int) -> None:
         """The optimizers of these workers are outvoted in a step that doesn't count yet; all workers call this.
 
-        One suspect leaves, and the others raise PeerLost. With several there is no majority, and the job ends.
+        One suspect leaves; the others go back to a checkpoint, or raise PeerLost. With several there is no majority,
+        and the job ends.
         """
         workers = self._loop.workers
+        self._loop.member.step = step - 1
         verdict = Verdict(Cause.PROCESSOR if len(suspects) == 1 else Cause.UNDECIDED, suspects)
         finding = Finding(verdict=verdict, subject=Subject.WEIGHTS, step=step, parameter="a shard")
-        ruling = self.referee.rule_on(workers, finding, self.referee.share, steps_repeat=False)
+        ruling = self._rule_on(finding, self._chance_of_check())
         workers.agree()
         self.referee.enforce(workers, ruling)
         workers.group.barrier()  # until the suspect is gone
+
+
+def _results_of_teams(reports: Sequence[Mapping[str, Any]], partners: int) -> list[dict[str, list[int]]]:
+    """For each team, by batch, the digest of each computation; each partner has reported that of its own gradients."""
+    results = [report.get("results", {}) for report in reports]
+    teams = [results[first : first + partners] for first in range(0, len(results), partners)]
+    return [{number: _joint_digests(team, number) for number in team[0]} for team in teams]
+
+
+def _joint_digests(team: Sequence[Mapping[str, Sequence[int]]], number: str) -> list[int]:
+    return [*map(combine, zip(*(of_partner[number] for of_partner in team), strict=True))]
 
 
 def _place_in_script() -> str:

@@ -188,8 +188,7 @@ class Step(SharedBatches):
             self._begin_batch()
             if is_last and loop.engine.computes_alone:
                 sums.overlap_last_batch(self._collectives(sums), lambda: self._weight)
-            is_compared = loop.assignment.counts and loop.rechecks.is_compared(number)
-            yield from self._compute(number, batch, is_compared=is_compared)
+            yield from self._compute(number, batch, is_compared=loop.rechecks.is_compared(number))
             loop.buffers.end_batch(number if loop.assignment.counts else None)
             if is_proof:
                 loop.gradients.carried_values = loop.script.carried_values()
@@ -389,10 +388,10 @@ class Step(SharedBatches):
             sums.discard_overlapped()  # workers have divided by different weights
         workers = self._loop.workers
         group = workers.group
-        if sums.is_reduced:
-            return sums.reduce(group, total_weight)
         is_audited = self._loop.rechecks.audits_sums([report["rechecks"] for report in reports])
         reduce = sums.reduce_audited if is_audited else sums.reduce
+        if sums.is_reduced:
+            return reduce(group, total_weight)
         return workers.carrier.carry(group, [group], sums.device, lambda via: reduce(via(group), total_weight))
 
     def _reduce_buffers(self, reports: Sequence[Report]) -> tuple[torch.Tensor | None, dict[int, Any]]:
