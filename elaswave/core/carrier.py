@@ -114,6 +114,7 @@ class Carrier:
         self.used = Collectives.LINKS
         self._groups: dict[tuple[str, ...], TorchGroup] | None = None
         self._ending: list[TorchGroup] = []
+        self._is_blocked = False  # by too many of these
         self._staging: HostStaging | None = None
         self._unconfirmed: list[TorchGroup] = []  # those that were in use since the last `confirm`
         self._agreed = False
@@ -274,9 +275,11 @@ class Carrier:
         if self._agreed or self._failures >= FAILURES_MAX:
             return
         if self._groups is None:
-            self._start_forming(groups, device)
-        local_groups = {",".join(members): group for members, group in (self._groups or {}).items()}
-        states = [group.state for group in local_groups.values()] if self._groups is not None else [""]
+            if not self._can_all_form(everyone):
+                return
+            self._groups = self._start_forming(groups, device)
+        local_groups = {",".join(members): group for members, group in self._groups.items()}
+        states = [group.state for group in local_groups.values()]
         row = {
             "news": {name: group.new_entries() for name, group in local_groups.items()},
             "states": sorted(set(states)),
@@ -306,16 +309,22 @@ class Carrier:
             self._failures = FAILURES_MAX
             self._fail("two workers share a GPU" if self._is_explicit else "")
 
-    def _start_forming(self, groups: Sequence[Group], device: torch.device) -> None:
-        """Start to form process groups, unless too many failed ones still have running threads."""
+    def _can_all_form(self, everyone: Group) -> bool:
+        """False while a member has too many aborted groups whose threads still run; others would form in vain."""
         self._ending = [group for group in self._ending if group.thread.is_alive()]
-        if len(self._ending) >= FORMING_MAX:
-            return
+        was_blocked = self._is_blocked
+        self._is_blocked = len(self._ending) >= FORMING_MAX
+        if self._is_blocked and not was_blocked:
+            why = f"{len(self._ending)} aborted process groups of this worker have not ended"
+            self._tell_failure(why, "tries again when they have")
+        return not any(is_blocked for (is_blocked,) in gather_rows(everyone, [self._is_blocked]))
+
+    def _start_forming(self, groups: Sequence[Group], device: torch.device) -> dict[tuple[str, ...], TorchGroup]:
         check(self._kind, device)
         tcp = self._mesh.address.get("tcp")
         host = str(tcp[0]) if isinstance(tcp, list) else LOOPBACK
         wanted = {group.members: group for group in groups if group.size > 1}
-        self._groups = {members: TorchGroup(group, self._kind, device, host) for members, group in wanted.items()}
+        return {members: TorchGroup(group, self._kind, device, host) for members, group in wanted.items()}
 
     def _fail(self, why: str) -> None:
         self.end()
@@ -327,8 +336,11 @@ class Carrier:
         self._successes = 0
         if why:
             then = "tries again" if self._failures < FAILURES_MAX else "stays with them until a worker comes or goes"
-            fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
-            self._recorder.emit(Error, message=f"{fails}. The job goes on over its links, and {then}")
+            self._tell_failure(why, then)
+
+    def _tell_failure(self, why: str, then: str) -> None:
+        fails = f"elasticity.collectives = {str(self._kind)!r} fails: {why}"
+        self._recorder.emit(Error, message=f"{fails}. The job goes on over its links, and {then}")
 
     def event_fields(self) -> CommitFields:
         return {} if self.used is Collectives.LINKS else {"collectives": str(self.used)}

@@ -1,6 +1,8 @@
 """Sums that travel by a process group of torch, which links replace whenever a member is lost."""
 
+import threading
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ from elaswave.config import Collectives
 from elaswave.core.carrier import Carrier, Via, gather_rows
 from elaswave.errors import PeerLost
 from elaswave.links.group import Group
+from elaswave.links.torch_group import FORMING_MAX
 from elaswave.run.events import Recorder
 
 SIZE = 100_003
@@ -105,6 +108,32 @@ def test_links_do_what_a_process_group_fails_to_do():
         assert "'gloo' fails: RuntimeError: out of order. The job goes on over its links, and tries again" in told[0]
         assert "stays with them until a worker comes or goes" in told[2]
         ranks.result(1)
+
+
+def test_groups_that_do_not_end_are_told_and_a_new_one_forms_behind_them():
+    """Only the first member has such groups."""
+
+    def body(me: Rank) -> list[str]:
+        events = []
+        group = me.enter()
+        carrier = Carrier(Collectives.GLOO, me.mesh, Recorder((SimpleNamespace(emit=events.append),)))
+        release = threading.Event()
+        stuck = threading.Thread(target=release.wait, daemon=True)
+        stuck.start()
+        if me.rank == 0:
+            carrier._ending = [SimpleNamespace(thread=stuck)] * FORMING_MAX
+        for _ in range(3):
+            assert steps(me, carrier, group, Collectives.LINKS) == 0
+        release.set()
+        steps(me, carrier, group, Collectives.GLOO)
+        carrier.close()
+        return [event["message"] for event in events]
+
+    with start(2, body) as ranks:
+        ranks.view(range(2))
+        (message,) = ranks.result(0)
+        assert "4 aborted process groups of this worker have not ended. The job goes on over its links" in message
+        assert ranks.result(1) == []
 
 
 def test_an_ordered_operation_that_fails_on_one_member_interrupts_all(monkeypatch: pytest.MonkeyPatch):
