@@ -122,6 +122,7 @@ def test_a_worker_that_hangs_while_the_others_stand_still_in_nccl_is_replaced(jo
     order = tmp_path / "hang"
     environment = {**pretended.environment(), "COPIES": "1", "GLOO_FOR_NCCL": "apart", "HANGS_IN_NCCL": str(order)}
     settings = ["--training.device=pretend", "--elasticity.hang_s=4", "--elasticity.hang_factor=2"]
+    settings.append("--elasticity.collective_timeout_s=40")  # gives the patience if it hangs behind the batches
     agent = job.torchrun(3, command=[SCRIPT, "distill", *settings], environment=environment)
     job.wait("step_committed", collectives="nccl")
     job.wait("step_committed", job.poll(), collectives="nccl")

@@ -2,6 +2,8 @@
 
 import os
 import select
+import subprocess
+import sys
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -108,6 +110,13 @@ def test_an_operation_without_deterministic_kernels_is_explained(message: str, r
     (note,) = error.__notes__
     assert remedy in note
     assert "training.numerics = 'fast'" in note
+
+
+def test_an_import_asks_libraries_for_kernels_that_repeat_their_bits():
+    wanted = {"CUBLAS_WORKSPACE_CONFIG": ":4096:8", "FLASH_ATTENTION_DETERMINISTIC": "1"}
+    environment = {name: value for name, value in os.environ.items() if name not in wanted}
+    program = f"import os, elaswave; assert {wanted}.items() <= os.environ.items()"
+    subprocess.run([sys.executable, "-c", program], env=environment, check=True, timeout=60)
 
 
 def test_workers_compare_how_their_gpus_round(monkeypatch: pytest.MonkeyPatch):
