@@ -38,7 +38,7 @@ if TYPE_CHECKING:  # an engine is imported when the script first uses it
     from elaswave.script.loop.evaluation import Evaluation
     from elaswave.script.loop.loop import Loop
     from elaswave.script.loop.step import Step
-    from elaswave.state.zero.schema import Choose, Make
+    from elaswave.state.zero.schema import ChooseOptions, MakeOptimizer
 
 Kind = TypeVar("Kind", "ReplicatedEngine", "LayersEngine", "ShardedEngine")
 
@@ -406,10 +406,10 @@ class Job(Handle, _Inner):
 
     def shard(
         self,
-        make: "Make | torch.optim.Optimizer",
+        make: "MakeOptimizer | torch.optim.Optimizer",
         model: "ModelHandle",
         *,
-        groups: "Choose | None" = None,
+        groups: "ChooseOptions | None" = None,
         schedule: "Schedule | None" = None,
     ) -> "OptimizerHandle":
         """Shard an elementwise optimizer over the members of the job.

@@ -21,14 +21,14 @@ EXPORTS = {
     "numerics.threads": "are_flushed can_flush end_pools flush pin_threads",
     "rng": "GENERATOR_TYPES GLOBAL_GENERATORS SavedStates Streams key_of restoring seed seed_global set_state "
     "state_of state_text",
-    "states": "IMMUTABLE_TYPES Leaf WHOLE as_text as_text_or_shapes broadcast copy_state from_text is_immutable "
-    "is_storable marked_leaves on_host pack replace_marks send_to storable unpack",
+    "states": "IMMUTABLE_TYPES ShardedLeaf WHOLE as_text as_text_or_shapes broadcast copy_state from_text "
+    "is_immutable is_storable marked_leaves on_host pack replace_marks send_to storable unpack",
     "zero.adamw": "AdamW",
     "zero.layout": "Bucket Layout Range addends count cut diff route supply",
     "zero.optimizer": "DeviceOptimizer FRESH ShardedOptimizer as_float make_shard",
     "zero.pool": "DeviceExchange Pool ShardCopy",
     "zero.remap": "Part Remap",
     "zero.ring": "LostState RestorePlan ShardOffer at_risk choose holders",
-    "zero.schema": "Choose Groups MASTER Make Options Schema UpdateRule by_choice by_decay discover grouped maker_of "
-    "options_of tiny_optimizer",
+    "zero.schema": "ChooseOptions Groups MASTER MakeOptimizer Options Schema UpdateRule discover groups_by_choice "
+    "groups_by_decay make_groups maker_of options_of tiny_optimizer",
 }

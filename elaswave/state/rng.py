@@ -36,7 +36,7 @@ class Streams:
         self._state = self._philox.state
         self._generator = np.random.Generator(self._philox)
 
-    def at(self, step: int, samples: Sequence[int]) -> None:
+    def select(self, step: int, samples: Sequence[int]) -> None:
         self.step = step
         self._samples = tuple(samples)
 
@@ -46,7 +46,7 @@ class Streams:
         out = np.empty((shape[0], size), np.bool_)
         threshold = round(keep * _SCALE)
         for row, sample in zip(out, self._samples, strict=True):
-            words = self._raw(key_of(self._seed, self.step, sample, layer, site), -(-size // 4))
+            words = self._random_words(key_of(self._seed, self.step, sample, layer, site), -(-size // 4))
             np.less(words.view(np.uint16)[:size], threshold, out=row)
         return torch.from_numpy(out).view(shape)
 
@@ -54,7 +54,7 @@ class Streams:
         """Standard normal float32 of `shape`; row i belongs to sample i."""
         out = np.empty((shape[0], self._row_size(shape)), np.float32)
         for row, sample in zip(out, self._samples, strict=True):
-            self._begin(key_of(self._seed, self.step, sample, layer, site))
+            self._start_stream(key_of(self._seed, self.step, sample, layer, site))
             self._generator.standard_normal(dtype=np.float32, out=row)
         return torch.from_numpy(out).view(shape)
 
@@ -63,11 +63,11 @@ class Streams:
             raise ValueError(f"the shape has {shape[0]} rows for {len(self._samples)} samples")
         return math.prod(shape[1:])
 
-    def _raw(self, key: int, num_words: int) -> np.ndarray:
-        self._begin(key)
+    def _random_words(self, key: int, num_words: int) -> np.ndarray:
+        self._start_stream(key)
         return self._philox.random_raw(num_words)
 
-    def _begin(self, key: int) -> None:
+    def _start_stream(self, key: int) -> None:
         """Start the stream with this key; setting the state is cheaper than creating a generator."""
         self._state["state"]["key"][:] = (key, 0)
         self._state["state"]["counter"][:] = 0

@@ -28,7 +28,7 @@ FACTORIES = {factory.__name__: factory for factory in (bool, int, float, str, li
 SIMPLE = (bool, int, float, str)
 
 
-def _of_array(array: np.ndarray) -> list[Any]:
+def _array_parts(array: np.ndarray) -> list[Any]:
     if array.dtype.hasobject:
         raise TypeError("an array of objects")
     order = "F" if array.flags.fnc else "C"  # sums over an array depend on it
@@ -36,7 +36,7 @@ def _of_array(array: np.ndarray) -> list[Any]:
     return [np.lib.format.dtype_to_descr(array.dtype), array.shape, order, torch.from_numpy(flat.view(np.uint8))]
 
 
-def _to_array(descr: Any, shape: Sequence[int], order: Any, data: torch.Tensor) -> np.ndarray:
+def _build_array(descr: Any, shape: Sequence[int], order: Any, data: torch.Tensor) -> np.ndarray:
     return data.numpy().copy().view(_dtype(descr)).reshape(shape, order=order)
 
 
@@ -44,7 +44,7 @@ def _dtype(descr: Any) -> np.dtype:
     return np.dtype(descr if isinstance(descr, str) else [tuple(field) for field in descr])
 
 
-def _to_member(module: str, path: str, name: str) -> Enum:
+def _build_enum_member(module: str, path: str, name: str) -> Enum:
     """A member of an enumeration that this process knows: nothing is imported for a state."""
     holder: Any = sys.modules.get(module)
     for part in path.split("."):
@@ -54,13 +54,13 @@ def _to_member(module: str, path: str, name: str) -> Enum:
     return holder[name]
 
 
-def _of_sparse(tensor: torch.Tensor) -> list[Any]:
+def _sparse_parts(tensor: torch.Tensor) -> list[Any]:
     if tensor.layout is not torch.sparse_coo:
         raise TypeError(f"a tensor with the layout {tensor.layout}")
     return [tensor._indices(), tensor._values(), list(tensor.shape), tensor.is_coalesced()]
 
 
-def _to_sparse(indices: torch.Tensor, values: torch.Tensor, shape: list[int], is_coalesced: Any) -> torch.Tensor:
+def _build_sparse(indices: torch.Tensor, values: torch.Tensor, shape: list[int], is_coalesced: Any) -> torch.Tensor:
     return torch.sparse_coo_tensor(indices, values, shape, is_coalesced=is_coalesced, check_invariants=True)
 
 
@@ -74,18 +74,18 @@ class Form(NamedTuple):
 
 
 FORMS = {
-    "array": Form(np.ndarray, _of_array, _to_array),
+    "array": Form(np.ndarray, _array_parts, _build_array),
     "number": Form(
         np.generic,
         lambda value: [np.lib.format.dtype_to_descr(value.dtype), value.tobytes().hex()],
         lambda descr, data: np.frombuffer(bytes.fromhex(data), _dtype(descr))[0],
         is_immutable=True,
     ),
-    "sparse": Form(torch.Tensor, _of_sparse, _to_sparse),
+    "sparse": Form(torch.Tensor, _sparse_parts, _build_sparse),
     "enum": Form(
         Enum,
         lambda value: [type(value).__module__, type(value).__qualname__, value.name],
-        _to_member,
+        _build_enum_member,
         is_immutable=True,
     ),
     "complex": Form(complex, lambda value: [value.real, value.imag], complex, is_immutable=True),
@@ -119,7 +119,7 @@ FORMS = {
     "dict": Form(type(None), lambda value: [list(value.items())], dict),  # chosen for dicts whose keys are not simple
 }
 """All types that count as data, beside `SIMPLE` ones, tensors, lists, tuples and dicts; the names are in files."""
-NAMES = {form.kind: name for name, form in FORMS.items()}
+FORM_NAMES = {form.kind: name for name, form in FORMS.items()}
 BASES = np.generic, Enum, torch.Tensor  # their values may be of derived types
 IMMUTABLE_TYPES = frozenset({type(None), *SIMPLE, *(form.kind for form in FORMS.values() if form.is_immutable)})
 _IMMUTABLE_BASES = tuple(base for base in BASES if base in IMMUTABLE_TYPES)
@@ -138,11 +138,11 @@ def storable(value: Any, name: str = "state") -> Any:
 
     Refuses types that are not in `FORMS`; `name`: of the value, for messages.
     """
-    trail = list[Any]()
+    key_path = list[Any]()
     try:
-        return _storable(value, trail)
+        return _storable(value, key_path)
     except TypeError as error:
-        path = name + "".join(f"[{key!r}]" for key in trail)
+        path = name + "".join(f"[{key!r}]" for key in key_path)
         why = f"{error} can't be sent to other workers or stored: keep numbers, strings, tensors, lists, dicts of them"
         raise ConfigError("job.keep", path, why) from None
 
@@ -155,24 +155,25 @@ def is_storable(value: Any) -> bool:
     return True
 
 
-def _storable(value: Any, trail: list[Any]) -> Any:
+def _storable(value: Any, key_path: list[Any]) -> Any:
+    """After a TypeError, `key_path` has the keys that lead to the value that was refused."""
     if value is None or type(value) in SIMPLE:
         return value
     if isinstance(value, torch.Tensor) and value.layout is torch.strided:
         return value.detach()
-    name = NAMES.get(next((base for base in BASES if isinstance(value, base)), type(value)))
+    name = FORM_NAMES.get(next((base for base in BASES if isinstance(value, base)), type(value)))
     if name is None and isinstance(value, dict) and not all(type(key) in SIMPLE and key != KIND for key in value):
         name = "dict"
     if name is not None:
-        return {KIND: name, BODY: [_storable(part, trail) for part in FORMS[name].parts_of(value)]}
+        return {KIND: name, BODY: [_storable(part, key_path) for part in FORMS[name].parts_of(value)]}
     if isinstance(value, dict):
         entries = OrderedDict() if type(value) is OrderedDict else dict[Any, Any]()
-        entries.update((key, _storable_item(item, key, trail)) for key, item in value.items())
+        entries.update((key, _storable_item(item, key, key_path)) for key, item in value.items())
         if isinstance(entries, OrderedDict):  # of a module, which keeps versions in an attribute
-            vars(entries).update(_storable(vars(value), trail))
+            vars(entries).update(_storable(vars(value), key_path))
         return entries
     if isinstance(value, list | tuple):
-        items = [_storable_item(item, index, trail) for index, item in enumerate(value)]
+        items = [_storable_item(item, index, key_path) for index, item in enumerate(value)]
         return items if isinstance(value, list) else tuple(items)
     for kind in SIMPLE:
         if isinstance(value, kind):
@@ -180,10 +181,10 @@ def _storable(value: Any, trail: list[Any]) -> Any:
     raise TypeError(f"{type(value).__module__}.{type(value).__qualname__}")
 
 
-def _storable_item(value: Any, key: Any, trail: list[Any]) -> Any:
-    trail.append(key)
-    result = _storable(value, trail)
-    trail.pop()
+def _storable_item(value: Any, key: Any, key_path: list[Any]) -> Any:
+    key_path.append(key)
+    result = _storable(value, key_path)
+    key_path.pop()
     return result
 
 
@@ -194,15 +195,15 @@ def from_storable(value: Any) -> Any:
     return map_items(value, from_storable)
 
 
-def map_items(value: Any, of: Callable[[Any], Any]) -> Any:
+def map_items(value: Any, function: Callable[[Any], Any]) -> Any:
     """A dict, list or tuple like this one, with the results of a function for its values; any other value as it is."""
     if type(value) in (list, tuple):
-        return type(value)(map(of, value))
+        return type(value)(map(function, value))
     if not isinstance(value, dict):
         return value
     mapped = copy.copy(value)
     for key, item in value.items():
-        mapped[key] = of(item)
+        mapped[key] = function(item)
     return mapped
 
 
@@ -211,50 +212,52 @@ WHOLE = -1
 
 
 @dataclass(frozen=True, slots=True)
-class Leaf:
-    """A tensor of which each worker has some rows."""
+class ShardedLeaf:
+    """Describes a tensor in a state of which each worker has some rows."""
 
     shape: tuple[int, ...]
     dtype: torch.dtype
     partners: int = 1  # workers that compute a layer together
     # the dimension that they have divided before rows are cut; WHOLE if each has all, None if it isn't on their mesh
-    along: int | None = None
+    divided_dim: int | None = None
 
     @property
     def is_divided(self) -> bool:
-        return self.partners > 1 and self.along not in (None, WHOLE)
+        return self.partners > 1 and self.divided_dim not in (None, WHOLE)
 
     @property
-    def part(self) -> tuple[int, ...]:
+    def partner_shape(self) -> tuple[int, ...]:
         """The shape of what one partner has."""
-        return tuple(size // self.partners if axis == self.along else size for axis, size in enumerate(self.shape))
+        return tuple(
+            size // self.partners if axis == self.divided_dim else size for axis, size in enumerate(self.shape)
+        )
 
     @property
     def row_bytes(self) -> int:
-        return math.prod(self.part[1:]) * self.dtype.itemsize
+        return math.prod(self.partner_shape[1:]) * self.dtype.itemsize
 
     @property
-    def size(self) -> int:
+    def num_bytes(self) -> int:
         """Bytes of what one partner has."""
-        return self.part[0] * self.row_bytes
+        return self.partner_shape[0] * self.row_bytes
 
     def mark(self, number: int) -> tuple[Any, ...]:
         """What takes the tensor's place in a state."""
-        more = (self.partners, self.along) if self.partners > 1 else ()
+        more = (self.partners, self.divided_dim) if self.partners > 1 else ()
         return ROWS, number, [*self.shape], str(self.dtype).removeprefix("torch."), *more
 
 
-def replace_marks(state: Any, make: Callable[[int, Leaf], Any]) -> Any:
+def replace_marks(state: Any, make: Callable[[int, ShardedLeaf], Any]) -> Any:
     """A copy of a state in which `make` has replaced the marks, given their number."""
     if type(state) is tuple and state[:1] == (ROWS,):
         _, number, shape, kind, *more = state
-        return make(number, Leaf(tuple(shape), getattr(torch, kind), *more))
+        return make(number, ShardedLeaf(tuple(shape), getattr(torch, kind), *more))
     container = map_items(state, lambda item: replace_marks(item, make))
     return copy_state(state, torch.Tensor.clone) if container is state else container
 
 
-def marked_leaves(state: Any) -> tuple[Leaf, ...]:
-    leaves = dict[int, Leaf]()
+def marked_leaves(state: Any) -> tuple[ShardedLeaf, ...]:
+    leaves = dict[int, ShardedLeaf]()
     replace_marks(state, leaves.__setitem__)
     return tuple(leaves[number] for number in sorted(leaves))
 
@@ -388,23 +391,23 @@ def _messages(tensors: Sequence[torch.Tensor]) -> Iterator[list[torch.Tensor]]:
         yield message
 
 
-def as_text(value: Any, size: int) -> str | None:
-    """Encode a value as text for `from_text`; None when that is longer than `size`, or `pack` refuses the value."""
+def as_text(value: Any, length_max: int) -> str | None:
+    """Encode a value as text for `from_text`; None if the text would be too long, or `pack` refuses the value."""
     tensors: list[torch.Tensor] = []
     try:
         skeleton = pack(value, tensors)
     except ConfigError:
         return None
-    if sum(tensor.nbytes for tensor in tensors) > size:
+    if sum(tensor.nbytes for tensor in tensors) > length_max:
         return None
     data = [_memory(tensor).cpu().view(torch.uint8).numpy().tobytes() for tensor in tensors]
     text = json.dumps([skeleton, [base64.b64encode(raw).decode() for raw in data]])
-    return text if len(text) <= size else None
+    return text if len(text) <= length_max else None
 
 
-def as_text_or_shapes(value: Any, size: int) -> str | None:
+def as_text_or_shapes(value: Any, length_max: int) -> str | None:
     """As `as_text`; of a longer value, `from_text` gives zeros in the place of its tensors and arrays."""
-    if (text := as_text(value, size)) is not None or not is_storable(value):
+    if (text := as_text(value, length_max)) is not None or not is_storable(value):
         return text
     text = json.dumps([pack(value, []), None])
     return text if len(text) <= SKELETON_BYTES_MAX else None

@@ -10,7 +10,7 @@ from elaswave.engines.layers.build import optimizer_maker, schedule_of
 from elaswave.engines.layers.data.dataset import build_dataset, task_span_of
 from elaswave.engines.layers.models.build import build_model
 from elaswave.job import Job, connect_job, layers_of
-from elaswave.state.zero.schema import Make
+from elaswave.state.zero.schema import MakeOptimizer
 
 FOLDER = Path(__file__).parents[2] / "configs/train"
 NAMES = ("classp", "ewc", "binary")
@@ -44,7 +44,7 @@ def _values(name: str, first: int, steps: int) -> dict[str, Any]:
     return values
 
 
-def learned(config: Config, make: Make | None = None) -> list[list[float]]:
+def learned(config: Config, make: MakeOptimizer | None = None) -> list[list[float]]:
     """Shares of each task's samples that are told right after each task, by a job of this process alone.
 
     It computes a step in one piece, unless the optimizer measures single samples.

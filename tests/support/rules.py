@@ -4,10 +4,19 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 from elaswave.base.ranges import Range, join
-from elaswave.state.zero.schema import DECAYED, PLAIN, Groups, Make, UpdateRule, discover, options_of, tiny_optimizer
+from elaswave.state.zero.schema import (
+    DECAYED,
+    UNDECAYED,
+    Groups,
+    MakeOptimizer,
+    UpdateRule,
+    discover,
+    options_of,
+    tiny_optimizer,
+)
 
 
-def rule_of(make: Make, groups: Groups) -> UpdateRule:
+def rule_of(make: MakeOptimizer, groups: Groups) -> UpdateRule:
     """A rule whose options are constant."""
     schema = discover(make, groups.options)
     options = options_of(tiny_optimizer(make, groups), schema.group_scalars)
@@ -15,7 +24,7 @@ def rule_of(make: Make, groups: Groups) -> UpdateRule:
 
 
 def decaying(
-    make: Make, decayed: Sequence[Range], size: int, rate: Callable[[int], float] | float | None = None
+    make: MakeOptimizer, decayed: Sequence[Range], size: int, rate: Callable[[int], float] | float | None = None
 ) -> UpdateRule:
     """A rule for `size` elements.
 
@@ -27,7 +36,7 @@ def decaying(
     """
     bounds = [0, *(bound for span in decayed for bound in span), size]
     plain = join(zip(bounds[::2], bounds[1::2], strict=True))
-    rule = rule_of(make, Groups(options=(DECAYED, PLAIN), spans=(join(decayed), plain)))
+    rule = rule_of(make, Groups(options=(DECAYED, UNDECAYED), spans=(join(decayed), plain)))
     if rate is None:
         return rule
     rates = rate if callable(rate) else lambda step: rate

@@ -14,7 +14,7 @@ SHAPE = (7, 5)
 
 def draw(samples, *, seed=1, step=1, layer=1, site=0, keep=0.9, shape=SHAPE):
     streams = Streams(seed)
-    streams.at(step, samples)
+    streams.select(step, samples)
     return streams.mask(layer, site, (len(samples), *shape), keep)
 
 
@@ -28,9 +28,9 @@ def test_a_sample_draws_the_same_in_any_company(samples):
 
 def test_earlier_draws_do_not_matter():
     streams = Streams(1)
-    streams.at(9, (4, 5, 6))
+    streams.select(9, (4, 5, 6))
     streams.mask(3, 1, (3, 1000), 0.5)
-    streams.at(1, (2, 3))
+    streams.select(1, (2, 3))
     assert torch.equal(streams.mask(1, 0, (2, *SHAPE), 0.9), draw((2, 3)))
 
 
@@ -59,14 +59,14 @@ def test_keys_differ_for_all_near_places():
 
 def test_rows_must_match_the_samples():
     streams = Streams(1)
-    streams.at(1, (1, 2))
+    streams.select(1, (1, 2))
     with pytest.raises(ValueError, match="3 rows for 2 samples"):
         streams.mask(0, 0, (3, 4), 0.9)
 
 
 def normals(samples, step=1, layer=1, site=0):
     streams = Streams(1)
-    streams.at(step, samples)
+    streams.select(step, samples)
     return streams.normals(layer, site, (len(samples), 3000))
 
 
@@ -78,6 +78,6 @@ def test_noise_belongs_to_samples_too():
     assert float(together.mean()) == pytest.approx(0, abs=0.05)
     assert float(together.std()) == pytest.approx(1, abs=0.05)
     streams = Streams(1)
-    streams.at(1, (1, 2, 3))
+    streams.select(1, (1, 2, 3))
     with pytest.raises(ValueError, match="1 rows for 3 samples"):
         streams.normals(0, 0, (1, 4))

@@ -31,7 +31,7 @@ from elaswave.state.numerics.flat_sums import Accumulator
 from elaswave.state.numerics.norm import rate_at
 from elaswave.state.rng import Streams
 from elaswave.state.zero.adamw import AdamW
-from elaswave.state.zero.schema import Make, Options, options_of
+from elaswave.state.zero.schema import MakeOptimizer, Options, options_of
 
 if TYPE_CHECKING:
     from typing_extensions import TypeIs
@@ -148,7 +148,7 @@ def check_squares(config: Config) -> None:
         raise ConfigError("training.micro_batch_size", size, "squared gradients per sample need 1")
 
 
-def optimizer_maker(config: Optimizer) -> Make:
+def optimizer_maker(config: Optimizer) -> MakeOptimizer:
     if config.name == "adamw":
         _check_options(torch.optim.AdamW, config.options, {"betas", "eps", "weight_decay"})
         return partial(

@@ -32,9 +32,9 @@ from elaswave.state.numerics.digests import Digests
 from elaswave.state.zero import schema
 from elaswave.state.zero.schema import (
     MASTER,
-    Choose,
+    ChooseOptions,
     Groups,
-    Make,
+    MakeOptimizer,
     Options,
     Schema,
     UpdateRule,
@@ -236,10 +236,10 @@ class OptimizerHandle:
     def __init__(
         self,
         engine: LayersEngine,
-        make: Make | torch.optim.Optimizer,
+        make: MakeOptimizer | torch.optim.Optimizer,
         model: ModelHandle,
         *,
-        groups: Choose | None = None,
+        groups: ChooseOptions | None = None,
         schedule: Schedule | None = None,
     ) -> None:
         """See `Job.shard`."""
@@ -253,9 +253,9 @@ class OptimizerHandle:
             schedule = _schedule_given(make, chosen_groups, schedule)
             make = maker_of(make)
         elif groups is not None:
-            chosen_groups = schema.by_choice(table.parameters, groups)
+            chosen_groups = schema.groups_by_choice(table.parameters, groups)
         else:
-            chosen_groups = schema.by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
+            chosen_groups = schema.groups_by_decay(table.parameters, every=config.optimizer.decay is Decay.ALL)
         if is_scheduler(schedule):
             why = "was made for an optimizer; give that to shard() too, or `lambda own: ...` in place of the scheduler"
             raise ConfigError("schedule", type(schedule).__name__, why)
@@ -271,7 +271,7 @@ class OptimizerHandle:
 
     def _options(
         self,
-        make: Make,
+        make: MakeOptimizer,
         groups: Groups,
         state_schema: Schema,
         schedule: Callable[[torch.optim.Optimizer], object] | None,
@@ -299,8 +299,8 @@ class OptimizerHandle:
         steps = self._engine.member.config.training.steps
         groups = self.rule.groups
         texts = option_texts(tiny_optimizer(self.rule.make, groups))
-        if groups.chosen:
-            for index, number in enumerate(groups.members):
+        if groups.is_custom:
+            for index, number in enumerate(groups.group_hashes):
                 texts[f"optimizer.groups.{index}.parameters"] = f"{number:012x}"
         first_options = self.rule.options(1)
         for step in sorted({min(step, steps) for step in COMPARED_STEPS}):
@@ -339,7 +339,7 @@ def groups_of_optimizer(optimizer: torch.optim.Optimizer, model: ModelHandle) ->
             why = f"{problem}; {remedy}"
             raise ConfigError("optimizer", type(optimizer).__name__, why)
         numbers[index_of[id(parameter)]] = number if parameter.requires_grad else None
-    return schema.grouped(table.parameters, numbers, options_of(optimizer))
+    return schema.make_groups(table.parameters, numbers, options_of(optimizer))
 
 
 def _schedule_given(optimizer: torch.optim.Optimizer, groups: Groups, schedule: Schedule | None) -> Schedule | None:

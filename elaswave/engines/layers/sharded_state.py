@@ -346,7 +346,7 @@ class Migration:
         if self._shard_remap is None:
             return True
         self._send()
-        if self._is_sent and not self._is_unpacking and self._shard_remap.ready:
+        if self._is_sent and not self._is_unpacking and self._shard_remap.is_ready:
             self._is_unpacking = True
             self._tasks.add(self._unpack)
         return self._is_unpacking and self._tasks.is_done

@@ -191,7 +191,7 @@ def _values_to_compare(engine: "LayersEngine", layout_number: int) -> dict[str, 
     step = engine.member.step + 1
     samples = [stage.samples(step, micro_batch) for micro_batch in (0, engine.member.config.micro_batches - 1)]
     streams = Streams(engine.member.config.training.seed)
-    streams.at(step, samples[0][:1])
+    streams.select(step, samples[0][:1])
     denormals = engine.member.config.training.denormals  # a newcomer does not know what the run does with them
     return {
         **({} if denormals is Denormals.AUTO else {DENORMALS_KEY: denormals}),

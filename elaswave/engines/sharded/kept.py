@@ -124,8 +124,8 @@ class ShardedKept(Kept):
                 continue
             local = own_rows(parameter).reshape(-1)
             leaf = leaf_of(parameter, self.grid.partners)
-            rows = partner * leaf.part[0] + rows_of(leaf.part[0], self.grid.shards, index).start
-            start = rows * math.prod(leaf.part[1:])
+            rows = partner * leaf.partner_shape[0] + rows_of(leaf.partner_shape[0], self.grid.shards, index).start
+            start = rows * math.prod(leaf.partner_shape[1:])
             digests.add(name, ((start, start + len(local)),), {name: local.float()})
         return digests
 

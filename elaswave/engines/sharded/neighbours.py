@@ -24,7 +24,7 @@ from elaswave.engines.sharded.shards import CopyRoute, ShardRows, SplitState, la
 from elaswave.engines.sharded.torch_fsdp import has_step_hooks, leaf_of, memory_of
 from elaswave.engines.sharded.twins import StepDigests, Twins, add_digest, outvoted, trained_parameters
 from elaswave.state.numerics.digests import Digests
-from elaswave.state.states import Leaf
+from elaswave.state.states import ShardedLeaf
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -68,7 +68,7 @@ class Neighbours:
     def __init__(self, engine: "ShardedEngine") -> None:
         self._engine = engine
         self.are_current = False
-        self._leaves: tuple[Leaf, ...] = ()
+        self._leaves: tuple[ShardedLeaf, ...] = ()
         self._tensors: Sequence[torch.Tensor] = ()  # so that no other one gets the memory of these
         self._numbers = dict[Hashable, list[int]]()
         self._verified = list[tuple[list[int], Digests]]()  # for each call of an optimizer, the ranks of the owners

@@ -35,7 +35,7 @@ from elaswave.errors import ConfigError, Fenced, LaunchError, PeerLost, Unrecove
 from elaswave.script.loop.state import load_state, state_of
 from elaswave.state import states
 from elaswave.state.numerics.digests import Digests, combine
-from elaswave.state.states import Leaf, marked_leaves, replace_marks
+from elaswave.state.states import ShardedLeaf, marked_leaves, replace_marks
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import supply
 from elaswave.state.zero.remap import Part, Remap
@@ -118,7 +118,7 @@ class CommittedRows:
         self._engine.whole_tensors.receivers.clear()
 
     def _hold_on_hosts(
-        self, unsharded: Any, own_shard: torch.Tensor, leaves: tuple[Leaf, ...], cut: int, weights_digest: int
+        self, unsharded: Any, own_shard: torch.Tensor, leaves: tuple[ShardedLeaf, ...], cut: int, weights_digest: int
     ) -> None:
         """A state counts when all have their copies: then some member passes the barrier."""
         group = self._loop.workers.group
@@ -157,7 +157,7 @@ class CommittedRows:
         return copy_routes(workers.domains_of(workers.ids), self.copies, self._engine.grid)
 
     def _snapshot_of(
-        self, unsharded: Any, leaves: tuple[Leaf, ...], shards: Mapping[int, torch.Tensor], cut: int
+        self, unsharded: Any, leaves: tuple[ShardedLeaf, ...], shards: Mapping[int, torch.Tensor], cut: int
     ) -> ShardVersion:
         grid = self._engine.grid
         return ShardVersion(
@@ -197,7 +197,7 @@ class CommittedRows:
         own_part = grid.part(self._loop.workers.group.rank)
         self._load(stored, leaves, read_rows(folder, layout(leaves, grid), own_part))
 
-    def _load(self, unsharded: Mapping[str, Any], leaves: tuple[Leaf, ...], shard: torch.Tensor) -> None:
+    def _load(self, unsharded: Mapping[str, Any], leaves: tuple[ShardedLeaf, ...], shard: torch.Tensor) -> None:
         """Put a state into the objects of the script."""
         engine = self._engine
         _, first_unit = engine.kept.units[0]
@@ -325,7 +325,7 @@ class CommittedRows:
 
     def _fetch(
         self, decision: ring.RestorePlan, reports: Sequence[dict[str, Any]]
-    ) -> tuple[Any, tuple[Leaf, ...], torch.Tensor]:
+    ) -> tuple[Any, tuple[ShardedLeaf, ...], torch.Tensor]:
         """The unsharded part of a state, its leaves, and this worker's shard of it in the present grid."""
         workers = self._loop.workers
         group = workers.group

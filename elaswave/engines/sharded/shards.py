@@ -24,7 +24,7 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.torch_fsdp import leaf_of, own_rows, place_in_memory, rows_of
 from elaswave.links.group import Group
 from elaswave.state import states
-from elaswave.state.states import Leaf
+from elaswave.state.states import ShardedLeaf
 from elaswave.state.zero import ring
 from elaswave.state.zero.layout import Layout
 
@@ -34,7 +34,7 @@ class SplitState(NamedTuple):
 
     unsharded: Any
     tensors: list[DTensor]
-    leaves: tuple[Leaf, ...]
+    leaves: tuple[ShardedLeaf, ...]
 
     @property
     def device(self) -> torch.device:
@@ -65,7 +65,7 @@ def cloning() -> Iterator[Callable[[torch.Tensor], torch.Tensor]]:
 def split_state(state: Any, partners: int) -> SplitState:
     """A copy of a state with a mark in place of each sharded tensor, and these tensors in order."""
     tensors = list[DTensor]()
-    leaves = list[Leaf]()
+    leaves = list[ShardedLeaf]()
 
     def of(tensor: torch.Tensor) -> Any:
         if not isinstance(tensor, DTensor):
@@ -80,11 +80,11 @@ def split_state(state: Any, partners: int) -> SplitState:
 
 
 @lru_cache(maxsize=4)
-def layout(leaves: tuple[Leaf, ...], grid: Grid) -> Layout:
+def layout(leaves: tuple[ShardedLeaf, ...], grid: Grid) -> Layout:
     """Which part of the state has which bytes, as torch cuts each tensor by rows."""
-    sizes = [leaf.size for leaf in leaves for _ in range(grid.partners)]
+    sizes = [leaf.num_bytes for leaf in leaves for _ in range(grid.partners)]
     offsets = [*accumulate(sizes, initial=0)]
-    matrices = [(leaf.part[0], leaf.row_bytes) for leaf in leaves]
+    matrices = [(leaf.partner_shape[0], leaf.row_bytes) for leaf in leaves]
     shards = []
     for part in range(grid.num_parts):
         _, index, partner = grid.place(part)
@@ -121,19 +121,21 @@ def packed_on_device(tensors: Sequence[torch.Tensor]) -> torch.Tensor:
     return torch.cat([_as_bytes(own_rows(tensor)) for tensor in tensors])
 
 
-def _shapes_of_rows(leaves: Sequence[Leaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
+def _shapes_of_rows(leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> list[tuple[int, ...]]:
     index = grid.place(rank)[1]
-    return [(len(rows_of(shape[0], grid.shards, index)), *shape[1:]) for shape in (leaf.part for leaf in leaves)]
+    return [
+        (len(rows_of(shape[0], grid.shards, index)), *shape[1:]) for shape in (leaf.partner_shape for leaf in leaves)
+    ]
 
 
-def _bytes_of_rows(leaves: Sequence[Leaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:
+def _bytes_of_rows(leaves: Sequence[ShardedLeaf], shapes: Sequence[tuple[int, ...]]) -> list[int]:
     return [math.prod(shape) * leaf.dtype.itemsize for leaf, shape in zip(leaves, shapes, strict=True)]
 
 
 class ShardRows:
     """The rows of each tensor in the flat `shard` of the worker with some rank, by number of the tensor."""
 
-    def __init__(self, shard: torch.Tensor, leaves: Sequence[Leaf], grid: Grid, rank: int) -> None:
+    def __init__(self, shard: torch.Tensor, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int) -> None:
         self.shard = shard
         self._leaves = leaves
         self._shapes = _shapes_of_rows(leaves, grid, rank)
@@ -141,7 +143,7 @@ class ShardRows:
         self._views = dict[int, torch.Tensor]()
 
     @classmethod
-    def empty(cls, leaves: Sequence[Leaf], grid: Grid, rank: int, device: torch.device) -> Self:
+    def empty(cls, leaves: Sequence[ShardedLeaf], grid: Grid, rank: int, device: torch.device) -> Self:
         num_bytes = sum(_bytes_of_rows(leaves, _shapes_of_rows(leaves, grid, rank)))
         return cls(torch.empty(num_bytes, dtype=torch.uint8, device=device), leaves, grid, rank)
 
@@ -186,7 +188,7 @@ class ShardVersion:
     layout: Layout
     own_part: int
     unsharded: Any
-    leaves: tuple[Leaf, ...]
+    leaves: tuple[ShardedLeaf, ...]
     shards: Mapping[int, torch.Tensor]
     routes: tuple["CopyRoute", ...] = ()
     weights_digest: int = 0

@@ -28,7 +28,7 @@ from torch.distributed.tensor.placement_types import _StridedShard
 
 from elaswave.engines.sharded.grid import ALONG, Grid
 from elaswave.errors import ConfigError
-from elaswave.state.states import WHOLE, Leaf
+from elaswave.state.states import WHOLE, ShardedLeaf
 
 BACKEND = "elaswave"
 Unit = Any  # torch's FSDPParamGroup: parameters that are gathered together
@@ -89,7 +89,7 @@ def own_rows(tensor: torch.Tensor) -> torch.Tensor:
     return cast(DTensor, tensor)._local_tensor.detach()
 
 
-def leaf_of(tensor: torch.Tensor, partners: int) -> Leaf:
+def leaf_of(tensor: torch.Tensor, partners: int) -> ShardedLeaf:
     """How a tensor is cut that belongs to a sharded model."""
     placements = [*cast(DTensor, tensor).placements]
     while placements and placements[0] == Replicate():
@@ -99,7 +99,7 @@ def leaf_of(tensor: torch.Tensor, partners: int) -> Leaf:
         why = "is a DTensor that isn't cut by rows; keep its full_tensor()"
         raise ConfigError("job.keep", str(tuple(cast(DTensor, tensor).placements)), why)
     along = None if not more else more[0].dim if isinstance(more[0], Shard) else WHOLE
-    return Leaf(tuple(tensor.shape), tensor.dtype, partners, along)
+    return ShardedLeaf(tuple(tensor.shape), tensor.dtype, partners, along)
 
 
 def part_of(whole: torch.Tensor, like: DTensor) -> torch.Tensor:
@@ -319,9 +319,9 @@ Kinds = dict[int | None, DTensorSpec]
 
 
 def kinds_of(units: Sequence[tuple[Any, Unit]]) -> Kinds:
-    """How sharded tensors lie on their meshes, by `Leaf.along`."""
+    """How sharded tensors lie on their meshes, by `ShardedLeaf.divided_dim`."""
     every = (parameter.sharded_param for _, unit in units for parameter in unit.fsdp_params)
-    return {leaf_of(parameter, 1).along: parameter._spec for parameter in every}
+    return {leaf_of(parameter, 1).divided_dim: parameter._spec for parameter in every}
 
 
 @lru_cache(maxsize=1 << 10)
@@ -329,11 +329,11 @@ def _contiguous_strides(size: torch.Size) -> tuple[int, ...]:
     return torch.empty(size, device="meta").stride()
 
 
-def cut_as(rows: torch.Tensor, leaf: Leaf, kinds: Kinds) -> DTensor:
+def cut_as(rows: torch.Tensor, leaf: ShardedLeaf, kinds: Kinds) -> DTensor:
     """This worker's rows of a tensor."""
     size = torch.Size(leaf.shape)
     meta = TensorMeta(size, _contiguous_strides(size), rows.dtype)
-    like = kinds[leaf.along]
+    like = kinds[leaf.divided_dim]
     return DTensor(rows, DTensorSpec(like.mesh, like.placements, tensor_meta=meta), requires_grad=False)
 
 

@@ -118,4 +118,4 @@ class Workload:
 
     def draw_for(self, step: int, micro_batch: int) -> None:
         """Dropout of what is computed next belongs to the samples of this micro-batch."""
-        self._streams.at(step, self._source.ids(step, micro_batch))
+        self._streams.select(step, self._source.ids(step, micro_batch))

@@ -22,12 +22,12 @@ from elaswave.state.checkpoint.tensors import MASTER, Piece, pieces, read_into, 
 # DeepSpeed's universal checkpoints have a folder per parameter, `zero/<name>/`, with a file for each kind of state, and
 # two files for the rest. Format: https://www.deepspeed.ai/tutorials/universal-checkpointing/
 
-LATEST = "latest_universal"  # file beside the checkpoints with the name of the newest
-MODEL = "mp_rank_00_model_states.pt"
-OPTIMIZER = "zero/optimizer_state.pt"
+LATEST_FILE = "latest_universal"  # file beside the checkpoints with the name of the newest
+MODEL_FILE = "mp_rank_00_model_states.pt"
+OPTIMIZER_FILE = "zero/optimizer_state.pt"
 WEIGHTS = "fp32"
-VERSION = "0.19.8"  # version of DeepSpeed whose format this is
-TIED = "tied_modules."  # prefix of parameters that several layers of a pipeline share
+DEEPSPEED_VERSION = "0.19.8"  # version of DeepSpeed whose format this is
+TIED_PREFIX = "tied_modules."  # prefix of parameters that several layers of a pipeline share
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,54 +59,56 @@ def write_parameter(
     torch.save(torch.tensor(float(step), dtype=torch.float32), parameter_folder / "step.pt")
 
 
-def finish(unfinished: Path, rest: CommonState) -> Path:
-    """Write the rest once every parameter is written, and give the checkpoint its name; one worker does this."""
+def finish(unfinished: Path, common: CommonState) -> Path:
+    """Write the common state once every parameter is written, and name the checkpoint; one worker does this."""
     info: dict[str, Any] = {"universal_checkpoint_version": 0.2}
-    if any(name.startswith(TIED) for name in rest.shapes):
+    if any(name.startswith(TIED_PREFIX) for name in common.shapes):
         info["pipeline_replicated_parameter_patterns"] = [r"tied_modules\..*"]
-    groups = [{**group, "params": [number]} for number, group in enumerate(rest.groups or [{}])]
-    optimizer = {"dynamic_loss_scale": False, "overflow": False, "clip_grad": rest.clip_norm, "param_groups": groups}
-    torch.save({**optimizer, "ds_version": VERSION, "universal_checkpoint_info": info}, unfinished / OPTIMIZER)
-    follows = {"last_batch_iteration": rest.step - 1, "last_epoch": rest.step}
+    groups = [{**group, "params": [number]} for number, group in enumerate(common.groups or [{}])]
+    optimizer = {"dynamic_loss_scale": False, "overflow": False, "clip_grad": common.clip_norm, "param_groups": groups}
+    torch.save(
+        {**optimizer, "ds_version": DEEPSPEED_VERSION, "universal_checkpoint_info": info}, unfinished / OPTIMIZER_FILE
+    )
+    default_scheduler = {"last_batch_iteration": common.step - 1, "last_epoch": common.step}
     model = {
-        "module": dict(rest.module),
-        "buffer_names": [name for name in rest.module if name not in rest.shapes],
+        "module": dict(common.module),
+        "buffer_names": [name for name in common.module if name not in common.shapes],
         "optimizer": None,
-        "param_shapes": [{name: torch.Size(shape) for name, shape in rest.shapes.items()}],
+        "param_shapes": [{name: torch.Size(shape) for name, shape in common.shapes.items()}],
         "frozen_param_shapes": None,
         "frozen_param_fragments": None,
         "shared_params": {},
-        "lr_scheduler": dict(rest.scheduler or follows),
+        "lr_scheduler": dict(common.scheduler or default_scheduler),
         "data_sampler": None,
         "random_ltd": None,
         "sparse_tensor_module_names": [],
         "skipped_steps": 0,
-        "global_steps": rest.step,
-        "global_samples": rest.samples,
+        "global_steps": common.step,
+        "global_samples": common.samples,
         "dp_world_size": 1,
         "mp_world_size": 1,
         "ds_config": {},
-        "ds_version": VERSION,
+        "ds_version": DEEPSPEED_VERSION,
         "universal_checkpoint_info": info,
     }
-    torch.save(model, unfinished / MODEL)
+    torch.save(model, unfinished / MODEL_FILE)
     final = unfinished.with_name(unfinished.name.removeprefix(".").removesuffix(".universal"))
     if final.exists():
         shutil.rmtree(final)
     os.rename(unfinished, final)
-    write_file(final.parent / LATEST, final.name)
+    write_file(final.parent / LATEST_FILE, final.name)
     files.flush_to_disk(final.parent)
     return final
 
 
 def newest(path: str | Path, damage: folders.DamageCheck = folders.unchecked) -> Path | None:
-    return folders.newest_by_pointer(path, LATEST, _is_complete, damage)
+    return folders.newest_by_pointer(path, LATEST_FILE, _is_complete, damage)
 
 
 def prune(written: Path, keep: int) -> None:
     """Delete all but the newest checkpoints from `finish`, and unfinished ones; an earlier run may have later steps."""
     parent = written.parent
-    complete = [path for path in parent.glob("step-*") if (path / MODEL).is_file()]
+    complete = [path for path in parent.glob("step-*") if (path / MODEL_FILE).is_file()]
     complete.sort(key=lambda path: (path == written, path.stat().st_mtime_ns, path.name))
     for old in [*complete[:-keep], *parent.glob(".step-*.universal")]:
         folders.remove(old)
@@ -135,34 +137,34 @@ def kinds_of(folder: Path, name: str) -> list[str]:
 
 def model_states(folder: Path) -> dict[str, Any]:
     """State of the model and the run; it is unpickled, as DeepSpeed does: load only checkpoints that you trust."""
-    return torch.load(folder / MODEL, map_location="cpu", weights_only=False, mmap=True)
+    return torch.load(folder / MODEL_FILE, map_location="cpu", weights_only=False, mmap=True)
 
 
 def settings_of(folder: Path) -> list[dict[str, Any]]:
     """Settings of the optimizer's parameter groups, such as the learning rate; unpickled like `model_states`."""
-    groups = torch.load(folder / OPTIMIZER, map_location="cpu", weights_only=False)["param_groups"]
+    groups = torch.load(folder / OPTIMIZER_FILE, map_location="cpu", weights_only=False)["param_groups"]
     return [{name: value for name, value in group.items() if name != "params"} for group in groups]
 
 
 def _kind_and_name(key: str) -> tuple[str, str]:
-    sort, _, rest = key.partition(".")
-    if sort == "model":
-        return WEIGHTS, rest
-    name, _, kind = rest.rpartition(".")
+    section, _, remainder = key.partition(".")
+    if section == "model":
+        return WEIGHTS, remainder
+    name, _, kind = remainder.rpartition(".")
     return kind, name
 
 
 def _is_complete(folder: Path) -> bool:
     """Whether all files are complete, and all parameters have the same kinds of state; frozen ones have none."""
-    if not (folder / MODEL).is_file() or not (folder / OPTIMIZER).is_file():
+    if not (folder / MODEL_FILE).is_file() or not (folder / OPTIMIZER_FILE).is_file():
         return False
-    parameters = list(_parameters(folder))
+    parameters = list(_files_by_parameter(folder))
     kinds = {frozenset(file.name for file in states) for states in parameters if len(states) > 1}
-    archives = [folder / MODEL, folder / OPTIMIZER, *(file for states in parameters for file in states)]
+    archives = [folder / MODEL_FILE, folder / OPTIMIZER_FILE, *(file for states in parameters for file in states)]
     return len(kinds) == 1 and all(map(is_whole_archive, archives))
 
 
-def _parameters(folder: Path) -> Iterator[list[Path]]:
+def _files_by_parameter(folder: Path) -> Iterator[list[Path]]:
     for parameter_folder, _, names in os.walk(folder / "zero"):
         if f"{WEIGHTS}.pt" in names:
             yield [Path(parameter_folder) / name for name in names]
@@ -189,8 +191,10 @@ def export_universal(folder: Path, target: Path) -> folders.Manifest:
         module[name] = tensors[MASTER].view(shape)
     samples = manifest.step * int(manifest.config["training"]["train_batch_size"])
     clip_norm = float(manifest.config["training"]["clip_norm"])
-    rest = CommonState(step=manifest.step, samples=samples, shapes=manifest.shapes, module=module, clip_norm=clip_norm)
-    finish(unfinished, rest)
+    common = CommonState(
+        step=manifest.step, samples=samples, shapes=manifest.shapes, module=module, clip_norm=clip_norm
+    )
+    finish(unfinished, common)
     return manifest
 
 

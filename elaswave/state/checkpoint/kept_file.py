@@ -63,16 +63,16 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
     return states.replace_marks(state, partial(_read_whole_tensor, folder)) if is_sharded and fills_marks else state
 
 
-def _read_whole_tensor(folder: Path, number: int, leaf: states.Leaf) -> torch.Tensor:
+def _read_whole_tensor(folder: Path, number: int, leaf: states.ShardedLeaf) -> torch.Tensor:
     from elaswave.state.checkpoint.tensors import MASTER, pieces, read_into  # takes a second
 
     parts = []
     for partner in range(leaf.partners if leaf.is_divided else 1):
-        data = torch.empty(leaf.size, dtype=torch.uint8)
+        data = torch.empty(leaf.num_bytes, dtype=torch.uint8)
         name = str(number * leaf.partners + partner)
-        read_into(folder, [*pieces([(name, 0, leaf.size)], [(0, leaf.size)], {MASTER: data})])
-        parts.append(data.view(leaf.dtype).view(leaf.part))
-    return torch.cat(parts, leaf.along or 0) if len(parts) > 1 else parts[0]
+        read_into(folder, [*pieces([(name, 0, leaf.num_bytes)], [(0, leaf.num_bytes)], {MASTER: data})])
+        parts.append(data.view(leaf.dtype).view(leaf.partner_shape))
+    return torch.cat(parts, leaf.divided_dim or 0) if len(parts) > 1 else parts[0]
 
 
 def weights_in(folder: Path) -> dict[str, torch.Tensor]:

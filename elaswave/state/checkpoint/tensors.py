@@ -36,7 +36,7 @@ from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, write_file
 
-PATH = 5  # index in a row of a part's JSON file: name of the file with the tensor
+PATH_COLUMN = 5  # index in a row of a part's JSON file: name of the file with the tensor
 MASTER = "master"
 
 Span = tuple[str, int, int]  # name of a parameter, and its (start, stop) in global flat order
@@ -99,7 +99,10 @@ def read_buffers(folder: Path, buffers: Mapping[str, torch.Tensor]) -> bool:
 
 
 def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
-    """Returns the number of bytes; OSError can also mean that others finished the checkpoint without this part."""
+    """Write the pieces of one worker, and their listing; returns the number of bytes.
+
+    OSError can also mean that others have finished the checkpoint without this part.
+    """
     items = [
         WriteItem(
             index=piece.index,
@@ -115,7 +118,7 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
     writer = FileSystemWriter(folder)
     plans = [*[SavePlan([])] * part, SavePlan(items)]  # a plan's position in the list determines its file name
     plan = writer.prepare_global_plan(plans)[-1]
-    results = writer.write_data(plan, _Source(shard)).wait()
+    results = writer.write_data(plan, _SavePlanner(shard)).wait()
     by_index = {piece.index: piece for piece in shard}
     rows = [_row(by_index[result.index], result) for result in results]
     write_file(folder / part_file(part), json.dumps(rows))
@@ -123,6 +126,7 @@ def write_part(folder: Path, part: int, shard: Sequence[Piece]) -> int:
 
 
 def _row(piece: Piece, result: WriteResult) -> list[object]:
+    """The entry of a piece in its part's JSON file, as `write_metadata` reads it."""
     storage = result.storage_data
     dtype = str(piece.tensor.dtype).removeprefix("torch.")
     return [
@@ -135,8 +139,8 @@ def part_file(part: int) -> str:
     return f"part-{part}.json"
 
 
-def finish(folder: Path, num_parts: int, writer_name: str) -> None:
-    """Write the metadata of all parts, which must be complete; workers that do so at the same time need own names."""
+def write_metadata(folder: Path, num_parts: int, writer_name: str) -> None:
+    """Write the metadata of all parts, which must be complete; workers that do so at once need different names."""
     tensors: dict[str, TensorStorageMetadata] = {}
     results: list[WriteResult] = []
     for part in range(num_parts):
@@ -181,20 +185,20 @@ def _read_into(folder: Path, shard: Sequence[Piece]) -> None:
     items = []
     targets = {}
     for piece in shard:
-        for item, target in _reads(metadata, piece):
+        for item, target in _read_items(metadata, piece):
             targets[item.dest_index, item.storage_index] = target
             items.append(item)
-    reader.read_data(LoadPlan(items), _Targets(targets)).wait()
+    reader.read_data(LoadPlan(items), _LoadPlanner(targets)).wait()
 
 
-def _reads(metadata: Metadata, piece: Piece) -> Iterator[tuple[ReadItem, torch.Tensor]]:
+def _read_items(metadata: Metadata, piece: Piece) -> Iterator[tuple[ReadItem, torch.Tensor]]:
     stored = metadata.state_dict_metadata.get(piece.key)
     if not isinstance(stored, TensorStorageMetadata) or stored.size != torch.Size([piece.size]):
         raise ValueError(f"{piece.key} is missing or has another size")
     if stored.properties.dtype != piece.tensor.dtype:
         raise ValueError(f"{piece.key} is {stored.properties.dtype}, not {piece.tensor.dtype}")
-    here = ChunkStorageMetadata(torch.Size([piece.offset]), torch.Size([piece.tensor.numel()]))
-    items = create_read_items_for_chunk_list(piece.key, stored, [here])
+    chunk = ChunkStorageMetadata(torch.Size([piece.offset]), torch.Size([piece.tensor.numel()]))
+    items = create_read_items_for_chunk_list(piece.key, stored, [chunk])
     if sum(item.lengths[0] for item in items) != piece.tensor.numel():
         last = piece.offset + piece.tensor.numel()
         raise ValueError(f"{piece.key} is incomplete: some of elements {piece.offset} to {last} are missing")
@@ -202,7 +206,7 @@ def _reads(metadata: Metadata, piece: Piece) -> Iterator[tuple[ReadItem, torch.T
         yield item, piece.tensor.narrow(0, item.dest_offsets[0], item.lengths[0])
 
 
-class _Source(DefaultSavePlanner):
+class _SavePlanner(DefaultSavePlanner):
     def __init__(self, shard: Sequence[Piece]) -> None:
         super().__init__()
         self._tensors = {piece.index: piece.tensor for piece in shard}
@@ -211,7 +215,7 @@ class _Source(DefaultSavePlanner):
         return self._tensors[write_item.index].clone()  # torch.save would write the whole storage behind a view
 
 
-class _Targets(DefaultLoadPlanner):
+class _LoadPlanner(DefaultLoadPlanner):
     def __init__(self, targets: Mapping[tuple[MetadataIndex, MetadataIndex], torch.Tensor]) -> None:
         super().__init__()
         self._targets = targets
@@ -223,7 +227,7 @@ class _Targets(DefaultLoadPlanner):
         """Does nothing: the tensor is in its place already."""
 
 
-# Every worker writes its part, and none waits for another: who finds all parts written finishes the checkpoint.
+# Every worker writes its part, and none waits for another: the one that finds all parts finishes the checkpoint.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,7 +272,7 @@ def _write_local(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> t
     try:
         if not all((unfinished / part_file(index)).exists() for index in range(num_parts)):
             return num_bytes, False
-        finish(unfinished, num_parts, f"finish-{part.index}-{os.getpid()}")
+        write_metadata(unfinished, num_parts, f"finish-{part.index}-{os.getpid()}")
         write_file(unfinished / folders.MANIFEST_FILE, part.manifest.to_json())
         flush_to_disk(unfinished)
     except FileNotFoundError:  # another worker has finished the checkpoint already
@@ -285,29 +289,29 @@ def _write_remote(part: CheckpointPart, final: Path, shard: Sequence[Piece]) -> 
     checkpoint complete. Writing the same state again with the same members gives the same files, so a complete
     checkpoint never changes.
     """
-    text = part.manifest.to_json()
-    inside = f"data-{hashlib.sha256(f'{part.epoch} {text}'.encode()).hexdigest()[:12]}"
+    manifest_text = part.manifest.to_json()
+    data_folder = f"data-{hashlib.sha256(f'{part.epoch} {manifest_text}'.encode()).hexdigest()[:12]}"
     _write_files(part, final)
     with folders.temporary_folder() as local:
         num_bytes = write_part(local, part.index, shard)
         listing = local / part_file(part.index)
         rows = json.loads(listing.read_text())
         for row in rows:
-            row[PATH] = f"{inside}/{row[PATH]}"
+            row[PATH_COLUMN] = f"{data_folder}/{row[PATH_COLUMN]}"
         listing.write_text(json.dumps(rows))
         for file in (*(path for path in sorted(local.iterdir()) if path != listing), listing):
-            folders.upload(file, final / inside / file.name)
+            folders.upload(file, final / data_folder / file.name)
         parts = [part_file(index) for index in range(part.manifest.num_parts)]
-        if not all((final / inside / name).exists() for name in parts):
+        if not all((final / data_folder / name).exists() for name in parts):
             return num_bytes, False
         if (final / folders.MANIFEST_FILE).exists():
-            if (final / folders.MANIFEST_FILE).read_text() == text:
+            if (final / folders.MANIFEST_FILE).read_text() == manifest_text:
                 return num_bytes, False  # another worker has finished the checkpoint already
             (final / folders.MANIFEST_FILE).unlink()  # it is of an earlier run, and its files are about to be replaced
         for name in parts:
-            (local / name).write_text((final / inside / name).read_text())
-        finish(local, len(parts), "finish")
-        (local / folders.MANIFEST_FILE).write_text(text)
+            (local / name).write_text((final / data_folder / name).read_text())
+        write_metadata(local, len(parts), "finish")
+        (local / folders.MANIFEST_FILE).write_text(manifest_text)
         for name in (METADATA, folders.MANIFEST_FILE):
             folders.upload(local / name, final / name)
     return num_bytes, True

@@ -14,8 +14,16 @@ import torch
 from elaswave.base.kernels import loops
 
 MOMENTS = ("exp_avg", "exp_avg_sq")
-KEEP = {"scale": 0.0, "decay": 1.0, "first_weight": 0.0, "second_decay": 1.0, "second_weight": 0.0}
-KEEP |= {"root": 1.0, "eps": 1.0, "rate": 0.0}  # factors of an update that changes nothing
+NO_CHANGE = {  # factors of an update that changes nothing
+    "scale": 0.0,
+    "decay": 1.0,
+    "first_weight": 0.0,
+    "second_decay": 1.0,
+    "second_weight": 0.0,
+    "root": 1.0,
+    "eps": 1.0,
+    "rate": 0.0,
+}
 Shard = tuple[torch.Tensor, Mapping[str, torch.Tensor], torch.Tensor | None]
 """Values of parameters, their state per element, and their gradient; all flat, or all in the parameter's shape."""
 
@@ -50,8 +58,8 @@ class AdamW(torch.optim.Optimizer):
                 if parameter.grad is not None:
                     values = (parameter, self._state_of(parameter), parameter.grad)
                     single_group = {**group, "params": [parameter]}
-                    everything = torch.tensor([[0, parameter.numel()]])
-                    self._update(before=values, after=values, stretches=everything, group=single_group, scale=1.0)
+                    whole_stretch = torch.tensor([[0, parameter.numel()]])
+                    self._update(before=values, after=values, stretches=whole_stretch, group=single_group, scale=1.0)
         return loss
 
     @torch.no_grad()
@@ -69,7 +77,7 @@ class AdamW(torch.optim.Optimizer):
         for group, group_stretches in zip(self.param_groups, stretches[:count], strict=True):
             self._update(before, after, group_stretches, group, scale)
         for group_stretches in stretches[count:]:
-            loops.adamw(_tensors(before), _tensors(after), group_stretches, **KEEP)
+            loops.adamw(_tensors(before), _tensors(after), group_stretches, **NO_CHANGE)
 
     def _state_of(self, parameter: torch.Tensor) -> dict[str, torch.Tensor]:
         state = self.state[parameter]
@@ -81,9 +89,9 @@ class AdamW(torch.optim.Optimizer):
     def _update(
         self, before: Shard, after: Shard, stretches: torch.Tensor, group: Mapping[str, Any], scale: float
     ) -> None:
-        counted = self._state_of(group["params"][0])
-        counted["step"].add_(1)
-        step = counted["step"].item()
+        group_state = self._state_of(group["params"][0])
+        group_state["step"].add_(1)
+        step = group_state["step"].item()
         beta1, beta2 = group["betas"]
         lr = float(group["lr"])
         loops.adamw(

@@ -34,7 +34,7 @@ class StepsShard(Protocol):
         ...
 
 
-def runs(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
+def runs_in_shard(ranges: Sequence[Range], spans: Sequence[Range]) -> tuple[Run, ...]:
     """Local (first, last) parts of a shard, given by its ascending global ranges, that are inside some global spans."""
     local_runs: list[Run] = []
     inside = deque(intersect(ranges, spans))
@@ -82,26 +82,27 @@ class ShardedOptimizer:
         self.num_elements = count(ranges)
         self._slots = list(slots) or [ShardSlot(rule.schema.kinds, self.num_elements, allocate) for _ in range(2)]
         self._working_slots = self._make_working_slots()
-        self._current = 0
-        runs_by_group = [runs(self.ranges, spans) for spans in rule.groups.spans]
+        self._current = 0  # index of the committed slot
+        runs_by_group = [runs_in_shard(self.ranges, spans) for spans in rule.groups.spans]
         # one dummy element per group: it keeps the group's scalars even if the shard has no part of the group
         self._sentinels = [nn.Parameter(torch.zeros(1, dtype=torch.float32)) for _ in runs_by_group]
         for sentinel in self._sentinels:
             sentinel.grad = torch.zeros(1, dtype=torch.float32)
-        in_place = not isinstance(rule.make_optimizer([[sentinel] for sentinel in self._sentinels]), StepsShard)
-        rest = [runs(self.ranges, rule.groups.rest)] if rule.groups.rest else []
+        steps_in_place = not isinstance(rule.make_optimizer([[sentinel] for sentinel in self._sentinels]), StepsShard)
+        frozen_runs = [runs_in_shard(self.ranges, rule.groups.frozen)] if rule.groups.frozen else []
         self.stretches = [
-            torch.tensor(group_runs, dtype=torch.int64).view(-1, 2) for group_runs in (*runs_by_group, *rest)
+            torch.tensor(group_runs, dtype=torch.int64).view(-1, 2) for group_runs in (*runs_by_group, *frozen_runs)
         ]
         master = self._working_slots[0].tensors[MASTER]
         self._parameters = [
-            [(nn.Parameter(master[first:last]), first, last) for first, last in group_runs if in_place]
+            [(nn.Parameter(master[first:last]), first, last) for first, last in group_runs if steps_in_place]
             for group_runs in runs_by_group
         ]
         self._views = [self._views_of(slot) for slot in self._working_slots]
         self._optimizer: torch.optim.Optimizer | None = None
 
     def _make_working_slots(self) -> list[ShardSlot]:
+        """The slots that steps are computed in."""
         return self._slots
 
     def _views_of(self, slot: ShardSlot) -> Views:
@@ -111,13 +112,18 @@ class ShardedOptimizer:
         ]
 
     @property
+    def _other(self) -> int:
+        """Index of the slot that the next step fills."""
+        return 1 - self._current
+
+    @property
     def committed(self) -> int | None:
         return self._slots[self._current].version
 
     @property
     def versions(self) -> tuple[int, ...]:
         """Complete versions: the committed one, then that of the other slot."""
-        both = (self._slots[self._current].version, self._slots[1 - self._current].version)
+        both = (self._slots[self._current].version, self._slots[self._other].version)
         return tuple(version for version in both if version is not None)
 
     def state(self, version: int | None = None) -> ShardSlot:
@@ -141,13 +147,13 @@ class ShardedOptimizer:
         return self._slots[self._current]
 
     def adopt(self, version: int, scalars: Scalars) -> None:
-        """Commit the state that was written into `staging()`; raises as `fitted` does."""
+        """Commit the state that was written into `staging()`; raises as `match_scalars` does."""
         slot = self._slots[self._current]
         slot.scalars = dict(match_scalars(scalars, self.rule.groups))
         slot.version = version
 
     def on_device(self, version: int) -> ShardSlot:
-        """A version where it is stepped."""
+        """A version, in the memory of the device that steps it."""
         return self.state(version)
 
     def committed_slot(self) -> tuple[ShardSlot, torch.Event | None]:
@@ -159,7 +165,7 @@ class ShardedOptimizer:
 
     def prefault(self) -> None:
         """Touch the memory that the next step will fill; no step may be running."""
-        touch_pages(self._slots[1 - self._current].raw)
+        touch_pages(self._slots[self._other].raw)
 
     @torch.no_grad()
     def step(self, gradient: torch.Tensor, scale: float = 1.0, start: torch.Tensor | None = None) -> ShardSlot:
@@ -170,34 +176,36 @@ class ShardedOptimizer:
             start: weights to start from in place of the committed ones.
         """
         source = self._slots[self._current]
-        target = self._slots[1 - self._current]
+        target = self._slots[self._other]
         if source.version is None:
             raise ValueError("there is no committed version to step from")
         target.version = None
-        views = self._views[1 - self._current]
-        optimizer = self._bind(views, source.scalars)
+        views = self._views[self._other]
+        optimizer = self._bind_optimizer(views, source.scalars)
         for group, options in zip(optimizer.param_groups, self.rule.options(source.version + 1), strict=True):
             group.update(options)
         if isinstance(optimizer, StepsShard):
             self._step_shard(optimizer, gradient, scale, start)
         else:
             self._step_in_place(optimizer, gradient, scale, start)
-        target.scalars = self._scalars(optimizer)
+        target.scalars = self._read_scalars(optimizer)
         target.version = source.version + 1
         return target
 
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        source, target = (self._slots[index].tensors for index in (self._current, 1 - self._current))
-        before = source[MASTER] if start is None else start, source, gradient
+        source = self._slots[self._current].tensors
+        target = self._slots[self._other].tensors
+        weights = source[MASTER] if start is None else start
+        before = weights, source, gradient
         optimizer.step_shard(before, (target[MASTER], target, None), self.stretches, scale)
 
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
         source = self._working_slots[self._current]
-        target = self._working_slots[1 - self._current]
+        target = self._working_slots[self._other]
         gradient = as_float(gradient) * scale
         target.raw.copy_(source.raw)
         if start is not None:
@@ -207,13 +215,13 @@ class ShardedOptimizer:
         optimizer.step()
         for parameter, *_ in chain(*self._parameters):
             parameter.grad = None
-        self._copy_back_replaced(optimizer, self._views[1 - self._current])
+        self._copy_back_replaced(optimizer, self._views[self._other])
 
     def commit(self) -> None:
         self.select((self.committed or 0) + 1)
 
     def discard(self, version: int) -> None:
-        slot = self._slots[1 - self._current]
+        slot = self._slots[self._other]
         if slot.version == version:
             slot.version = None
 
@@ -221,7 +229,8 @@ class ShardedOptimizer:
         """Make a complete version the committed one, whether newer or older; KeyError if it is not here."""
         self._current = self._slots.index(self.state(version))
 
-    def _bind(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
+    def _bind_optimizer(self, views: Views, scalars: Scalars) -> torch.optim.Optimizer:
+        """The torch optimizer, with its parameters and state pointing into the slot of `views`."""
         for parameter, tensors in views:
             parameter.data = tensors[MASTER]
         if scalars[FRESH] or self._optimizer is None:
@@ -275,7 +284,7 @@ class ShardedOptimizer:
                     tensor.copy_(replacement)
                     state[kind] = tensor
 
-    def _scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
+    def _read_scalars(self, optimizer: torch.optim.Optimizer) -> dict[str, float | int | bool | None]:
         scalars: dict[str, float | int | bool | None] = {FRESH: False, **group_marks(self.rule.groups)}
         for index, group in enumerate(optimizer.param_groups):
             state = optimizer.state[self._sentinel_of(group)]
@@ -370,7 +379,7 @@ class DeviceOptimizer(ShardedOptimizer):
     def _step_shard(
         self, optimizer: StepsShard, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        index, target = self._begin()
+        index, target = self._prepare_step()
         source = self._working_slots[self._current].tensors
         weights = source[MASTER] if start is None else start.to(self.device)
         before = weights, source, gradient.to(self.device, non_blocking=True)
@@ -380,14 +389,14 @@ class DeviceOptimizer(ShardedOptimizer):
     def _step_in_place(
         self, optimizer: torch.optim.Optimizer, gradient: torch.Tensor, scale: float, start: torch.Tensor | None
     ) -> None:
-        index, _ = self._begin()
+        index, _ = self._prepare_step()
         super()._step_in_place(optimizer, gradient.to(self.device, non_blocking=True), scale, start)
         self._copy_to_host(index)
 
-    def _begin(self) -> tuple[int, ShardSlot]:
+    def _prepare_step(self) -> tuple[int, ShardSlot]:
         """Make sure that the device has the committed version; returns the index and memory of the next one."""
         committed = self.committed
-        index = 1 - self._current
+        index = self._other
         assert committed is not None
         self._await_slot(index)
         self.on_device(committed)
@@ -424,9 +433,9 @@ def _steps_on(rule: UpdateRule, device: torch.device) -> bool:
     """Whether an optimizer gives the same bits on a device for any partition of its state; most are tested once."""
     if isinstance(tiny_optimizer(rule.make, rule.groups), StepsShard):
         return True
-    if device.type not in rule.tried:
+    if device.type not in rule.works_on:
         try:
-            rule.tried[device.type] = discover(rule.make, rule.groups.options, device) == rule.schema
+            rule.works_on[device.type] = discover(rule.make, rule.groups.options, device) == rule.schema
         except ConfigError:
-            rule.tried[device.type] = False
-    return rule.tried[device.type]
+            rule.works_on[device.type] = False
+    return rule.works_on[device.type]

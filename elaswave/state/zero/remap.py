@@ -2,7 +2,7 @@
 
 Old shards are only read, so after a fault everything needed to start again still exists. Messages are sent and received
 in the background. Copying needs no messages, so another thread can do it: call `post_receives`, `pack`, `send`,
-`local_copies`, and `unpack` once everything is `ready`. Callers that just wait use `start` and `finish`. Data that is
+`local_copies`, and `unpack` once it `is_ready`. Callers that just wait use `start` and `finish`. Data that is
 contiguous in the shard is not packed or unpacked: it is sent from, or received in, its place.
 """
 
@@ -38,7 +38,7 @@ class Part:
                 raise ValueError(f"{name} has {tensor.numel()} elements, its ranges have {size}")
 
 
-NOTHING = Part(ranges=(), tensors={})  # target of a worker that only sends
+NO_TARGET = Part(ranges=(), tensors={})  # target of a worker that only sends
 
 
 class _Run(NamedTuple):
@@ -66,6 +66,7 @@ class Remap:
         add: add to the target instead of overwriting it; then an element may come from several sources. Values already
             in the target count, so the plan must not contain them. Floats are added in the order in which the plan
             first names their sources.
+        patient: let messages of other tags pass, see `Group.isend`.
         tag: of the messages; must differ between concurrent plans.
     """
 
@@ -74,7 +75,7 @@ class Remap:
         group: Group,
         plan: Sequence[Transfer],
         sources: Mapping[int, Part],
-        target: Part = NOTHING,
+        target: Part = NO_TARGET,
         *,
         kinds: Mapping[str, torch.dtype] | None = None,
         add: bool = False,
@@ -84,10 +85,10 @@ class Remap:
         self._group = group
         self._own_id = group.members[group.rank]
         self._plan = plan
-        self._sources = {shard: _Index(part) for shard, part in sources.items()}
-        self._target = _Index(target)
-        self._add = add
-        self._patient = patient
+        self._sources = {shard: _IndexedPart(part) for shard, part in sources.items()}
+        self._target = _IndexedPart(target)
+        self._adds = add
+        self._is_patient = patient
         self._tag = tag
         dtypes = {name: tensor.dtype for name, tensor in target.tensors.items()} if kinds is None else kinds
         self._kinds = dict(sorted(dtypes.items()))
@@ -97,10 +98,10 @@ class Remap:
         self._receives: list[_Receive] = []
         self.bytes_sent = 0
         self.bytes_kept = 0
-        self._incoming = [transfer for transfer in plan if transfer.destination == self._own_id != transfer.source]
-        self._outgoing = self._by_peer(
-            [transfer for transfer in plan if transfer.source == self._own_id != transfer.destination], "destination"
-        )
+        remote = [transfer for transfer in plan if transfer.source != transfer.destination]
+        self._incoming = [transfer for transfer in remote if transfer.destination == self._own_id]
+        outgoing = [transfer for transfer in remote if transfer.source == self._own_id]
+        self._outgoing = self._by_peer(outgoing, "destination")
         self.bytes_received = self._element_bytes * _size(self._incoming)
 
     def start(self) -> Self:
@@ -115,7 +116,7 @@ class Remap:
     def post_receives(self) -> None:
         for peer, transfers in self._by_peer(self._incoming, "source").items():
             for kind, dtype in self._kinds.items():
-                in_place = None if self._add else _in_place(self._target, kind, dtype, transfers)
+                in_place = None if self._adds else _view_in_place(self._target, kind, dtype, transfers)
                 message = torch.empty(_size(transfers), dtype=dtype) if in_place is None else in_place
                 handle = self._group.irecv(message, peer, self._tag)
                 self._receives.append(_Receive(handle, kind, message, transfers if in_place is None else ()))
@@ -124,7 +125,7 @@ class Remap:
     def is_contiguous(self) -> bool:
         """Whether every message lies in one piece in its shard, so that `pack` copies nothing."""
         return all(
-            _in_place(self._sources[transfers[0].shard], kind, dtype, transfers) is not None
+            _view_in_place(self._sources[transfers[0].shard], kind, dtype, transfers) is not None
             for transfers in self._outgoing.values()
             for kind, dtype in self._kinds.items()
         )
@@ -141,7 +142,7 @@ class Remap:
 
     def send(self) -> None:
         self._sends += [
-            self._group.isend(message, peer, self._tag, patient=self._patient) for peer, message in self._packed
+            self._group.isend(message, peer, self._tag, patient=self._is_patient) for peer, message in self._packed
         ]
         self._packed = []
 
@@ -174,7 +175,7 @@ class Remap:
         return runs
 
     @property
-    def ready(self) -> bool:
+    def is_ready(self) -> bool:
         return all(handle.done for handle in self._sends) and all(receive.handle.done for receive in self._receives)
 
     def poll(self) -> None:
@@ -188,11 +189,9 @@ class Remap:
     def unpack(self) -> None:
         """Copy received data into the target; needs no messages."""
         for receive in self._receives:
-            pieces = (
-                receive.message.split([transfer.stop - transfer.start for transfer in receive.transfers])
-                if receive.transfers
-                else ()
-            )
+            if not receive.transfers:  # it was received in place
+                continue
+            pieces = receive.message.split([transfer.stop - transfer.start for transfer in receive.transfers])
             for transfer, piece in zip(receive.transfers, pieces, strict=True):
                 self._fill(self._target.find(receive.kind, transfer.start, transfer.stop), piece, piece.dtype)
         self._receives = []
@@ -210,14 +209,14 @@ class Remap:
         return by_peer
 
     def _pack(self, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]) -> torch.Tensor:
-        in_place = _in_place(self._sources[transfers[0].shard], kind, dtype, transfers)
+        in_place = _view_in_place(self._sources[transfers[0].shard], kind, dtype, transfers)
         if in_place is not None:
             return in_place
         pieces = [self._sources[transfer.shard].find(kind, transfer.start, transfer.stop) for transfer in transfers]
         return torch.cat([piece.to(dtype) for piece in pieces])
 
     def _fill(self, target: torch.Tensor, piece: torch.Tensor, dtype: torch.dtype) -> None:
-        if self._add:
+        if self._adds:
             target.add_(piece.to(dtype))
         else:
             target.copy_(piece.to(dtype))
@@ -237,7 +236,9 @@ def _size(transfers: Sequence[Transfer]) -> int:
     return sum(transfer.stop - transfer.start for transfer in transfers)
 
 
-class _Index:
+class _IndexedPart:
+    """Finds the elements of a `Part` by their global index."""
+
     def __init__(self, part: Part) -> None:
         self.tensors = part.tensors
         self._starts = [start for start, _ in part.ranges]
@@ -252,7 +253,9 @@ class _Index:
         return self._offsets[index] + element - self._starts[index]
 
 
-def _in_place(index: _Index, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]) -> torch.Tensor | None:
+def _view_in_place(
+    index: _IndexedPart, kind: str, dtype: torch.dtype, transfers: Sequence[Transfer]
+) -> torch.Tensor | None:
     if len(transfers) != 1 or index.tensors[kind].dtype != dtype:
         return None
     return index.find(kind, transfers[0].start, transfers[0].stop)

@@ -184,11 +184,11 @@ def choose(offers: Mapping[str, Sequence[ShardOffer]]) -> RestorePlan | LostStat
     by_state: dict[tuple[int, int], dict[int, list[tuple[bool, str]]]] = {}
     num_shards: dict[int, int] = {}
     for worker in sorted(offers):
-        for holding in offers[worker]:
-            shards = by_state.setdefault((holding.version, holding.layout_epoch), {})
-            shards.setdefault(holding.shard, []).append((not holding.owner, worker))
-            if num_shards.setdefault(holding.layout_epoch, holding.num_shards) != holding.num_shards:
-                raise ValueError(f"offers disagree on the number of shards of layout {holding.layout_epoch}")
+        for offer in offers[worker]:
+            shards = by_state.setdefault((offer.version, offer.layout_epoch), {})
+            shards.setdefault(offer.shard, []).append((not offer.owner, worker))
+            if num_shards.setdefault(offer.layout_epoch, offer.num_shards) != offer.num_shards:
+                raise ValueError(f"offers disagree on the number of shards of layout {offer.layout_epoch}")
     for version, epoch in sorted(by_state, reverse=True):
         shards = by_state[version, epoch]
         if len(shards) == num_shards[epoch]:

@@ -18,11 +18,11 @@ from elaswave.errors import ConfigError
 if TYPE_CHECKING:
     from elaswave.engines.layers.pipeline.table import Parameter
 
-Choose = Callable[[str, tuple[int, ...]], Mapping[str, Any] | None]
+ChooseOptions = Callable[[str, tuple[int, ...]], Mapping[str, Any] | None]
 """Name and shape of a parameter -> options of its group; None to freeze it."""
 
 DECAYED = dict[str, Any]()  # options of the default group of matrices
-PLAIN = {"weight_decay": 0.0}  # of that of all other parameters
+UNDECAYED = {"weight_decay": 0.0}  # of that of all other parameters
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -31,22 +31,22 @@ class Groups:
 
     Attributes:
         options: of each group; missing ones have the optimizer's default.
-        rest: ascending ranges of all elements in no group; they are frozen.
-        chosen: the user has chosen the groups; default groups are not stored in checkpoints.
+        frozen: ascending ranges of all elements in no group; they are frozen.
+        is_custom: the user has chosen the groups; default groups are not stored in checkpoints.
     """
 
     options: tuple[Mapping[str, Any], ...]
     spans: tuple[Ranges, ...]
-    rest: Ranges = ()
-    chosen: bool = False
+    frozen: Ranges = ()
+    is_custom: bool = False
 
     @cached_property
-    def members(self) -> tuple[int, ...]:
+    def group_hashes(self) -> tuple[int, ...]:
         """Per group, a number that identifies its elements; equal in all runs of a model."""
         return tuple(map(_hash_of, self.spans))
 
     @cached_property
-    def trained(self) -> int:
+    def trained_hash(self) -> int:
         return _hash_of(join(sorted(span for spans in self.spans for span in spans)))
 
 
@@ -61,15 +61,15 @@ def _hash_of(spans: Ranges) -> int:
     return int.from_bytes(hashlib.sha256(repr(spans).encode()).digest()[:6])
 
 
-def by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
+def groups_by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
     """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
     numbers = [
         int(len(parameter.shape) < 2 and not every) if parameter.is_trained else None for parameter in parameters
     ]
-    return grouped(parameters, numbers, (DECAYED, PLAIN), chosen=None in numbers)
+    return make_groups(parameters, numbers, (DECAYED, UNDECAYED), is_custom=None in numbers)
 
 
-def by_choice(parameters: "Sequence[Parameter]", choose: Choose) -> Groups:
+def groups_by_choice(parameters: "Sequence[Parameter]", choose: ChooseOptions) -> Groups:
     options: list[Mapping[str, Any]] = []
     numbers: list[int | None] = []
     for parameter in parameters:
@@ -83,15 +83,15 @@ def by_choice(parameters: "Sequence[Parameter]", choose: Choose) -> Groups:
         if answer not in options:
             options.append(dict(answer))
         numbers.append(options.index(answer))
-    return grouped(parameters, numbers, options)
+    return make_groups(parameters, numbers, options)
 
 
-def grouped(
+def make_groups(
     parameters: "Sequence[Parameter]",
     numbers: Sequence[int | None],
     options: Sequence[Mapping[str, Any]],
     *,
-    chosen: bool = True,
+    is_custom: bool = True,
 ) -> Groups:
     if parameters and set(numbers) == {None}:
         raise ConfigError("groups", None, "no parameter is trained; put at least one into a group")
@@ -101,57 +101,57 @@ def grouped(
     return Groups(
         options=tuple(options),
         spans=tuple(join(spans.get(number, ())) for number in range(len(options))),
-        rest=join(spans.get(None, ())),
-        chosen=chosen,
+        frozen=join(spans.get(None, ())),
+        is_custom=is_custom,
     )
 
 
 FRESH = "fresh"
 """Scalar that is true until the first step: the optimizer has no state yet, whatever its tensors contain."""
-MARKS = "groups."  # prefix of scalars that identify the groups which a user has chosen
+MARK_PREFIX = "groups."  # prefix of scalars that identify the groups which a user has chosen
 
 
 def group_marks(groups: Groups) -> Mapping[str, int]:
     """Scalars that identify these groups in a checkpoint; empty for the default groups."""
-    if not groups.chosen:
+    if not groups.is_custom:
         return {}
-    members = {f"{MARKS}{index}": number for index, number in enumerate(groups.members)}
-    return {**members, f"{MARKS}trained": groups.trained}
+    members = {f"{MARK_PREFIX}{index}": number for index, number in enumerate(groups.group_hashes)}
+    return {**members, f"{MARK_PREFIX}trained": groups.trained_hash}
 
 
 def match_scalars(scalars: Scalars, groups: Groups) -> Scalars:
     """Assign stored scalars to these groups; raises ConfigError if their groups can't be matched with these."""
-    now = group_marks(groups)
-    before = {name: value for name, value in scalars.items() if name.startswith(MARKS)}
-    if now == before or scalars.get(FRESH):
+    marks = group_marks(groups)
+    stored_marks = {name: value for name, value in scalars.items() if name.startswith(MARK_PREFIX)}
+    if marks == stored_marks or scalars.get(FRESH):
         return scalars
     by_group: dict[str, dict[str, float | int | bool | None]] = {}
-    others = {name: value for name, value in scalars.items() if name.startswith(SCALES_PREFIX)}
+    scales = {name: value for name, value in scalars.items() if name.startswith(SCALES_PREFIX)}
     for name, value in scalars.items():
-        if name != FRESH and name not in before and name not in others:
+        if name != FRESH and name not in stored_marks and name not in scales:
             group, _, rest = name.partition(".")
             by_group.setdefault(group, {})[rest] = value
-    group_by_mark = {value: name.removeprefix(MARKS) for name, value in before.items()}
+    group_by_mark = {value: name.removeprefix(MARK_PREFIX) for name, value in stored_marks.items()}
     are_alike = len({tuple(sorted(values.items())) for values in by_group.values()}) == 1
-    if are_alike and (not before or before.get(f"{MARKS}trained") == groups.trained):
+    if are_alike and (not stored_marks or stored_marks.get(f"{MARK_PREFIX}trained") == groups.trained_hash):
         matched = [next(iter(by_group.values()))] * len(groups.spans)
-    elif all(number in group_by_mark for number in groups.members):
-        matched = [by_group.get(group_by_mark[number], {}) for number in groups.members]
+    elif all(number in group_by_mark for number in groups.group_hashes):
+        matched = [by_group.get(group_by_mark[number], {}) for number in groups.group_hashes]
     else:
         why = "the checkpoint was written with other parameter groups, which can't be matched with these for certain"
         raise ConfigError("groups", len(groups.spans), f"{why}; resume with the groups of that run")
     numbers = {f"{index}.{name}": value for index, values in enumerate(matched) for name, value in values.items()}
-    return {FRESH: False, **numbers, **others, **now}
+    return {FRESH: False, **numbers, **scales, **marks}
 
 
-Make = Callable[[list[dict[str, Any]]], torch.optim.Optimizer]
+MakeOptimizer = Callable[[list[dict[str, Any]]], torch.optim.Optimizer]
 """Parameter groups -> optimizer; by default two groups: decayed parameters, and those with weight_decay 0."""
 
 MASTER = "master"  # name of the weights among the tensors of a shard
 
-_PARTS = (137, 24, 1, 349)  # not multiples of a vector register, so that the code for remainders is tested, too
-_STEPS = 3
-_DEFAULT = (DECAYED, PLAIN)
+_TRIAL_LENGTHS = (137, 24, 1, 349)  # not multiples of a vector register, so that the code for remainders is tested, too
+_TRIAL_STEPS = 3
+_DEFAULT_OPTIONS = (DECAYED, UNDECAYED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,14 +169,16 @@ class Schema:
     group_scalars: tuple[str, ...]
 
 
-def discover(make: Make, options: Sequence[Mapping[str, Any]] = _DEFAULT, device: torch.device = CPU) -> Schema:
+def discover(
+    make: MakeOptimizer, options: Sequence[Mapping[str, Any]] = _DEFAULT_OPTIONS, device: torch.device = CPU
+) -> Schema:
     """Find the schema of an optimizer on a device; raises ConfigError if a shard can't be stepped alone."""
-    whole = _Trial(make, options, (sum(_PARTS),), device)
-    parts = _Trial(make, options, _PARTS, device)
+    whole = _Trial(make, options, (sum(_TRIAL_LENGTHS),), device)
+    parts = _Trial(make, options, _TRIAL_LENGTHS, device)
     whole.step()
     parts.step()
     first = whole.schema()
-    for _ in range(_STEPS):
+    for _ in range(_TRIAL_STEPS):
         whole.step()
         parts.step()
     schema = whole.schema()
@@ -185,10 +187,10 @@ def discover(make: Make, options: Sequence[Mapping[str, Any]] = _DEFAULT, device
     for kind in schema.kinds:
         if not torch.equal(whole.bits(kind), parts.bits(kind)):
             raise _refuse(whole.optimizer, f"{kind} of an element depends on how the others are cut")
-    again = parts.copied(schema)
+    restarted = parts.copied(schema)
     parts.step()
-    again.step()
-    if not torch.equal(parts.bits(MASTER), again.bits(MASTER)):
+    restarted.step()
+    if not torch.equal(parts.bits(MASTER), restarted.bits(MASTER)):
         why = "its steps depend on something that is neither in its state nor in its parameter groups"
         raise _refuse(whole.optimizer, why, "keep what changes from step to step in one of them")
     return schema
@@ -198,7 +200,7 @@ class _Trial:
     """An optimizer on a tensor of `sum(lengths)` elements per group, each split into parts of `lengths`."""
 
     def __init__(
-        self, make: Make, options: Sequence[Mapping[str, Any]], lengths: tuple[int, ...], device: torch.device
+        self, make: MakeOptimizer, options: Sequence[Mapping[str, Any]], lengths: tuple[int, ...], device: torch.device
     ) -> None:
         self._make = make
         self._options = options
@@ -207,7 +209,7 @@ class _Trial:
         values = torch.randn(sum(lengths), dtype=torch.float32, generator=self.random).to(device)
         self.parameters = [[nn.Parameter(part.clone()) for part in values.split(lengths)] for _ in options]
         self.optimizer = self._make_optimizer(self.parameters)
-        self.before = [dict(group) for group in self.optimizer.param_groups]
+        self.initial_groups = [dict(group) for group in self.optimizer.param_groups]
 
     def _make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
         try:
@@ -240,8 +242,8 @@ class _Trial:
         for group, copied_group in zip(self.optimizer.param_groups, other.optimizer.param_groups, strict=True):
             copied_group.update((name, group[name]) for name in schema.group_scalars if name in group)
         for parameters, copies in zip(self.parameters, other.parameters, strict=True):
-            for group, copied_group in zip(parameters, copies, strict=True):
-                other.optimizer.state[copied_group].update(copy.deepcopy(dict(self.optimizer.state[group])))
+            for parameter, copied in zip(parameters, copies, strict=True):
+                other.optimizer.state[copied].update(copy.deepcopy(dict(self.optimizer.state[parameter])))
         return other
 
     def schema(self) -> Schema:
@@ -259,16 +261,16 @@ class _Trial:
                     raise _refuse(self.optimizer, f"its state {name!r} is neither one number nor one per element")
         if both := sorted(kinds.keys() & scalars.keys()):
             raise _refuse(self.optimizer, f"its state {both[0]!r} is one number in one group and many in another")
-        return Schema(kinds=kinds, scalars=scalars, group_scalars=self._changed())
+        return Schema(kinds=kinds, scalars=scalars, group_scalars=self._changed_group_scalars())
 
     def bits(self, kind: str) -> torch.Tensor:
         parts = [p for parameters in self.parameters for p in parameters]
         values = [p.detach() if kind == MASTER else self.optimizer.state[p].get(kind) for p in parts]
         return torch.cat([tensor for tensor in values if tensor is not None]).contiguous().view(torch.uint8)
 
-    def _changed(self) -> tuple[str, ...]:
+    def _changed_group_scalars(self) -> tuple[str, ...]:
         changed: dict[str, None] = {}
-        for group, before in zip(self.optimizer.param_groups, self.before, strict=True):
+        for group, before in zip(self.optimizer.param_groups, self.initial_groups, strict=True):
             for name, value in group.items():
                 if name == "params" or value is before.get(name):
                     continue
@@ -286,8 +288,8 @@ def _refuse(optimizer: torch.optim.Optimizer, why: str, remedy: str = "use an el
     return ConfigError("optimizer.name", type(optimizer).__name__, f"cannot be sharded: {why}; {remedy}")
 
 
-def maker_of(optimizer: torch.optim.Optimizer) -> Make:
-    """A function from parameter groups, with all options, to an optimizer like `own`, which must be a new one."""
+def maker_of(optimizer: torch.optim.Optimizer) -> MakeOptimizer:
+    """A function from parameter groups, with all options, to an optimizer like this one, which must be new."""
     kind = type(optimizer)
     plain = torch.optim.Optimizer([torch.zeros(1)], {})
 
@@ -351,20 +353,20 @@ class UpdateRule:
     Attributes:
         options: step, from 1 -> options of each parameter group in that step; without those in `schema.group_scalars`,
             which the optimizer itself changes.
-        tried: by kind of device, whether the optimizer works there.
+        works_on: by kind of device, whether the optimizer works there.
     """
 
-    make: Make
+    make: MakeOptimizer
     groups: Groups
     schema: Schema
     options: Callable[[int], Options]
-    tried: dict[str, bool] = field(default_factory=dict, compare=False)
+    works_on: dict[str, bool] = field(default_factory=dict, compare=False)
 
     def make_optimizer(self, parameters: Sequence[Sequence[nn.Parameter]]) -> torch.optim.Optimizer:
         return self.make(with_options(parameters, self.groups.options))
 
 
-def tiny_optimizer(make: Make, groups: Groups) -> torch.optim.Optimizer:
+def tiny_optimizer(make: MakeOptimizer, groups: Groups) -> torch.optim.Optimizer:
     return make(with_options([[nn.Parameter(torch.zeros(1))] for _ in groups.options], groups.options))
 
 

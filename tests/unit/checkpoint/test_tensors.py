@@ -41,7 +41,7 @@ def write(folder: Path, shards: list[list[Range]]) -> None:
     folder.mkdir()
     for part, ranges in enumerate(shards):
         tensors.write_part(folder, part, list(tensors.pieces(SPANS, ranges, shard(ranges, whole()))))
-    tensors.finish(folder, len(shards), "test")
+    tensors.write_metadata(folder, len(shards), "test")
 
 
 @pytest.mark.parametrize("seed", range(6))

@@ -20,7 +20,7 @@ def layer(**options) -> BinaryLinear:
 
 def streams(step: int = 1, samples=(4, 7)) -> Streams:
     found = Streams(9)
-    found.at(step, samples)
+    found.select(step, samples)
     return found
 
 
@@ -81,7 +81,7 @@ def test_it_learns_a_few_images(name):
     for module in layers:
         set_streams(module, source)
     for step in range(1, 201):
-        source.at(step, range(12))
+        source.select(step, range(12))
         x = images
         for module in layers:
             x = module(x)

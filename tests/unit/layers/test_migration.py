@@ -18,7 +18,7 @@ class Arrival:
     """Something on its way, which somebody may be lost over."""
 
     def __init__(self, log: list[str], name: str, *, lost: bool = False) -> None:
-        self.ready, self.is_contiguous, self.bytes_received = False, False, 100
+        self.is_ready, self.is_contiguous, self.bytes_received = False, False, 100
         self._log, self._name, self._lost = log, name, lost
 
     def post_receives(self) -> None:
@@ -100,7 +100,7 @@ def test_what_has_not_arrived_is_not_waited_for_between_operations(thread):
         go_on_until(moving, log, last)
     assert sorted(log) == sorted(BEGUN)
     assert (moving.digest, moving.is_pending) == (0, True)
-    shards.ready = True
+    shards.is_ready = True
     go_on_until(moving, log, "copy state")
     assert log[-3:] == TAKEN
     assert moving.digest == 3004

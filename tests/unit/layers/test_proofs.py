@@ -27,7 +27,7 @@ MAKE = functools.partial(AdamW, lr=1e-2, weight_decay=0.1)
 RULES = {
     "decay": decaying(MAKE, DECAYED, SIZE),
     "some not trained": rule_of(
-        MAKE, Groups(options=({}, {"lr": 0.1}), spans=(((0, 7),), ((9, BLOCK),)), rest=((7, 9), (BLOCK, SIZE)))
+        MAKE, Groups(options=({}, {"lr": 0.1}), spans=(((0, 7),), ((9, BLOCK),)), frozen=((7, 9), (BLOCK, SIZE)))
     ),
 }
 

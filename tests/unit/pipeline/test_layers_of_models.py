@@ -43,7 +43,7 @@ def layers_of(config):
 
 def streams():
     made = Streams(7)
-    made.at(1, SAMPLES)
+    made.select(1, SAMPLES)
     return made
 
 

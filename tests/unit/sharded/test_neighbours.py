@@ -8,7 +8,7 @@ from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.neighbours import SEGMENTS, segments_of, stale_ranges
 from elaswave.engines.sharded.shards import CopyRoute, ShardRows, copy_routes, layout
 from elaswave.engines.sharded.twins import StepDigests, outvoted
-from elaswave.state.states import Leaf
+from elaswave.state.states import ShardedLeaf
 
 
 @pytest.mark.parametrize("grid", [Grid(1, 1), Grid(1, 2), Grid(1, 5), Grid(2, 2), Grid(2, 3, 2), Grid(4, 2), Grid(3)])
@@ -55,7 +55,7 @@ def test_a_worker_is_outvoted_by_others_with_the_same_inputs(inputs: str, output
 
 @pytest.mark.parametrize("rank", range(3))
 def test_rows_get_into_their_shard_wherever_they_lie(rank: int):
-    leaves = Leaf((7,), torch.bfloat16), Leaf((2, 3), torch.float32), Leaf((5,), torch.bfloat16)
+    leaves = ShardedLeaf((7,), torch.bfloat16), ShardedLeaf((2, 3), torch.float32), ShardedLeaf((5,), torch.bfloat16)
     rows = ShardRows.empty(leaves, Grid(1, 3), rank, CPU)
     assert len(rows.shard) == layout(leaves, Grid(1, 3)).size(rank)
     for number in range(len(leaves)):

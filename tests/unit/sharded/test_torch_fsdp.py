@@ -15,7 +15,7 @@ from elaswave.engines.sharded import torch_fsdp
 from elaswave.engines.sharded.grid import Grid
 from elaswave.engines.sharded.process_group import JobGroup
 from elaswave.errors import ConfigError
-from elaswave.state.states import Leaf
+from elaswave.state.states import ShardedLeaf
 
 PRIVATE = {
     "FSDPParam": {"mesh_info", "_shard_mesh", "_spmd_mesh", "_spmd_placements", "_sharding_spec", "_orig_size"}
@@ -87,7 +87,7 @@ def test_parameters_and_what_they_are_gathered_in_stay_the_same_objects():
         for one in parts:
             rows = torch_fsdp.rows_of(one._orig_size[0], size, rank)
             own = torch_fsdp.cut_as(
-                weights[id(one)][rows.start : rows.stop], Leaf(one._orig_size, torch.float32), kinds
+                weights[id(one)][rows.start : rows.stop], ShardedLeaf(one._orig_size, torch.float32), kinds
             )
             with torch.no_grad():
                 one.sharded_param.copy_(own)

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 import pytest
 
 from elaswave.errors import ConfigError
-from elaswave.state.zero.schema import by_choice, by_decay, group_marks
+from elaswave.state.zero.schema import group_marks, groups_by_choice, groups_by_decay
 
 
 @dataclass
@@ -14,32 +14,32 @@ class Weight:
     shape: tuple[int, ...]
     start: int
     stop: int
-    trained: bool = True
+    is_trained: bool = True
 
 
 WEIGHTS = [Weight("a.weight", (2, 2), 0, 4), Weight("a.bias", (2,), 4, 6), Weight("b.weight", (1, 2), 6, 8)]
-FROZEN = [Weight("a.weight", (2, 2), 0, 4, trained=False), *WEIGHTS[1:]]
+FROZEN = [Weight("a.weight", (2, 2), 0, 4, is_trained=False), *WEIGHTS[1:]]
 
 
 def test_matrices_are_decayed_and_frozen_ones_are_in_no_group():
-    groups = by_decay(WEIGHTS)
-    assert (groups.spans, groups.rest, group_marks(groups)) == ((((0, 4), (6, 8)), ((4, 6),)), (), {})
-    assert by_decay(WEIGHTS, every=True).spans == (((0, 8),), ())
-    groups = by_decay(FROZEN)
-    assert (groups.spans, groups.rest) == ((((6, 8),), ((4, 6),)), ((0, 4),))
+    groups = groups_by_decay(WEIGHTS)
+    assert (groups.spans, groups.frozen, group_marks(groups)) == ((((0, 4), (6, 8)), ((4, 6),)), (), {})
+    assert groups_by_decay(WEIGHTS, every=True).spans == (((0, 8),), ())
+    groups = groups_by_decay(FROZEN)
+    assert (groups.spans, groups.frozen) == ((((6, 8),), ((4, 6),)), ((0, 4),))
     assert group_marks(groups)
 
 
 def test_equal_options_are_one_group():
-    groups = by_choice(WEIGHTS, lambda name, shape: {"lr": 0.1} if name.startswith("b") else {})
+    groups = groups_by_choice(WEIGHTS, lambda name, shape: {"lr": 0.1} if name.startswith("b") else {})
     assert (groups.options, groups.spans) == (({}, {"lr": 0.1}), (((0, 6),), ((6, 8),)))
     asked: list[str] = []
-    groups = by_choice(FROZEN, lambda name, shape: asked.append(name) or {})
-    assert (asked, groups.rest) == (["a.bias", "b.weight"], ((0, 4),))
+    groups = groups_by_choice(FROZEN, lambda name, shape: asked.append(name) or {})
+    assert (asked, groups.frozen) == (["a.bias", "b.weight"], ((0, 4),))
 
 
 def test_something_must_be_trained():
     with pytest.raises(ConfigError, match="no parameter is trained"):
-        by_choice(WEIGHTS, lambda name, shape: None)
+        groups_by_choice(WEIGHTS, lambda name, shape: None)
     with pytest.raises(ConfigError, match=r"a dict of options for a\.weight"):
-        by_choice(WEIGHTS, lambda name, shape: [0.1])  # type: ignore[arg-type, return-value]
+        groups_by_choice(WEIGHTS, lambda name, shape: [0.1])  # type: ignore[arg-type, return-value]

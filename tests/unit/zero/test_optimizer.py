@@ -13,7 +13,7 @@ from elaswave.base.device import ShardSlot
 from elaswave.errors import ConfigError
 from elaswave.state.zero.adamw import AdamW
 from elaswave.state.zero.layout import cut
-from elaswave.state.zero.optimizer import ShardedOptimizer, runs
+from elaswave.state.zero.optimizer import ShardedOptimizer, runs_in_shard
 from elaswave.state.zero.schema import FRESH, MASTER, UpdateRule, discover
 
 LAYERS = (700, 515)
@@ -262,6 +262,6 @@ def test_optimizers_that_are_not_elementwise_are_refused(make):
 def test_runs_are_the_stretches_of_a_shard_in_some_spans(shard):
     ranges = SHARDS[shard]
     flags = pick(torch.zeros(SIZE).index_fill_(0, torch.cat([torch.arange(a, b) for a, b in DECAYED]), 1), ranges)
-    stretches = runs(ranges, DECAYED)
+    stretches = runs_in_shard(ranges, DECAYED)
     assert all((flags[a:b] == 1).all() and a < b for a, b in stretches)
     assert sum(b - a for a, b in stretches) == flags.sum()

@@ -12,7 +12,7 @@ from support.fake_group import FakeNetwork
 from elaswave.base.ranges import Ranges, count
 from elaswave.errors import PeerLost
 from elaswave.state.zero.layout import Layout, addends, cut, route, supply
-from elaswave.state.zero.remap import NOTHING, Part, Remap
+from elaswave.state.zero.remap import NO_TARGET, Part, Remap
 
 KINDS = {"master": torch.float32, "steps": torch.int64, "low": torch.bfloat16, "flag": torch.uint8}
 
@@ -34,7 +34,7 @@ def empty(layout: Layout, shard: int) -> Part:
 def run(old: Layout, new: Layout, names: list[str], holders: list[list[str]], owners: list[str]) -> list[Remap]:
     state, network = whole(old.num_elements), FakeNetwork(names)
     plan = route(old, new, holders, owners)
-    targets = [empty(new, owners.index(name)) if name in owners else NOTHING for name in names]
+    targets = [empty(new, owners.index(name)) if name in owners else NO_TARGET for name in names]
     remaps = []
     for i, name in enumerate(names):
         sources = {shard: part(state, old, shard) for shard in range(old.num_shards) if name in holders[shard]}
@@ -143,7 +143,7 @@ def test_weights_are_rounded_once_for_all_who_want_them(dtype):
     remaps = []
     for i, name in enumerate(names):
         sources = {s: piece(state, old.ranges(s)) for s in range(3) if name in holders[s]}
-        target = targets.get(name, NOTHING)
+        target = targets.get(name, NO_TARGET)
         remaps.append(Remap(network.groups[i], plan, sources, target, kinds={"master": torch.bfloat16}))
     carry_out(remaps)
     rounded = state.tensors["master"].bfloat16().to(dtype)
@@ -192,18 +192,18 @@ def test_two_plans_travel_at_once_and_say_when_they_are_ready():
     first = Remap(network.groups[1], plan, {}, weights, tag=8).start()
     expected = state.tensors["master"].bfloat16()
     state.tensors["master"].zero_()
-    assert not first.ready
-    assert not early.ready
+    assert not first.is_ready
+    assert not early.is_ready
     network.progress()
-    assert first.ready
-    assert early.ready
-    assert not late.ready
+    assert first.is_ready
+    assert early.is_ready
+    assert not late.is_ready
     first.finish()
     assert torch.equal(weights.tensors["master"], expected)
     second = Remap(network.groups[1], plan, {}, rest, tag=7).start()
     for remap in (second, late, early):
         remap.finish()
-        assert remap.ready
+        assert remap.is_ready
     assert not rest.tensors["other"].any()
 
 
@@ -257,10 +257,10 @@ def test_what_is_copied_can_be_left_to_another_thread():
             kept = [thread.submit(copy) for copy in remap.local_copies()]
             remap.send()
             wait(kept)
-        assert not all(remap.ready for remap in remaps)
+        assert not all(remap.is_ready for remap in remaps)
         for remap in remaps:
             remap.wait()
-            assert remap.ready
+            assert remap.is_ready
             thread.submit(remap.unpack).result()
     for i, target in enumerate(targets):
         expected = part(state, new, i)

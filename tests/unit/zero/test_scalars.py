@@ -14,7 +14,7 @@ DEFAULT = Groups(options=({}, {}), spans=(((0, 9),), BIAS))
 
 
 def chosen(*spans: Ranges, rest: Ranges = ()) -> Groups:
-    return Groups(options=({},) * len(spans), spans=spans, rest=rest, chosen=True)
+    return Groups(options=({},) * len(spans), spans=spans, frozen=rest, is_custom=True)
 
 
 def stored(groups: Groups, *steps: int) -> dict[str, Any]:

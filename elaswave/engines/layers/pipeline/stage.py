@@ -252,7 +252,7 @@ class Stage:
         """
         self.refresh_device_weights()
         ids = self._source.ids(step, micro_batch)
-        self._streams.at(step, ids)
+        self._streams.select(step, ids)
         needs_gradients = any(low < stop for low, _ in missing)
         is_last_leg = stop == self.layers.num_layers
         inputs, targets = self._source.batch(ids) if start == 0 or is_last_leg else ((), torch.empty(0))
@@ -314,7 +314,7 @@ class Stage:
         """
         leg = self._passes[micro_batch, start]
         if self._uses_checkpointing:
-            self._streams.at(step, self._source.ids(step, micro_batch))
+            self._streams.select(step, self._source.ids(step, micro_batch))
         is_last_leg = stop == self.layers.num_layers
         inputs = [x for x in leg.inputs if x.requires_grad]
         layers = within(leg.missing, start, stop)
