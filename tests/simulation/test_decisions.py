@@ -27,7 +27,7 @@ def test_of_the_nodes_that_are_forgotten_only_connected_ones_are_disconnected():
 
 
 def test_each_spare_takes_the_rank_of_the_worker_whose_place_it_takes():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     first, second = world.node(2), world.node(2, spares=2)
     world.run_until(lambda: world.view(second) is not None)
     before = world.view(first)

@@ -47,7 +47,7 @@ def held_up(service):
         stands_still.set()
         may_go_on.wait(PATIENCE_S)
 
-    service._command(stand_still)
+    service._post_to_thread(stand_still)
     assert stands_still.wait(PATIENCE_S)
     try:
         yield

@@ -91,10 +91,10 @@ class World:
         shared_storage: there is a witness, which the first to ask gets.
     """
 
-    def __init__(self, timeouts=TIMEOUTS, policy=None, seeds=1, shared_storage=True):
+    def __init__(self, timeouts=TIMEOUTS, limits=None, seeds=1, shared_storage=True):
         plain = replace(draw(0), seeds=seeds, shared_storage=shared_storage, slow_s=0.0, lossy=0.0, twice=0.0)
         self._all, seen = Simulation(plain), Seen()
-        self._all.timeouts, self._all.policy, self._all.checker = timeouts, policy or JobLimits(), seen
+        self._all.timeouts, self._all.limits, self._all.checker = timeouts, limits or JobLimits(), seen
         self._all.restarts = False
         self.timeouts, self.workers = timeouts, self._all.workers
         self.cores, self.published, self.ended = {}, seen.views, seen.errors

@@ -53,7 +53,7 @@ Action = WorkerAction | failover.Dial | ToPeer | ClosePeer | CloseLink | WatchNo
 class NodeCore:
     now: float
     entry: msg.NodeEntry  # of this node
-    policy: JobLimits
+    limits: JobLimits
     timeouts: Timeouts
     workers: NodeWorkers
     failover: Failover
@@ -165,12 +165,12 @@ class NodeCore:
         self.failover.found_primary()
         self._primary_address = self.failover.own_address
         if self.index is None and self.reserve_run is not None:
-            self.policy = replace(self.policy, terms=self.reserve_run())
-            self.started = self.policy.terms.started
+            self.limits = replace(self.limits, terms=self.reserve_run())
+            self.started = self.limits.terms.started
         self.coordinator = Coordinator(
             node_id=self.entry.node_id,
             now=now,
-            policy=self.policy,
+            limits=self.limits,
             timeouts=self.timeouts,
             witness=self.witness,
             lineage=self.lineage,
@@ -194,7 +194,7 @@ class NodeCore:
             report=self.workers.report(),
             roster=self.failover.roster,
             view=self.view,
-            max_nodes=self.policy.terms.max_nodes,
+            max_nodes=self.limits.terms.max_nodes,
         )
 
     def dial_connected(self, now: float) -> None:

@@ -118,8 +118,8 @@ class NodeWorkers:
     _predecessors: dict[int, str] = field(default_factory=dict)
     _activated: dict[int, str] = field(default_factory=dict)
     _dead: dict[str, Worker] = field(default_factory=dict)
-    _barred: set[int] = field(default_factory=set)  # local ranks that get no spare
-    _reported_coming: int = 0
+    _barred_ranks: set[int] = field(default_factory=set)  # local ranks that get no spare
+    _reported_num_starting: int = 0
     _node_as_member: msg.WorkerRecord | None = None  # see `announce`
 
     def announce(self, member: msg.WorkerRecord) -> None:
@@ -139,17 +139,17 @@ class NodeWorkers:
 
     def report(self) -> msg.Report:
         records = [self._node_as_member, *(worker.record() for worker in self._workers.values())]
-        self._reported_coming = self._coming
+        self._reported_num_starting = self._num_starting
         return msg.Report(
             workers=tuple([record for record in records if record is not None]),
             fates=dict(self._fates),
             evidence=dict(self._evidence),
             expected_workers=0 if self.leaving else self.expected_workers,
-            coming=self._reported_coming,
+            coming=self._reported_num_starting,
         )
 
     @property
-    def _coming(self) -> int:
+    def _num_starting(self) -> int:
         if self.leaving or self.finished:
             return 0
         unready = [
@@ -209,7 +209,7 @@ class NodeWorkers:
                     self._activate_spare(now, worker.local_rank)
             case msg.Failed(bars_place=True):
                 worker.error = message.error[:EVIDENCE_MAX]
-                self._barred.add(worker.local_rank)
+                self._barred_ranks.add(worker.local_rank)
             case msg.Failed():
                 worker.error = message.error[:EVIDENCE_MAX]
                 failed = replace(message, worker_id=worker_id)
@@ -272,7 +272,7 @@ class NodeWorkers:
 
     def _activate_spare(self, now: float, local_rank: int) -> None:
         spare = next(iter(self._idle_spares()), None)
-        if spare is None or local_rank in self._barred:
+        if spare is None or local_rank in self._barred_ranks:
             return
         spare.spare = False
         spare.local_rank = local_rank
@@ -415,19 +415,19 @@ class NodeWorkers:
             self._check_worker(now, worker)
         for worker_id, start in self._starting.items():
             self._check_start(now, worker_id, start)
-        self.report_is_due |= self._coming != self._reported_coming
+        self.report_is_due |= self._num_starting != self._reported_num_starting
 
-    def _check_start(self, now: float, worker_id: str, start: _StartingProcess) -> None:
+    def _check_start(self, now: float, worker_id: str, process: _StartingProcess) -> None:
         """A process that starts may import for minutes without heartbeats, but not stay stopped or take too long."""
-        if not self.is_stopped(start.pid):
-            start.running_at = now
-        is_late = now - start.since >= self.timeouts.start_timeout_s
-        if not start.killed and (is_late or now - start.running_at >= self.timeouts.suspicion_s):
-            start.killed = True
+        if not self.is_stopped(process.pid):
+            process.running_at = now
+        is_late = now - process.since >= self.timeouts.start_timeout_s
+        if not process.killed and (is_late or now - process.running_at >= self.timeouts.suspicion_s):
+            process.killed = True
             why = str(Evidence.NEVER_JOINED if is_late else Evidence.STOPPED)
             self.actions += [
-                Kill(start.pid),
-                RecordEvent(Death, worker_id=worker_id, rank=-1, pid=start.pid, evidence=why),
+                Kill(process.pid),
+                RecordEvent(Death, worker_id=worker_id, rank=-1, pid=process.pid, evidence=why),
             ]
 
     def _check_worker(self, now: float, worker: Worker) -> None:

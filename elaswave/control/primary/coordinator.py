@@ -97,7 +97,7 @@ class Timers:
 class Coordinator:
     node_id: str  # node that it runs in
     now: InitVar[float]
-    policy: JobLimits
+    limits: JobLimits
     timeouts: Timeouts
     # takes the witness file of that name; True: taken, False: another node has it, None: there is no shared storage
     witness: Callable[[str], bool | None]
@@ -118,8 +118,8 @@ class Coordinator:
     ended: bool = False
 
     def __post_init__(self, now: float, lineage: str, view: View | None, roster: msg.Roster | None) -> None:
-        self.replicated = ReplicatedState(msg.Roster(lineage=lineage, terms=self.policy.terms))
-        self._admission = Admission(self.policy.min_nodes)
+        self.replicated = ReplicatedState(msg.Roster(lineage=lineage, terms=self.limits.terms))
+        self._admission = Admission(self.limits.min_nodes)
         self._registry = NodeRegistry(primary_id=self.node_id, timeouts=self.timeouts)
         self._timers = Timers(self.timeouts, lacks_workers_since=now)
         self._quarantine = Quarantine(young_s=self.timeouts.young_s)
@@ -273,17 +273,17 @@ class Coordinator:
     def _current_state(self, now: float, actions: list[Action]) -> MembershipState:
         if self.replicated.view is not None:
             self.replicated.confirm(self._registry.nodes_with_epoch(self.replicated.view.epoch))
-        state = self.replicated.state(self._registry.states(self._admission.refused), self.policy)
+        state = self.replicated.state(self._registry.states(self._admission.refused), self.limits)
         state = self._complaints.with_unreachable(now, state)
         state, quarantine_events = self._quarantine.with_waiting(now, state)
         actions += quarantine_events
         return self._timers.with_due_times(now, state, may_lose_more_nodes=self._registry.may_lose_more_nodes(now))
 
     def _publish(self, now: float, state: MembershipState, view: View, actions: list[Action]) -> bool:
-        old = state.view
+        previous = state.view
         replicated = self.replicated
         took_witness = False
-        if old is None:
+        if previous is None:
             # shows after a partition whether both sides see the same storage
             self.witness(f"{replicated.roster.lineage}-0")
         else:
@@ -298,10 +298,10 @@ class Coordinator:
         self._timers.published(now, view)
         self._wait_graph.forget()
         self._failures.published(view)
-        follows = 0 if old is None else old.epoch
+        follows = 0 if previous is None else previous.epoch
         actions.append(membership.Published(view, follows))  # recorded before any node acts on it
         actions += self._registry.distribute_roster(self._roster(), view)
-        actions += self._registry.catch_up(view, old)
+        actions += self._registry.catch_up(view, previous)
         self._registry.record_seen_epoch(self.node_id, view.epoch)
         return True
 
@@ -312,7 +312,7 @@ class Coordinator:
         view = self.replicated.view
         refused = len(self._admission.refused)
         if view is not None:
-            reason = f"{len(view.members)} workers are left, and it needs {self.policy.min_workers}"
+            reason = f"{len(view.members)} workers are left, and it needs {self.limits.min_workers}"
         if refused:
             reason += f"; {refused} were refused"
         waited = f"the job has waited {getattr(self.timeouts, limit):g} s for workers"

@@ -335,14 +335,14 @@ def coming_ranks(state: MembershipState, vacancies: Sequence[Vacancy]) -> tuple[
 
 def reason_for(old: View, state: MembershipState, changes: Changes, joined: Sequence[ViewMember]) -> str:
     parts: list[str] = []
-    missing = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
+    absent = [member for member in old.members if changes.statuses[member.worker_id] is not Status.ALIVE]
     for status, verb in (
         (Status.LOST, "lost"),
         (Status.UNKNOWN, CUT_OFF),
         (Status.DEPARTED, "left"),
         (Status.FINISHED, "finished"),
     ):
-        gone = [member for member in missing if changes.statuses[member.worker_id] is status]
+        gone = [member for member in absent if changes.statuses[member.worker_id] is status]
         parts += [f"{verb} rank {member.rank}{_cause_of_absence(member, state)}" for member in gone]
     parts += [f"joined rank {member.rank}" for member in joined]
     parts += [
@@ -435,10 +435,10 @@ def decide_split(changes: Changes, take_witness: Callable[[], bool | None]) -> t
             why = "too few members of the previous view are reachable, and the others may not know the newest view and "
             why += "continue without this side"
         return f"this side has no quorum: {why}", False
-    taken = take_witness()
-    if taken is False:
+    took_witness = take_witness()
+    if took_witness is False:
         return "the unreachable workers have taken the witness file and continue without this side", False
-    if taken is None and verdict is Quorum.WITNESS:
+    if took_witness is None and verdict is Quorum.WITNESS:
         why = f"only half of the workers ({alive}) are reachable and there is no witness file to decide"
         return f"{why}; put the run folder on storage that all nodes share, or use an odd number of nodes", False
-    return "", taken is True
+    return "", took_witness is True

@@ -223,14 +223,14 @@ class ReplicatedState:
         self.roster = replace(self.roster, term=max(self.roster.term, view.term + 1))
         return True
 
-    def state(self, nodes: Mapping[str, NodeState], policy: JobLimits) -> MembershipState:
+    def state(self, nodes: Mapping[str, NodeState], limits: JobLimits) -> MembershipState:
         """The inputs of the next view, before complaints and quarantine are added."""
         return MembershipState(
             view=self.view,
             nodes=nodes,
             vacancies=self.roster.vacancies,
-            min_nodes=policy.min_nodes,
-            min_workers=policy.min_workers,
+            min_nodes=limits.min_nodes,
+            min_workers=limits.min_workers,
             next_epoch=self.last_epoch + 1,
             term=self.roster.term,
             electorate=self.roster.electorate,
@@ -240,9 +240,9 @@ class ReplicatedState:
         if self.view is not None:
             electorate = frozenset() if took_witness else membership.electorate_after(state, view)
             staying = [member for member in self.view.members if view.rank_of(member.worker_id) == member.rank]
-            filled = set(view.ranks())
-            freed = membership.vacancies_after(state, staying)
-            vacancies = tuple(vacancy for vacancy in freed if vacancy.rank not in filled)
+            taken_ranks = set(view.ranks())
+            all_vacancies = membership.vacancies_after(state, staying)
+            vacancies = tuple(vacancy for vacancy in all_vacancies if vacancy.rank not in taken_ranks)
             claims = self.roster.claims + took_witness
             self.roster = replace(self.roster, electorate=electorate, vacancies=vacancies, claims=claims)
         self.view = view

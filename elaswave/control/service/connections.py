@@ -37,7 +37,7 @@ class _Worker:
     pid: int
     opened_at: float
     worker_id: str = ""
-    process: int | None = None
+    pidfd: int | None = None
     watch: DeathWatch | None = None
 
 
@@ -72,7 +72,7 @@ class WorkerConnections:
         self._reactor.add(stream, lambda: self._read(worker))
 
     def close_unidentified(self, now: float) -> None:
-        for worker in [w for w in self._unidentified if now - w.opened_at > PROOF_TIMEOUT_S]:
+        for worker in [candidate for candidate in self._unidentified if now - candidate.opened_at > PROOF_TIMEOUT_S]:
             self._close(worker)
 
     def close(self) -> None:
@@ -87,10 +87,10 @@ class WorkerConnections:
         if worker.watch is not None:
             worker.watch.cancel()
             worker.watch = None  # it refers to the worker: a cycle would stay until the next garbage collection
-        if worker.process is not None:
-            self._reactor.unwatch(worker.process)
-            os.close(worker.process)
-            worker.process = None
+        if worker.pidfd is not None:
+            self._reactor.unwatch(worker.pidfd)
+            os.close(worker.pidfd)
+            worker.pidfd = None
         self._reactor.close_stream(worker.stream)
 
     def _read(self, worker: _Worker) -> None:
@@ -120,7 +120,7 @@ class WorkerConnections:
         if not worker.stream.descriptors:
             raise ProtocolError("the worker sent no life mutex with its WorkerHello")
         descriptor = worker.stream.descriptors.pop()
-        worker.watch = DeathWatch(descriptor, lambda: self._reactor.notify(lambda: self._owner_died(worker)))
+        worker.watch = DeathWatch(descriptor, lambda: self._reactor.notify(lambda: self._on_mutex_released(worker)))
         reason = self._register(now, worker, hello)
         if reason is not None:
             self._reactor.send(worker.stream, msg.Turned(turn=msg.Turn.REFUSED, reason=reason))
@@ -129,9 +129,9 @@ class WorkerConnections:
         worker.worker_id = hello.worker_id
         self._unidentified.discard(worker)
         self._workers[hello.worker_id] = worker
-        worker.process = processes.open_process(worker.pid)
-        if worker.process is not None:
-            self._reactor.watch(worker.process, lambda: self._exited(worker))
+        worker.pidfd = processes.open_process(worker.pid)
+        if worker.pidfd is not None:
+            self._reactor.watch(worker.pidfd, lambda: self._on_exit(worker))
         welcome = msg.WorkerWelcome(
             node_id=self._core.entry.node_id,
             host_id=self._core.entry.host_id,
@@ -163,12 +163,12 @@ class WorkerConnections:
             self._close(worker)
             self._death_sign(worker.worker_id, Evidence.HANGUP)
 
-    def _owner_died(self, worker: _Worker) -> None:
+    def _on_mutex_released(self, worker: _Worker) -> None:
         if worker.worker_id and not worker.stream.is_closed:
             self._read(worker)  # messages that it sent before count
             self._death_sign(worker.worker_id, Evidence.MUTEX)
 
-    def _exited(self, worker: _Worker) -> None:
+    def _on_exit(self, worker: _Worker) -> None:
         self._read(worker)
         self._close(worker)
         self._death_sign(worker.worker_id, Evidence.EXIT)
@@ -206,11 +206,11 @@ class NodeConnections:
         self._now = service.clock.monotonic
         self._listeners: list[socket.socket] = []
         self._peers: dict[int, _Peer] = {}
-        self._next_peer = 0
+        self._last_peer_key = 0
         self._link: _Link | None = None
-        self._watched_processes: set[int] = set()
+        self._node_pidfds: set[int] = set()
         self._seeds_held: set[msg.Address] = set()
-        self._claim_at = 0.0
+        self._next_claim_at = 0.0
         self._claiming = threading.Lock()
         self._dial_timeout_s = max(0.5, service.timeouts.suspicion_s / 2)
         self._listen(listener)
@@ -220,23 +220,27 @@ class NodeConnections:
             self._reactor.close_stream(peer.stream)
         self._peers.clear()
         self.drop_link()
-        for process in self._watched_processes:
-            self._reactor.unwatch(process)
-            os.close(process)
-        self._watched_processes.clear()
+        for pidfd in self._node_pidfds:
+            self._reactor.unwatch(pidfd)
+            os.close(pidfd)
+        self._node_pidfds.clear()
         for listener in self._listeners:
             self._reactor.unwatch(listener.fileno())
             listener.close()
 
     def tick(self, now: float) -> None:
-        for peer in [p for p in self._peers.values() if not p.introduced and now - p.opened_at > PROOF_TIMEOUT_S]:
+        for peer in [
+            candidate
+            for candidate in self._peers.values()
+            if not candidate.introduced and now - candidate.opened_at > PROOF_TIMEOUT_S
+        ]:
             self.close_peer(peer.key)
         link = self._link
         if link is not None and not link.answered and now - link.opened_at > 2 * self._dial_timeout_s:
             silent = SilentPeer("the peer accepts connections but does not answer")
             self._dial_failed(link, TimeoutError("timed out") if link.stream is None else silent)
-        if now >= self._claim_at:
-            self._claim_at = now + self._service.timeouts.claim_s
+        if now >= self._next_claim_at:
+            self._next_claim_at = now + self._service.timeouts.claim_s
             self._claim_seeds()
 
     def _listen(self, listener: socket.socket) -> None:
@@ -253,8 +257,8 @@ class NodeConnections:
         if not host or unidentified >= UNIDENTIFIED_MAX or len(self._peers) >= PEERS_MAX:
             sock.close()
             return
-        self._next_peer += 1
-        peer = _Peer(self._next_peer, self._stream(sock, initiator=False), host, self._now())
+        self._last_peer_key += 1
+        peer = _Peer(self._last_peer_key, self._stream(sock, initiator=False), host, self._now())
         self._peers[peer.key] = peer
         self._reactor.add(peer.stream, lambda: self._read_peer(peer))
 
@@ -348,18 +352,18 @@ class NodeConnections:
         self._link = None
 
     def watch_node(self, entry: msg.NodeEntry) -> None:
-        process = processes.open_process(entry.pid, entry.started_ticks)
-        if process is None:
+        pidfd = processes.open_process(entry.pid, entry.started_ticks)
+        if pidfd is None:
             return
 
         def ended() -> None:
-            self._watched_processes.discard(process)
-            self._reactor.unwatch(process)
-            os.close(process)
+            self._node_pidfds.discard(pidfd)
+            self._reactor.unwatch(pidfd)
+            os.close(pidfd)
             self._core.node_gone(self._now(), entry.node_id)
 
-        self._watched_processes.add(process)
-        self._reactor.watch(process, ended)
+        self._node_pidfds.add(pidfd)
+        self._reactor.watch(pidfd, ended)
 
     def _claim_seeds(self) -> None:
         """As the primary, listen on every free seed of this host, and announce this node to the other seeds."""

@@ -107,7 +107,7 @@ class NodeService:
                 started_ticks=processes.started_ticks(os.getpid()),
                 address=self.address,
             ),
-            policy=JobLimits(
+            limits=JobLimits(
                 min_nodes=self.min_nodes, min_workers=self.min_workers, terms=Terms(max_nodes=self.max_nodes)
             ),
             timeouts=timeouts,
@@ -151,11 +151,11 @@ class NodeService:
                     core.advance(now)
                     self._carry_out(core)
                 has_left = core.workers.has_left
-                self._publish(
+                self._show_to_other_threads(
                     view=core.view, error=core.error, finished=core.finished, _index=core.index, _has_left=has_left
                 )
         except BaseException as error:
-            self._publish(error=LaunchError(f"the node's service failed: {error!r}"))
+            self._show_to_other_threads(error=LaunchError(f"the node's service failed: {error!r}"))
             raise
         finally:
             core.sign_off(self.clock.monotonic())
@@ -182,7 +182,7 @@ class NodeService:
             core.tick(now)
             self._carry_out(core)
 
-    def _publish(self, **state: object) -> None:
+    def _show_to_other_threads(self, **state: object) -> None:
         if any(getattr(self, name) is not value for name, value in state.items()):
             with self._state_changed:
                 vars(self).update(state)
@@ -281,7 +281,7 @@ class NodeService:
             )
         return self.view
 
-    def _command(self, run: Callable[[NodeCore, float], object]) -> None:
+    def _post_to_thread(self, run: Callable[[NodeCore, float], object]) -> None:
         if self._core is None or self._stopped:
             return
         if len(self._commands) >= COMMANDS_MAX:
@@ -299,37 +299,37 @@ class NodeService:
                 answer.append(result)
                 self._state_changed.notify_all()
 
-        self._command(run_and_answer)
+        self._post_to_thread(run_and_answer)
         with self._state_changed:
             self._state_changed.wait_for(lambda: bool(answer) or self._stopped, STOP_TIMEOUT_S)
         return answer[0] if answer else None
 
     def expect(self, worker_id: str, pid: int) -> None:
         """Expect a started process to connect; it is killed when it takes too long, or is stopped."""
-        self._command(lambda core, now: core.workers.expect(now, worker_id, pid))
+        self._post_to_thread(lambda core, now: core.workers.expect(now, worker_id, pid))
 
     def forget(self, worker_id: str) -> None:
         """Report that a process has ended; the caller is its parent, and has reaped it."""
-        self._command(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))
+        self._post_to_thread(lambda core, now: core.workers.death_sign(now, worker_id, Evidence.LAUNCHER))
 
     def announce(self, member_id: str, address: Mapping[str, object]) -> None:
         """Make this node one member, in place of workers; every node finds its newest `address` in the view."""
         member = WorkerRecord(worker_id=member_id, pid=os.getpid(), local_rank=0, join=Join(address=address))
-        self._command(lambda core, now: core.workers.announce(member))
+        self._post_to_thread(lambda core, now: core.workers.announce(member))
 
     def withdraw(self, fate: Fate) -> None:
-        self._command(lambda core, now: core.workers.withdraw(fate))
+        self._post_to_thread(lambda core, now: core.workers.withdraw(fate))
 
     def stop_job(self) -> None:
         """Tell all nodes to leave."""
-        self._command(lambda core, now: core.stop_job(now))
+        self._post_to_thread(lambda core, now: core.stop_job(now))
 
     @property
     def is_told_to_stop(self) -> bool:
         return self._core is not None and self._core.is_told_to_stop
 
     def failed(self, failed: Failed) -> None:
-        self._command(lambda core, now: core.workers.failed(failed))
+        self._post_to_thread(lambda core, now: core.workers.failed(failed))
 
     def waits_for(self) -> str:
         """Why this node is in no job yet, or what its job lacks to begin; empty where another node is the primary."""
@@ -355,4 +355,4 @@ class NodeService:
         with contextlib.suppress(ElasWaveError):
             self.wait(lambda: self._has_left, deadline, "leave")
             return
-        self._command(lambda core, now: core.workers.kill_rest())
+        self._post_to_thread(lambda core, now: core.workers.kill_rest())

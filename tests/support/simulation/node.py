@@ -86,7 +86,7 @@ class SimNode(Process):
             entry=NodeEntry(
                 node_id=self.node_id, host_id=host_id or host, pid=world.new_pid(), started_ticks=1, address=address
             ),
-            policy=replace(world.policy, terms=replace(world.policy.terms, max_nodes=max_nodes)),
+            limits=replace(world.limits, terms=replace(world.limits.terms, max_nodes=max_nodes)),
             timeouts=world.timeouts,
             workers=NodeWorkers(expected_workers=num_workers, timeouts=world.timeouts, is_stopped=world.is_stopped),
             failover=Failover(

@@ -42,7 +42,7 @@ class World:
         )
         self.checker = Checker()
         self.timeouts = TIMEOUTS
-        self.policy = JobLimits(min_nodes=len(scenario.hosts), min_workers=scenario.min_workers)
+        self.limits = JobLimits(min_nodes=len(scenario.hosts), min_workers=scenario.min_workers)
         self.seeds: tuple[Address, ...] = tuple((f"h{i}", PORT) for i in range(scenario.seeds))
         self.steps, self.step_s, self.restarts, self.began = scenario.steps, STEP_S, True, False
         self.nodes: list[SimNode] = []

@@ -21,14 +21,14 @@ def test_workers_of_the_first_start_that_all_differ_end_it_with_one_message():
 
 
 def test_nodes_that_differ_end_the_start_on_all_of_them():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     first, second = world.node(1, digest="a"), world.node(1, digest="b")
     world.run_until(lambda: {first, second} == world.ended.keys(), limit_s=1.5)
     assert str(world.ended[first]) == str(world.ended[second])
 
 
 def test_a_start_that_does_not_need_the_node_goes_on_without_it():
-    world = World(policy=JobLimits(min_nodes=1))
+    world = World(limits=JobLimits(min_nodes=1))
     first = world.node(0)
     world.cores[first].workers.expected_workers = 2
     world.worker(first, 0)
@@ -41,7 +41,7 @@ def test_a_start_that_does_not_need_the_node_goes_on_without_it():
 
 
 def test_who_joins_a_living_job_with_something_else_goes_and_the_job_does_not_notice():
-    world = World(policy=JobLimits(min_nodes=1))
+    world = World(limits=JobLimits(min_nodes=1))
     first = world.node(2)
     world.run_until(lambda: world.view(first) is not None)
     second = world.node(3, digest="other")

@@ -45,7 +45,7 @@ def roster(names="abc", **fields):
 class Primary:
     """A coordinator and its clock. Every event returns the actions that it has led to."""
 
-    def __init__(self, name="a", *, view=None, roster=None, has_storage=True, timeouts=TIMEOUTS, **policy):
+    def __init__(self, name="a", *, view=None, roster=None, has_storage=True, timeouts=TIMEOUTS, **limits):
         self.now = 100.0
         self.witnesses = []
         self.views = []
@@ -58,7 +58,7 @@ class Primary:
         self.coordinator = Coordinator(
             node_id=name,
             now=self.now,
-            policy=JobLimits(**policy),
+            limits=JobLimits(**limits),
             timeouts=timeouts,
             witness=take_witness,
             lineage="job",

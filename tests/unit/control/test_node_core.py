@@ -28,7 +28,7 @@ from elaswave.errors import Fenced, LaunchError
 
 def formed(nodes=2, workers=2, *, hosts=None, spares=0, **options):
     """A world with a formed job."""
-    options.setdefault("policy", JobLimits(min_nodes=nodes))
+    options.setdefault("limits", JobLimits(min_nodes=nodes))
     world = World(**options)
     names = [world.node(workers, host=hosts[i] if hosts else None, spares=spares) for i in range(nodes)]
     world.run_until(lambda: all(world.view(name) is not None for name in names))
@@ -55,7 +55,7 @@ def test_nodes_meet_at_the_seed_and_form():
 
 
 def test_a_job_does_not_form_before_all_expected_workers_are_there():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     world.node(2)
     world.run(5)
     assert world.published == []
@@ -65,7 +65,7 @@ def test_a_job_does_not_form_before_all_expected_workers_are_there():
 
 
 def test_a_job_that_does_not_form_in_time_ends_with_what_was_missing():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     name = world.node(2)
     world.run_until(lambda: name in world.ended, limit_s=200)
     assert isinstance(world.ended[name], LaunchError)
@@ -73,7 +73,7 @@ def test_a_job_that_does_not_form_in_time_ends_with_what_was_missing():
 
 
 def test_workers_that_take_long_to_start_do_not_end_the_job():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     wait_s = world.timeouts.wait_for_workers_s
     first, second = world.node(2, late=1), world.node(2, late=2)
     loading = world.worker(first, 1, joins=False), world.worker(second, 0, joins=False)
@@ -92,7 +92,7 @@ def test_workers_that_take_long_to_start_do_not_end_the_job():
 
 
 def test_a_paused_job_waits_for_a_replacement_that_loads_and_not_for_a_missing_one():
-    world, (name,) = formed(1, 2, policy=JobLimits(min_workers=2))
+    world, (name,) = formed(1, 2, limits=JobLimits(min_workers=2))
     wait_s = world.timeouts.wait_for_workers_s
     world.kill(world.ids(name)[1])
     successor = world.worker(name, 1, joins=False)
@@ -105,7 +105,7 @@ def test_a_paused_job_waits_for_a_replacement_that_loads_and_not_for_a_missing_o
 
 
 def test_workers_that_never_get_ready_end_the_job():
-    world = World(policy=JobLimits(), timeouts=Timeouts(suspicion_s=1.0, heartbeat_s=0.2, start_timeout_s=200))
+    world = World(limits=JobLimits(), timeouts=Timeouts(suspicion_s=1.0, heartbeat_s=0.2, start_timeout_s=200))
     name = world.node(1, late=1)
     worker = world.worker(name, 0, joins=False)
     world.run(199)
@@ -208,7 +208,7 @@ def test_a_planned_leave_interrupts_nobody():
 
 
 def test_too_few_workers_pause_the_job_until_others_come():
-    world, (first, second) = formed(policy=JobLimits(min_nodes=2, min_workers=4))
+    world, (first, second) = formed(limits=JobLimits(min_nodes=2, min_workers=4))
     world.kill(world.ids(second)[0])
     world.run(0.2)
     assert world.view(first).paused
@@ -220,7 +220,7 @@ def test_too_few_workers_pause_the_job_until_others_come():
 
 
 def test_a_paused_job_ends_after_the_wait():
-    world, (first, second) = formed(policy=JobLimits(min_nodes=2, min_workers=4))
+    world, (first, second) = formed(limits=JobLimits(min_nodes=2, min_workers=4))
     world.kill(world.ids(second)[0])
     world.run_until(lambda: len(world.ended) == 2, limit_s=200)
     assert "3 workers are left, and it needs 4" in str(world.ended[second])
@@ -283,7 +283,7 @@ def test_a_primary_that_says_goodbye_is_followed_up_at_once():
 
 
 def test_a_node_that_searches_follows_whoever_says_that_it_leads():
-    world, there = World(policy=JobLimits(min_nodes=2)), ("h", 4711)
+    world, there = World(limits=JobLimits(min_nodes=2)), ("h", 4711)
     core = world.cores[world.node(1)]
     core.on_peer_message(world.now, 99, "h", Claim(node_id="f" * 12, address=there, lineage="l", epoch=3))
     assert [action.address for action in core.actions if isinstance(action, Dial)] == [there]
@@ -318,7 +318,7 @@ def test_the_next_standby_takes_over_from_the_second_primary():
 
 
 def test_a_takeover_that_changes_no_membership_changes_no_view():
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     first, second, third = world.node(0, host="a"), world.node(2, host="a"), world.node(2, host="a")
     world.run_until(lambda: world.view(third) is not None)
     world.kill_node(first)
@@ -415,7 +415,7 @@ def test_a_late_node_finds_the_primary_that_has_moved():
 
 
 def test_the_last_seed_starts_the_job_when_it_is_alone():
-    world = World(seeds=3, policy=JobLimits(min_nodes=1))
+    world = World(seeds=3, limits=JobLimits(min_nodes=1))
     first, second, third = world.node(1), world.node(1), world.node(1)
     for name in (first, second):
         world.kill_node(name)

@@ -58,7 +58,7 @@ class Node:
             timeouts=TIMEOUTS,
         )
         workers = NodeWorkers(expected_workers=1, timeouts=TIMEOUTS, is_stopped=lambda pid: self.is_worker_stopped)
-        defaults = {"policy": JobLimits(), "lineage": "job", "witness": lambda name: None}
+        defaults = {"limits": JobLimits(), "lineage": "job", "witness": lambda name: None}
         self.core = NodeCore(
             now=0.0, entry=entry(name), timeouts=TIMEOUTS, workers=workers, failover=failover, **defaults | options
         )
@@ -363,7 +363,7 @@ def test_the_primary_forgets_a_node_that_has_ended_at_once_and_one_that_has_hung
 
 
 def test_a_primary_claims_the_seeds_that_are_not_its_nodes():
-    node = Node("a", seeds="abd", policy=JobLimits(min_nodes=2))
+    node = Node("a", seeds="abd", limits=JobLimits(min_nodes=2))
     assert node.core.seed_claims() == []
     node.runs(TIMEOUTS.grace_s)
     for _ in "bd":

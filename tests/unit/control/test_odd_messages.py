@@ -26,7 +26,7 @@ def few_words():
 
 
 def formed() -> tuple[World, str, str]:
-    world = World(policy=JobLimits(min_nodes=2))
+    world = World(limits=JobLimits(min_nodes=2))
     first, second = world.node(1), world.node(1)
     world.run_until(lambda: world.view(second) is not None)
     return world, first, second

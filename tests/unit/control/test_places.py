@@ -14,7 +14,7 @@ TERMS = Terms(max_nodes=2, started="20260131-235959", folder="/runs/20260131-235
 
 def full(hosts=(None, None)):
     """A job that was started for two nodes, and has them."""
-    world = World(seeds=2, policy=JobLimits(min_nodes=2, terms=TERMS))
+    world = World(seeds=2, limits=JobLimits(min_nodes=2, terms=TERMS))
     nodes = [world.node(2, host=host, max_nodes=2) for host in hosts]
     world.run_until(lambda: all(world.view(node) is not None for node in nodes))
     return world, nodes
@@ -46,7 +46,7 @@ def test_a_start_for_one_node_does_not_join_a_job_that_would_take_it():
 
 
 def test_a_start_is_refused_while_the_script_of_the_first_still_prepares():
-    world = World(policy=JobLimits(terms=Terms(max_nodes=1)))
+    world = World(limits=JobLimits(terms=Terms(max_nodes=1)))
     first = world.node(0, max_nodes=1)
     world.cores[first].workers.expected_workers = 2
     world.run(1)
@@ -84,7 +84,7 @@ def test_a_place_is_free_as_soon_as_its_node_says_that_it_leaves():
 
 
 def test_a_job_that_is_being_stopped_takes_nobody_in():
-    world = World(policy=JobLimits(terms=Terms(max_nodes=1)))
+    world = World(limits=JobLimits(terms=Terms(max_nodes=1)))
     first = world.node(2, max_nodes=1)
     world.run_until(lambda: world.view(first) is not None)
     world.cores[first].workers.leave(world.now)
@@ -116,7 +116,7 @@ def test_the_limit_outlives_the_primary():
 
 
 def test_who_was_taken_in_is_never_refused_by_the_next_primary():
-    world = World(policy=JobLimits(min_nodes=3, terms=Terms(max_nodes=3)))
+    world = World(limits=JobLimits(min_nodes=3, terms=Terms(max_nodes=3)))
     nodes = [world.node(1, max_nodes=3) for _ in range(3)]
     world.run_until(lambda: all(world.view(node) is not None for node in nodes))
     world.run(1)

@@ -53,7 +53,7 @@ def test_a_long_life_makes_good():
 
 def world_of_two(min_workers: int) -> tuple[World, str]:
     timeouts = Timeouts(suspicion_s=1.0, heartbeat_s=0.2, grace_s=0.4, young_s=30.0)
-    world = World(timeouts=timeouts, policy=JobLimits(min_nodes=2, min_workers=min_workers))
+    world = World(timeouts=timeouts, limits=JobLimits(min_nodes=2, min_workers=min_workers))
     names = [world.node(1), world.node(1)]
     world.run_until(lambda: all(world.view(name) is not None for name in names))
     return world, names[1]

@@ -74,7 +74,7 @@ def check_workers(world):
     faults=st.lists(st.tuples(FAULTS, st.integers(0, 7), st.sampled_from([0.0, 0.003, 0.1, 0.7, 2.5])), max_size=8),
 )
 def test_random_faults(hosts, shared, faults):
-    world = World(policy=JobLimits(min_nodes=len(hosts)), seeds=2, shared_storage=shared)
+    world = World(limits=JobLimits(min_nodes=len(hosts)), seeds=2, shared_storage=shared)
     for host in hosts:
         world.node(2, host=host)
     world.run_until(lambda: all(world.view(name) is not None for name in world.cores))

@@ -16,7 +16,7 @@ from elaswave.engines.layers.planner.timetable import (
     end_of,
     legs_of,
     plan_timetable,
-    rules_of,
+    schedule_limits,
     simulate,
     step_time_function,
     ticks_of,
@@ -86,7 +86,7 @@ def test_what_is_left_of_a_step_runs_alike_with_and_without_the_compiled_simulat
     for members, stages in zip(plan.teams, plan.stages_by_team(), strict=True):
         team_tasks = [task for task in tasks if task.legs[0].member in members]
         legs, early = legs_of(team_tasks, stages, members, ticks, parallel.virtual_stages)
-        rules = rules_of(parallel.schedule, stages, members, early, parallel.virtual_stages)
+        rules = schedule_limits(parallel.schedule, stages, members, early, parallel.virtual_stages)
         assert PipelineSimulation(legs, len(members), rules).run() == simulate(legs, len(members), rules)
 
     table = plan_timetable(plan, tasks, profile.costs, parallel.schedule, parallel.virtual_stages)
@@ -208,7 +208,7 @@ def test_a_policy_with_a_schedule_of_its_own_changes_only_that_setting():
 def test_a_layer_of_a_single_tick_is_computed_backward_too():
     plan = plan_of(range(2), [1.0] * 2, 2, stages=2)
     legs, early = legs_of(plan.tasks, plan.stages, [0, 1], [1, 1], 1)
-    rules = rules_of(Schedule.SPLIT, plan.stages, [0, 1], early, 1)
+    rules = schedule_limits(Schedule.SPLIT, plan.stages, [0, 1], early, 1)
     assert len(PipelineSimulation(legs, 2, rules).run()[1]) == 3 * 4
 
 

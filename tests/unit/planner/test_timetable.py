@@ -18,7 +18,7 @@ from elaswave.engines.layers.planner.timetable import (
     Op,
     Timetable,
     plan_timetable,
-    rules_of,
+    schedule_limits,
     step_time_function,
     ticks_of,
     timetable,
@@ -208,16 +208,16 @@ def test_a_full_grid_with_virtual_stages_runs_megatrons_interleaved_order(depth,
                 assert [(op.micro_batch, op.leg // depth) for op in ops if op.kind == kind] == expected
     warmups = [2 * (depth - stage - 1) + (virtual_stages - 1) * depth + 1 for stage in range(depth)]
     members = list(range(depth))
-    rules = rules_of(Schedule.SPLIT, plan.stages, members, {}, virtual_stages)
+    rules = schedule_limits(Schedule.SPLIT, plan.stages, members, {}, virtual_stages)
     assert (rules.waiting, rules.held, rules.in_order) == (warmups, [warmups[0]] * depth, True)
 
 
 def test_a_member_may_hold_more_where_its_stage_has_fewer_and_always_enough_to_go_on():
     stages, members = [(0, 1, 2), (), (3, 4), (5,)], range(6)
-    rules = rules_of(Schedule.ONE_F_ONE_B, stages, members, {(0, 0): 4, (0, 1): 2}, 1)
+    rules = schedule_limits(Schedule.ONE_F_ONE_B, stages, members, {(0, 0): 4, (0, 1): 2}, 1)
     assert (rules.waiting, rules.held) == ([5, 3, 3, 3, 3, 3], [5, 3, 3, 5, 5, 9])
-    assert rules_of(Schedule.ONE_F_ONE_B, [(0,)], [0], {}, 1).waiting == [1]
-    assert [rules_of(Schedule.GPIPE, stages, members, {}, pieces).in_order for pieces in (1, 2)] == [False, True]
+    assert schedule_limits(Schedule.ONE_F_ONE_B, [(0,)], [0], {}, 1).waiting == [1]
+    assert [schedule_limits(Schedule.GPIPE, stages, members, {}, pieces).in_order for pieces in (1, 2)] == [False, True]
 
 
 def test_every_layer_takes_time_and_the_largest_has_enough_digits():

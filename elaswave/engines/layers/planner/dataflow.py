@@ -23,19 +23,22 @@ def one_team(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
 
 def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
     """A team per replica, of P consecutive ranks; one whose members would have too many layers joins another."""
-    return _merge_crowded([_as_team(row, num_stages) for row in _replicas(ranks, num_stages)])
+    return _merge_crowded([_as_team(replica, num_stages) for replica in _replicas(ranks, num_stages)])
 
 
 def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
     """Teams if replicas lend each other workers: either as many complete ones as possible, or equal ones."""
-    whole, rest = divmod(len(ranks), num_stages)
-    many = whole + (rest > 0)
-    even = [len(ranks) // many + (i < len(ranks) % many) for i in range(many)]
+    num_complete, num_left_over = divmod(len(ranks), num_stages)
+    num_teams = num_complete + (num_left_over > 0)
+    equal_sizes = [len(ranks) // num_teams + (i < len(ranks) % num_teams) for i in range(num_teams)]
     return tuple(
         _merge_crowded(
-            [_as_team(row, num_stages) for row in _after_lending(_replicas(ranks, num_stages), num_stages, sizes)]
+            [
+                _as_team(replica, num_stages)
+                for replica in _after_lending(_replicas(ranks, num_stages), num_stages, sizes)
+            ]
         )
-        for sizes in ([num_stages] * whole + [rest] * (rest > 0), even)
+        for sizes in ([num_stages] * num_complete + [num_left_over] * (num_left_over > 0), equal_sizes)
     )
 
 
@@ -48,35 +51,35 @@ def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:
 
 def _after_lending(replicas: list[dict[int, int]], num_stages: int, sizes: Sequence[int]) -> list[dict[int, int]]:
     """Replicas of the given sizes, largest to largest; members of those that are too large fill up the others."""
-    order = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
-    targets = dict(zip_longest(order, sizes, fillvalue=0))
-    spare: list[tuple[int, int]] = []
-    for i in sorted(targets, key=lambda i: targets[i]):
-        while len(replicas[i]) > targets[i]:
-            spare.append(replicas[i].popitem())
-    for i in order:
-        while len(replicas[i]) < targets[i]:
-            holes = [stage for stage in range(num_stages) if stage not in replicas[i]]
-            fitting = [place for place, (stage, _) in enumerate(spare) if stage in holes]
-            stage, member = spare.pop(fitting[0] if fitting else 0)
-            replicas[i][stage if stage in holes else holes[0]] = member
-    return [row for row in replicas if row]
+    largest_first = sorted(range(len(replicas)), key=lambda i: (-len(replicas[i]), i))
+    wanted_sizes = dict(zip_longest(largest_first, sizes, fillvalue=0))
+    lent: list[tuple[int, int]] = []
+    for i in sorted(wanted_sizes, key=lambda i: wanted_sizes[i]):
+        while len(replicas[i]) > wanted_sizes[i]:
+            lent.append(replicas[i].popitem())
+    for i in largest_first:
+        while len(replicas[i]) < wanted_sizes[i]:
+            empty_stages = [stage for stage in range(num_stages) if stage not in replicas[i]]
+            fitting = [position for position, (stage, _) in enumerate(lent) if stage in empty_stages]
+            stage, member = lent.pop(fitting[0] if fitting else 0)
+            replicas[i][stage if stage in empty_stages else empty_stages[0]] = member
+    return [replica for replica in replicas if replica]
 
 
-def _as_team(row: Mapping[int, int], num_stages: int) -> Groups:
-    return tuple((row[stage],) if stage in row else () for stage in range(num_stages))
+def _as_team(replica: Mapping[int, int], num_stages: int) -> Groups:
+    return tuple((replica[stage],) if stage in replica else () for stage in range(num_stages))
 
 
 def _merge_crowded(teams: list[Groups]) -> tuple[Groups, ...]:
     """Merge teams whose members would have too many layers, each with the partner that gives the lowest crowding."""
     while len(teams) > 1:
-        worst = max(range(len(teams)), key=lambda i: crowding(teams[i]))
-        if crowding(teams[worst]) <= CROWDING_MAX:
+        most_crowded = max(range(len(teams)), key=lambda i: crowding(teams[i]))
+        if crowding(teams[most_crowded]) <= CROWDING_MAX:
             break
-        joined = {i: _merge(teams[worst], teams[i]) for i in range(len(teams)) if i != worst}
-        partner = min(joined, key=lambda i: crowding(joined[i]))
-        teams[min(worst, partner)] = joined[partner]
-        del teams[max(worst, partner)]
+        merged = {i: _merge(teams[most_crowded], teams[i]) for i in range(len(teams)) if i != most_crowded}
+        partner = min(merged, key=lambda i: crowding(merged[i]))
+        teams[min(most_crowded, partner)] = merged[partner]
+        del teams[max(most_crowded, partner)]
     return tuple(teams)
 
 
@@ -141,8 +144,8 @@ def route(
 
     Among equal members this is round-robin, so on a full grid a micro-batch stays within one replica.
     """
-    whole = ((0, len(costs)),)
-    rows = ((micro_batch, path_through(bounds, len(stages)), whole) for micro_batch, bounds in enumerate(cuts))
+    all_layers = ((0, len(costs)),)
+    rows = ((micro_batch, path_through(bounds, len(stages)), all_layers) for micro_batch, bounds in enumerate(cuts))
     return assign(rows, stages, costs, speeds)
 
 
@@ -151,20 +154,20 @@ def retask(
 ) -> tuple[Task, ...]:
     """Distribute the layers whose gradient no member has, by micro-batch; they stay at their stage of the plan."""
     num_layers = len(costs)
-    total = prefix_sums(costs)
+    cost_below = prefix_sums(costs)
     paths = _paths_by_team(plan)
-    wanted: dict[int, Ranges] = {}
+    missing_ranges: dict[int, Ranges] = {}
     for micro_batch in sorted(missing):
         ranges = ranges_of(missing[micro_batch])
         if not ranges:
             continue
         if not 0 <= micro_batch < len(plan.tasks) or ranges[0][0] < 0 or ranges[-1][1] > num_layers:
             raise ValueError(f"micro-batch {micro_batch}, layers {ranges}: not in a plan of {num_layers} layers")
-        wanted[micro_batch] = ranges
-    works = [sum(pass_costs(0, num_layers, ranges, total)) for ranges in wanted.values()]
+        missing_ranges[micro_batch] = ranges
+    works = [sum(pass_costs(0, num_layers, ranges, cost_below)) for ranges in missing_ranges.values()]
     teams = deal(works, [len(team_paths) for team_paths in paths])
     rows: list[list[tuple[int, StagePath, Ranges]]] = [[] for _ in plan.teams]
-    for (micro_batch, ranges), team in zip(wanted.items(), teams, strict=True):
+    for (micro_batch, ranges), team in zip(missing_ranges.items(), teams, strict=True):
         rows[team].append((micro_batch, paths[team][len(rows[team]) % len(paths[team])], ranges))
     stages = plan.stages_by_team()
     tasks = [task for team, team_rows in enumerate(rows) for task in assign(team_rows, stages[team], costs, speeds)]
@@ -195,14 +198,14 @@ def path_through(bounds: Sequence[int], num_stages: int) -> StagePath:
     return tuple(legs)
 
 
-def pass_costs(start: int, stop: int, missing: Ranges, total: Sequence[float]) -> tuple[float, float, float]:
-    """Cost of a leg of layers [start, stop) by pass; `total` is the cost of all layers below each bound.
+def pass_costs(start: int, stop: int, missing: Ranges, cost_below: Sequence[float]) -> tuple[float, float, float]:
+    """Cost of a leg of layers [start, stop) by pass; `cost_below` is the cost of all layers below each bound.
 
     Gradients of inputs are needed down to the lowest layer whose gradient is missing.
     """
     lowest = min(max(start, missing[0][0]), stop)
-    weights = sum(total[min(b, stop)] - total[max(a, start)] for a, b in missing if a < stop and b > start)
-    return total[stop] - total[start], total[stop] - total[lowest], weights
+    weights = sum(cost_below[min(b, stop)] - cost_below[max(a, start)] for a, b in missing if a < stop and b > start)
+    return cost_below[stop] - cost_below[start], cost_below[stop] - cost_below[lowest], weights
 
 
 def assign(
@@ -212,25 +215,25 @@ def assign(
     speeds: Sequence[float] | None = None,
 ) -> tuple[Task, ...]:
     """Assign micro-batches (id, path, missing layers), in order, to the member of each stage that finishes first."""
-    total = prefix_sums(costs)
+    cost_below = prefix_sums(costs)
     speed = {member: speeds[member] if speeds else 1.0 for members in stages for member in members}
     queues = [_StageQueue({member: speed[member] for member in members if speed[member] > 0}) for members in stages]
-    alone = all(len(members) < 2 for members in stages)
+    is_single_pipeline = all(len(members) < 2 for members in stages)
     legs_by_path: dict[StagePath, tuple[Leg, ...]] = {}
-    works: dict[tuple[StagePath, Ranges], dict[int, float]] = {}
+    work_by_row: dict[tuple[StagePath, Ranges], dict[int, float]] = {}
     tasks = []
     for micro_batch, path, missing in rows:
-        legs = legs_by_path.get(path) if alone else None
+        legs = legs_by_path.get(path) if is_single_pipeline else None
         if legs is None:
-            work = works.get((path, missing))
+            work = work_by_row.get((path, missing))
             if work is None:
-                work = works[path, missing] = _work_by_stage(path, missing, total)
+                work = work_by_row[path, missing] = _work_by_stage(path, missing, cost_below)
             chosen: dict[int, int] = {}
-            for stage, amount in work.items():
+            for stage, stage_work in work.items():
                 if not queues[stage]:
                     why = "but no member to compute them"
                     raise ValueError(f"stage {stage} has layers of micro-batch {micro_batch}, {why}")
-                chosen[stage] = queues[stage].take(amount)
+                chosen[stage] = queues[stage].take(stage_work)
             legs = tuple(_leg(chosen[stage], start, stop) for stage, start, stop in path)
             legs_by_path[path] = legs
         tasks.append(Task(micro_batch=micro_batch, legs=legs, missing=missing))
@@ -251,12 +254,12 @@ class _StageQueue:
     def __len__(self) -> int:
         return len(self._heaps)
 
-    def take(self, amount: float) -> int:
+    def take(self, work: float) -> int:
         speed = self._order[0]
         if len(self._order) > 1:
-            speed = min(self._order, key=lambda candidate: self._heaps[candidate][0][0] + amount / candidate)
+            speed = min(self._order, key=lambda candidate: self._heaps[candidate][0][0] + work / candidate)
         load, member = self._heaps[speed][0]
-        heapq.heapreplace(self._heaps[speed], (load + amount / speed, member))
+        heapq.heapreplace(self._heaps[speed], (load + work / speed, member))
         return member
 
 
@@ -266,8 +269,8 @@ def _leg(member: int, start: int, stop: int) -> Leg:
     return Leg(member=member, start=start, stop=stop)
 
 
-def _work_by_stage(path: StagePath, missing: Ranges, total: Sequence[float]) -> dict[int, float]:
+def _work_by_stage(path: StagePath, missing: Ranges, cost_below: Sequence[float]) -> dict[int, float]:
     work: dict[int, float] = {}
     for stage, start, stop in path:
-        work[stage] = work.get(stage, 0.0) + sum(pass_costs(start, stop, missing, total))
+        work[stage] = work.get(stage, 0.0) + sum(pass_costs(start, stop, missing, cost_below))
     return work

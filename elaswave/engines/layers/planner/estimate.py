@@ -83,15 +83,15 @@ def ddp(job: JobSize) -> Cost:
 def whole(job: JobSize, *, nccl: bool) -> Cost:
     """A loop whose model every worker has: sums of gradients are reduced behind the last batch, and means gathered."""
     width = 8 if job.is_exact else 4
-    added = 4 + 2 * width  # a gradient is read, and its sum read and written
-    scan_s = _scan_s(job, added * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
+    bytes_to_add = 4 + 2 * width  # a gradient is read, and its sum read and written
+    scan_s = _scan_s(job, bytes_to_add * job.batches - width + 8 + 28 + 4)  # sums, their check, AdamW, digest
     exchange_s = _exchange_s(job, width, nccl, sums=True) + _exchange_s(job, 4, nccl)
-    again = ceil(job.batches / (job.workers - 1)) / job.batches if job.workers > 1 else None
+    repeated_share = ceil(job.batches / (job.workers - 1)) / job.batches if job.workers > 1 else None
     return Cost(
         device_bytes=(16 + width + width / job.workers) * job.model_parameters,
         received_bytes=_received(job, width + 4),
         step_s=_compute_s(job) + scan_s + (_unhidden_s(job, exchange_s) if nccl else exchange_s) + VOTE_S,
-        loss_s=None if again is None else again * _compute_s(job),
+        loss_s=None if repeated_share is None else repeated_share * _compute_s(job),
     )
 
 
@@ -110,29 +110,35 @@ def sharded(job: JobSize, *, nccl: bool) -> Cost:
     width = 8 if job.is_exact else 4
     local_parameters = job.model_parameters / job.workers
     copies = min(job.copies, job.workers - 1)
-    rows = 12 * local_parameters
-    reads = _through_hosts(job)
+    rows_bytes = 12 * local_parameters
+    host_rate = _through_hosts(job)
     batches_s = _sharded_batches_s(job, width, nccl)
-    to_neighbours = 4 * copies * local_parameters
+    copied_bytes = 4 * copies * local_parameters
     # bytes for each parameter: the gradient is packed; AdamW and digests for all rows; the own rows are packed
     scan_s = _scan_s(job, 8 + (28 + 12) * (1 + copies) + 24) / job.workers
-    update_s = to_neighbours / (_to_neighbours(job, copies) if nccl else reads) + scan_s + SHARDED_VOTES_S
-    step_s = max(batches_s, (1 + copies) * rows / job.pcie) + update_s  # the copy to the host is behind the batches
+    update_s = copied_bytes / (_to_neighbours(job, copies) if nccl else host_rate) + scan_s + SHARDED_VOTES_S
+    step_s = (
+        max(batches_s, (1 + copies) * rows_bytes / job.pcie) + update_s
+    )  # the copy to the host is behind the batches
     return Cost(
         device_bytes=(16 + width) * local_parameters
-        + (1 + copies) * rows
+        + (1 + copies) * rows_bytes
         + (8 + width) * job.model_parameters / job.layers,
-        host_bytes=2 * (1 + copies) * rows,  # in a recovery, the new rows arrive beside the old ones
-        received_bytes=job.batches * _received(job, width + 4) + to_neighbours,
+        host_bytes=2 * (1 + copies) * rows_bytes,  # in a recovery, the new rows arrive beside the old ones
+        received_bytes=job.batches * _received(job, width + 4) + copied_bytes,
         step_s=step_s,
-        loss_s=step_s + (0.5 + copies) * rows / reads if copies else None,  # half of all rows change their owner
+        loss_s=step_s + (0.5 + copies) * rows_bytes / host_rate
+        if copies
+        else None,  # half of all rows change their owner
     )
 
 
 def _sharded_batches_s(job: JobSize, width: int, nccl: bool) -> float:
     """Computing, summing and exchanging the batches of a step, with sums of `width` bytes."""
-    rounded = width if job.is_exact or job.is_compact else 0
-    compute_s = _compute_s(job) + _scan_s(job, rounded * job.batches + 3 * rounded * (job.batches - 1) / job.workers)
+    rounded_width = width if job.is_exact or job.is_compact else 0
+    compute_s = _compute_s(job) + _scan_s(
+        job, rounded_width * job.batches + 3 * rounded_width * (job.batches - 1) / job.workers
+    )
     if not nccl:  # the host waits for each exchange
         return compute_s + job.batches * (2 * _exchange_s(job, 2, nccl) + _exchange_s(job, width, nccl, sums=True))
     rate = _between_devices(job)
@@ -156,8 +162,8 @@ def after_loss(job: JobSize) -> JobSize:
 def workers_needed(job: JobSize) -> int | None:
     """The fewest workers, on whole hosts, that can train the sharded model, also after a loss; None if none can."""
     for workers in range(job.per_node, 1 << 17, job.per_node):
-        left = after_loss(replace(job, workers=workers))
-        if fits(left, sharded(left, nccl=False)):
+        shrunk = after_loss(replace(job, workers=workers))
+        if fits(shrunk, sharded(shrunk, nccl=False)):
             return workers
     return None
 

@@ -84,21 +84,21 @@ class Request:
     def longest_busy_s(self, clocks: Sequence[int]) -> float:
         return max(self.busy_s(device, mhz) for device, mhz in zip(self.devices, clocks, strict=True))
 
-    def step_of(self, clocks: Sequence[int]) -> float:
+    def step_time_s(self, clocks: Sequence[int]) -> float:
         if self.step_s is None:
             return self.longest_busy_s(clocks)
         return self.step_s([self.profile.slowdown(mhz) for mhz in clocks])
 
-    def energy_of(self, clocks: Sequence[int], step_s: float) -> float:
+    def step_energy_j(self, clocks: Sequence[int], step_s: float) -> float:
         rows = zip(self.devices, clocks, strict=True)
         return sum(self.profile.energy_j(mhz, device.load_s, step_s) * device.count for device, mhz in rows)
 
     @property
     def nominal_mhz(self) -> int:
         """The available clock that stands for the nominal one."""
-        return self.at_most(self.profile.nominal_mhz)
+        return self.highest_clock_up_to(self.profile.nominal_mhz)
 
-    def at_most(self, mhz: float) -> int:
+    def highest_clock_up_to(self, mhz: float) -> int:
         """The highest available clock up to `mhz`; the lowest if all are above."""
         return self.range_mhz[max(bisect_right(self.range_mhz, mhz) - 1, 0)]
 
@@ -131,14 +131,14 @@ def choose(
     which lowering may make a step longer: while a pipeline fills, every member delays it by its first micro-batch.
     Without `step_s`, a step takes as long as its slowest member.
     """
-    numbers = tuple(counts) if counts is not None else (1,) * len(loads_s)
-    if not loads_s or min(loads_s) < 0 or len(numbers) != len(loads_s) or min(numbers) < 0:
-        raise ValueError(f"loads_s = {tuple(loads_s)}, counts = {numbers}: give one each that is not negative")
+    device_counts = tuple(counts) if counts is not None else (1,) * len(loads_s)
+    if not loads_s or min(loads_s) < 0 or len(device_counts) != len(loads_s) or min(device_counts) < 0:
+        raise ValueError(f"loads_s = {tuple(loads_s)}, counts = {device_counts}: give one each that is not negative")
     if not range_mhz or min(range_mhz) <= 0 or boost < 1 or tolerance < 0:
         why = f"range_mhz = {tuple(range_mhz)}, boost = {boost}, tolerance = {tolerance}"
         raise ValueError(f"{why}: give positive clocks, a boost of 1 or more, and a tolerance of 0 or more")
     request = Request(
-        devices=tuple(map(Device, loads_s, numbers)),
+        devices=tuple(map(Device, loads_s, device_counts)),
         range_mhz=tuple(sorted(set(range_mhz))),
         profile=profile,
         boost=boost,
@@ -161,23 +161,23 @@ def choose_again(plan: Clocks, applied: Sequence[int]) -> Clocks:
 
 def _solve(request: Request) -> Clocks:
     untouched = [request.nominal_mhz] * len(request.devices)
-    untouched_s = request.step_of(untouched)
-    before = (untouched_s, request.energy_of(untouched, untouched_s))
+    untouched_s = request.step_time_s(untouched)
+    before = (untouched_s, request.step_energy_j(untouched, untouched_s))
     nominal = [device.fixed_mhz or request.nominal_mhz for device in request.devices]
     raised, pace_s = _raise_clocks(request)
-    if raised != nominal and request.step_of(raised) > request.step_of(nominal) * (1 - EPSILON):
+    if raised != nominal and request.step_time_s(raised) > request.step_time_s(nominal) * (1 - EPSILON):
         raised = nominal
         pace_s = request.longest_busy_s(nominal)
     # available clocks are discrete, so raised members may finish earlier than requested
     mhz = _lower_clocks(request, raised, min(pace_s, request.longest_busy_s(raised)))
-    step_s = request.step_of(mhz)
-    energy_j = request.energy_of(mhz, step_s)
+    step_s = request.step_time_s(mhz)
+    energy_j = request.step_energy_j(mhz, step_s)
     return Clocks(
         mhz=tuple(mhz),
         step_s=step_s,
         energy_j=energy_j,
         before=before,
-        reason=_reason(request, mhz, before, (step_s, energy_j)),
+        reason=_describe_clocks(request, mhz, before, (step_s, energy_j)),
         request=request,
     )
 
@@ -186,7 +186,7 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
     """Clocks after raising those that limit the step, and the seconds in which every member then finishes."""
     devices = request.devices
     nominal_mhz = request.nominal_mhz
-    top_mhz = request.at_most(request.profile.nominal_mhz * request.boost)
+    top_mhz = request.highest_clock_up_to(request.profile.nominal_mhz * request.boost)
     total_s = sum(request.busy_s(device, device.fixed_mhz or nominal_mhz) * device.count for device in devices)
     mean_s = total_s / max(sum(device.count for device in devices), 1)
     pace_s = max(mean_s, request.longest_busy_s([device.fixed_mhz or top_mhz for device in devices]))
@@ -196,31 +196,34 @@ def _raise_clocks(request: Request) -> tuple[list[int], float]:
 
 def _lower_clocks(request: Request, clocks: Sequence[int], pace_s: float) -> list[int]:
     """The lowest clocks at which a step takes no longer than tolerated; members with the largest savings come first."""
-    goal_s = request.step_of(clocks) * (1 + EPSILON + request.tolerance)
+    goal_s = request.step_time_s(clocks) * (1 + EPSILON + request.tolerance)
     lowest = [device.fixed_mhz or _lowest_clock(request, device, pace_s) for device in request.devices]
-    if request.step_of(lowest) <= goal_s:
+    if request.step_time_s(lowest) <= goal_s:
         return lowest
-    alike: dict[tuple[float, int], list[int]] = {}
+    members_by_saving: dict[tuple[float, int], list[int]] = {}
     for member, mhz in enumerate(clocks):
         if lowest[member] < mhz:
             saving = request.devices[member].load_s * (mhz - lowest[member])
-            alike.setdefault((saving, mhz), []).append(member)
-    best = list(clocks)
+            members_by_saving.setdefault((saving, mhz), []).append(member)
+    accepted = list(clocks)
     trials = 0
-    groups = [alike[key] for key in sorted(alike, key=lambda key: (-key[0] * len(alike[key]), key))]
+    groups = [
+        members_by_saving[key]
+        for key in sorted(members_by_saving, key=lambda key: (-key[0] * len(members_by_saving[key]), key))
+    ]
     while groups and trials < TRIALS_MAX:
         group = groups.pop(0)
         for share in LOWERED:
             trials += 1
-            tried = list(best)
+            tried = list(accepted)
             for member in group:
-                tried[member] = request.at_most(share * lowest[member] + (1 - share) * clocks[member])
-            if request.step_of(tried) <= goal_s:
-                best = tried
+                tried[member] = request.highest_clock_up_to(share * lowest[member] + (1 - share) * clocks[member])
+            if request.step_time_s(tried) <= goal_s:
+                accepted = tried
                 break
         else:
             groups += [[member] for member in group] if len(group) > 1 else []
-    return best
+    return accepted
 
 
 def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
@@ -230,19 +233,24 @@ def _lowest_clock(request: Request, device: Device, deadline_s: float) -> int:
     return request.range_mhz[lowest]
 
 
-def _reason(request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]) -> str:
-    usual = request.nominal_mhz
+def _describe_clocks(
+    request: Request, mhz: Sequence[int], before: tuple[float, float], after: tuple[float, float]
+) -> str:
+    nominal_mhz = request.nominal_mhz
     rows = [(clock, device.count) for clock, device in zip(mhz, request.devices, strict=True) if device.count]
-    moved = {"raised": [row for row in rows if row[0] > usual], "lowered": [row for row in rows if row[0] < usual]}
+    moved = {
+        "raised": [row for row in rows if row[0] > nominal_mhz],
+        "lowered": [row for row in rows if row[0] < nominal_mhz],
+    }
     parts = [
         f"{sum(count for _, count in moved_rows)} {word} to {min_to_max([clock for clock, _ in moved_rows])} MHz"
         for word, moved_rows in moved.items()
         if moved_rows
     ]
-    if other := sum(device.fixed_mhz is not None for device in request.devices):
-        parts.append(f"{other} at clocks of their own")
+    if num_fixed := sum(device.fixed_mhz is not None for device in request.devices):
+        parts.append(f"{num_fixed} at clocks of their own")
     if not parts:
-        return f"all stay at {usual} MHz"
+        return f"all stay at {nominal_mhz} MHz"
     before_s, before_j = before
     after_s, after_j = after
     return f"{', '.join(parts)}: step time {_change(before_s, after_s)}, energy {_change(before_j, after_j)}"
@@ -277,13 +285,15 @@ def clocks_of(
 ) -> Clocks:
     """A clock for every member of a plan; `slowdowns` are relative to peers at equal clocks."""
     table = table or plan_timetable(plan, plan.tasks, costs, parallelism.schedule, parallelism.virtual_stages)
-    slow = slowdowns or [1.0] * len(table.busy)
-    ends = step_time_function(table, plan.tasks, costs, plan.message)
+    peer_slowdowns = slowdowns or [1.0] * len(table.busy)
+    step_end = step_time_function(table, plan.tasks, costs, plan.message)
     return choose(
-        [busy * times for busy, times in zip(table.busy, slow, strict=True)],
+        [busy * by_peers for busy, by_peers in zip(table.busy, peer_slowdowns, strict=True)],
         offer.range_mhz,
         profile_of(settings, offer.nominal_mhz),
         boost=settings.boost,
         tolerance=settings.tolerance,
-        step_s=lambda clocks: ends([by_clock * times for by_clock, times in zip(clocks, slow, strict=True)]),
+        step_s=lambda clocks: step_end(
+            [by_clock * by_peers for by_clock, by_peers in zip(clocks, peer_slowdowns, strict=True)]
+        ),
     )

@@ -22,9 +22,9 @@ class MemoryLimit:
     layer_bytes: tuple[int, ...] = ()
     limit_bytes: float = math.inf
 
-    def holds(self, held: Iterable[Sequence[int]]) -> bool:
+    def holds(self, layers_by_stage: Iterable[Sequence[int]]) -> bool:
         return not self.layer_bytes or all(
-            sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in held
+            sum(self.layer_bytes[layer] for layer in layers) <= self.limit_bytes for layers in layers_by_stage
         )
 
 
@@ -138,23 +138,23 @@ def micro_batches(tasks: tuple[Task, ...], num_members: int) -> tuple[tuple[int,
 
 def buckets(profile: Profile, layers: Sequence[tuple[int, ...]]) -> tuple[Bucket, ...]:
     """Group units by the members that hold them, in order of the first unit."""
-    groups: dict[tuple[int, ...], list[int]] = {}
-    for member, held in enumerate(layers):
-        groups.setdefault(held, []).append(member)
+    members_by_layers: dict[tuple[int, ...], list[int]] = {}
+    for member, member_layers in enumerate(layers):
+        members_by_layers.setdefault(member_layers, []).append(member)
     holders: list[set[int]] = [set() for _ in range(profile.num_layers)]
-    for group, held in enumerate(groups):
-        for layer in held:
+    for group, member_layers in enumerate(members_by_layers):
+        for layer in member_layers:
             holders[layer].add(group)
-    units: dict[tuple[int, ...], list[int]] = {}
+    units_by_holders: dict[tuple[int, ...], list[int]] = {}
     for unit, users in enumerate(profile.users):
-        units.setdefault(tuple(sorted(set().union(*(holders[layer] for layer in users)))), []).append(unit)
-    members = list(groups.values())
+        units_by_holders.setdefault(tuple(sorted(set().union(*(holders[layer] for layer in users)))), []).append(unit)
+    members = list(members_by_layers.values())
     return tuple(
         Bucket(
             units=tuple(bucket_units),
             members=tuple(sorted(member for group in holder_groups for member in members[group])),
         )
-        for holder_groups, bucket_units in units.items()
+        for holder_groups, bucket_units in units_by_holders.items()
     )
 
 
@@ -179,35 +179,35 @@ def cut(
     num_layers = len(costs)
     memory = memory or [0] * num_layers
     bounds = np.arange(num_layers + 1)
-    total = np.array(prefix_sums(costs))
-    held = np.array(prefix_sums(memory))
+    cost_below = np.array(prefix_sums(costs))
+    memory_below = np.array(prefix_sums(memory))
     may_be_empty = num_layers < sum(capacity > 0 for capacity in capacities)
     width = bounds[:, None] - bounds  # [stop, start], so that the search for a start runs along rows
-    cost = total[:, None] - total
-    size = held[:, None] - held
+    cost = cost_below[:, None] - cost_below
+    size = memory_below[:, None] - memory_below
     load = np.where((width >= (0 if may_be_empty else 1)) & (size <= limit), cost, np.inf)
     delay = np.zeros(len(bounds))
     delay[: len(delays)] = delays
-    best = np.where(bounds == 0, 0.0, np.inf)
-    reach = np.empty_like(cost)
-    choices: list[np.ndarray] = []
+    best_maximum = np.where(bounds == 0, 0.0, np.inf)
+    maximum = np.empty_like(cost)
+    starts_by_stage: list[np.ndarray] = []
     for capacity in capacities:
         if capacity > 0:
-            np.divide(load, capacity, out=reach)
-            reach += delay
-            np.maximum(reach, best, out=reach)
-            choices.append(reach.argmin(axis=1))
-            best = reach[bounds, choices[-1]]
+            np.divide(load, capacity, out=maximum)
+            maximum += delay
+            np.maximum(maximum, best_maximum, out=maximum)
+            starts_by_stage.append(maximum.argmin(axis=1))
+            best_maximum = maximum[bounds, starts_by_stage[-1]]
         else:
-            choices.append(bounds)
-    if not np.isfinite(best[-1]):
+            starts_by_stage.append(bounds)
+    if not np.isfinite(best_maximum[-1]):
         why = f"the layers of {sum(memory):.0f} bytes fit in no cut; use more stages or bounds"
         if max(memory) > limit:
             why = f"layer {memory.index(max(memory))} of {max(memory):.0f} bytes fits in no stage"
         raise ConfigError("limit", limit, why)
     cuts = [num_layers]
-    for choice in reversed(choices):
-        cuts.append(int(choice[cuts[-1]]))
+    for starts in reversed(starts_by_stage):
+        cuts.append(int(starts[cuts[-1]]))
     return tuple(reversed(cuts))
 
 
@@ -220,14 +220,14 @@ def fluid_cuts(
     reversal), and are the same for all bounds as far as possible, so that bounds within one layer never cross.
     """
     low, num_high = fractions(costs, capacities, num_micro_batches)
-    known: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
+    cut_by_step: dict[int, tuple[int, ...]] = {}  # a cut depends only on which of these numbers exceed the rank
     steps = sorted(set(num_high.tolist()))
     cuts = []
     for rank in _bit_reversed(num_micro_batches):
         step = bisect_right(steps, rank)
-        if step not in known:
-            known[step] = tuple((low + (rank < num_high)).tolist())
-        cuts.append(known[step])
+        if step not in cut_by_step:
+            cut_by_step[step] = tuple((low + (rank < num_high)).tolist())
+        cuts.append(cut_by_step[step])
     return tuple(cuts)
 
 
@@ -236,8 +236,8 @@ def _bit_reversed(count: int) -> tuple[int, ...]:
     """Per number below `count`, its position when they are sorted by their reversed binary digits."""
     digits = max(count - 1, 1).bit_length()
     ranks = [0] * count
-    for place, number in enumerate(sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))):
-        ranks[number] = place
+    for position, number in enumerate(sorted(range(count), key=lambda i: int(f"{i:0{digits}b}"[::-1], 2))):
+        ranks[number] = position
     return tuple(ranks)
 
 
@@ -248,9 +248,9 @@ def fractions(
     _check_costs_and_capacities(costs, capacities)
     if min(costs) <= 0:
         raise ConfigError("costs", tuple(costs), "a fractional cut needs a positive cost of every layer")
-    total = prefix_sums(costs)
-    cumulated = np.array(prefix_sums(capacities))
-    ideal = np.interp(cumulated / cumulated[-1] * total[-1], total, np.arange(len(total)))
+    cost_below = prefix_sums(costs)
+    capacity_below = np.array(prefix_sums(capacities))
+    ideal = np.interp(capacity_below / capacity_below[-1] * cost_below[-1], cost_below, np.arange(len(cost_below)))
     low = np.floor(ideal).astype(np.int64)
     return low, np.rint((ideal - low) * num_micro_batches).astype(np.int64)
 

@@ -49,10 +49,10 @@ class CutKind(IntEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Division:
-    """The tasks of a step, and the members that compute them; `held` are the layers per team and stage."""
+    """The tasks of a step, and the members that compute them; `layers` are per team and stage."""
 
     teams: tuple[Groups, ...]
-    held: tuple[Groups, ...]
+    layers: tuple[Groups, ...]
     tasks: tuple[Task, ...]
 
 
@@ -70,8 +70,8 @@ def cuts_of(
     count = max(count, 1)
     if kind is CutKind.FLUID:
         return fluid_cuts(costs, chunks, count)
-    turns = 1 if parallel.schedule is Schedule.SPLIT else 2
-    delays = [turns * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
+    delaying_passes = 1 if parallel.schedule is Schedule.SPLIT else 2
+    delays = [delaying_passes * cost / (PASSES * count) for cost in prefix_sums(costs[:-1])]
     limit = memory_limit.limit_bytes / parallel.virtual_stages
     bounds = cut(
         costs, chunks, memory=memory_limit.layer_bytes, limit=limit, delays=delays if kind is CutKind.EARLY else ()
@@ -113,42 +113,46 @@ def divide(
     num_micro_batches: int,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
-    whole = dataflow.one_team(ranks, parallel.stages)
+    single_team = dataflow.one_team(ranks, parallel.stages)
     if not parallel.fluid:
-        return _make_division(parallel, costs, whole, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
+        return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
 
-    def best(team: Groups, count: int) -> tuple[float, CutKind]:
+    def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
         return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
 
-    chosen = (whole, (num_micro_batches,))
-    end = math.inf
+    chosen = (single_team, (num_micro_batches,))
+    best_end = math.inf
     replicas = dataflow.replica_teams(ranks, parallel.stages)
-    lent = dataflow.lending_teams(ranks, parallel.stages)
-    for teams, limit in ((replicas, 1.0), *((teams, WORTH_MOVING) for teams in lent), (whole, 1.0)):
-        if teams == whole and num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX and end < math.inf:
+    after_lending = dataflow.lending_teams(ranks, parallel.stages)
+    for teams, share_to_beat in (
+        (replicas, 1.0),
+        *((teams, WORTH_MOVING) for teams in after_lending),
+        (single_team, 1.0),
+    ):
+        if teams == single_team and num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX and best_end < math.inf:
             continue
-        shares, last = _shares(teams, num_micro_batches, lambda team, count: best(team, count)[0])
-        if last < end * limit:
+        shares, teams_end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
+        if teams_end < best_end * share_to_beat:
             chosen = (teams, shares)
-            end = last
-    if math.isinf(end):
+            best_end = teams_end
+    if math.isinf(best_end):
         raise ConfigError("limits", memory_limit.limit_bytes, "the layers fit in no cut")
-    kinds = [best(team, count)[1] for team, count in zip(*chosen, strict=True)]
+    kinds = [best_cut(team, count)[1] for team, count in zip(*chosen, strict=True)]
     return _make_division(parallel, costs, *chosen, kinds, memory_limit)
 
 
 def _shares(
-    teams: Sequence[Groups], num_micro_batches: int, time: Callable[[Groups, int], float]
+    teams: Sequence[Groups], num_micro_batches: int, end_of_team: Callable[[Groups, int], float]
 ) -> tuple[tuple[int, ...], float]:
     """Micro-batches of each team, and when the last team finishes."""
     shares = list(dataflow.team_shares(num_micro_batches, [1 / dataflow.team_size(team) for team in teams]))
-    ends = [time(team, count) for team, count in zip(teams, shares, strict=True)]
+    ends = [end_of_team(team, count) for team, count in zip(teams, shares, strict=True)]
     for _ in range(EXCHANGES_MAX):
-        last = ends.index(max(ends))
-        first = ends.index(min(ends))
-        changed = {last: shares[last] - 1, first: shares[first] + 1}
-        new_ends = {team: time(teams[team], count) for team, count in changed.items()}
-        if last == first or max(new_ends.values()) >= ends[last]:
+        latest = ends.index(max(ends))
+        earliest = ends.index(min(ends))
+        changed = {latest: shares[latest] - 1, earliest: shares[earliest] + 1}
+        new_ends = {team: end_of_team(teams[team], count) for team, count in changed.items()}
+        if latest == earliest or max(new_ends.values()) >= ends[latest]:
             break
         for team, count in changed.items():
             shares[team] = count
@@ -167,7 +171,7 @@ def _make_division(
     speeds: Sequence[float] | None = None,
 ) -> Division:
     """Stages get layers in proportion to their members, or to the sums of their `weights`."""
-    whole = ((0, len(costs)),)
+    all_layers = ((0, len(costs)),)
     tasks = list[Task]()
     layers = list[Groups]()
     for team, ids, kind in zip(teams, dataflow.deal_ids(shares), kinds, strict=True):
@@ -175,9 +179,9 @@ def _make_division(
         cuts = cuts_of(capacities, len(ids), parallel, costs, kind, memory_limit)
         layers.append(_layers_by_stage(cuts, len(team)))
         paths = [dataflow.path_through(bounds, len(team)) for bounds in cuts]
-        tasks += assign(zip(ids, paths, repeat(whole)), team, costs, speeds)
+        tasks += assign(zip(ids, paths, repeat(all_layers)), team, costs, speeds)
     tasks.sort(key=lambda task: task.micro_batch)
-    return Division(teams=teams, held=tuple(layers), tasks=tuple(tasks))
+    return Division(teams=teams, layers=tuple(layers), tasks=tuple(tasks))
 
 
 # A slow member has less capacity: either its stage gets fewer layers, or it gets fewer micro-batches of its stage.
@@ -209,8 +213,10 @@ def divide_unevenly(
             division = _make_division(
                 parallel, costs, teams, shares, [kind] * len(teams), NO_MEMORY_LIMIT, weights, speeds
             )
-            fits = [list(map(bool, team)) for team in teams] == [list(map(bool, layers)) for layers in division.held]
-            if fits and all(map(memory_limit.holds, division.held)) and division not in candidates:
+            all_stages_have_layers = [list(map(bool, team)) for team in teams] == [
+                list(map(bool, layers)) for layers in division.layers
+            ]
+            if all_stages_have_layers and all(map(memory_limit.holds, division.layers)) and division not in candidates:
                 candidates.append(division)
     return min(
         candidates, key=lambda candidate: _step_end(parallel, costs, candidate.teams, candidate.tasks, speeds, message)
@@ -238,17 +244,17 @@ def _step_end(
     slowdowns = [1 / speed for speed in speeds]
     ends = [0.0]
     for stages, team_tasks in zip(teams, by_team(tasks, len(teams), team_of), strict=True):
-        order = timetable(team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
-        ends.append(step_time_function(order, team_tasks, costs, message)(slowdowns))
+        table = timetable(team_tasks, stages, costs, parallel.schedule, len(speeds), parallel.virtual_stages)
+        ends.append(step_time_function(table, team_tasks, costs, message)(slowdowns))
     return max(ends)
 
 
 def _work_of_busiest(tasks: Sequence[Task], costs: Sequence[float], speeds: Sequence[float]) -> float:
-    total = prefix_sums(costs)
+    cost_below = prefix_sums(costs)
     loads = [0.0] * len(speeds)
     for task in tasks:
         for leg in task.legs:
-            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, total))
+            loads[leg.member] += sum(pass_costs(leg.start, leg.stop, task.missing, cost_below))
     return max(load / speed for load, speed in zip(loads, speeds, strict=True))
 
 
@@ -267,15 +273,15 @@ def make_plan(
     parallel = config.parallelism
     check_stages(parallel, profile.num_layers)
     ranks = view.ranks()
-    slow = {worker_id: times for worker_id, times in (slowdowns or {}).items() if worker_id in view.worker_ids()}
+    slow = {worker_id: factor for worker_id, factor in (slowdowns or {}).items() if worker_id in view.worker_ids()}
     speeds = [1 / slow.get(worker_id, 1.0) for worker_id in view.worker_ids()] if slow else []
     division = _divide(config, profile, ranks, speeds)
     stages = tuple(
         tuple(sorted(member for team in division.teams for member in team[stage])) for stage in range(parallel.stages)
     )
     layers: list[tuple[int, ...]] = [()] * len(ranks)
-    for team, layers_of in zip(division.teams, division.held, strict=True):
-        for members, stage_layers in zip(team, layers_of, strict=True):
+    for team, team_layers in zip(division.teams, division.layers, strict=True):
+        for members, stage_layers in zip(team, team_layers, strict=True):
             for member in members:
                 layers[member] = stage_layers
     return Plan(
@@ -319,19 +325,19 @@ def check_stages(parallel: Parallelism, num_layers: int) -> None:
     chunks = parallel.stages * parallel.virtual_stages
     if chunks > num_layers:
         pieces = f" of {parallel.virtual_stages} pieces" if parallel.virtual_stages > 1 else ""
-        most = num_layers // parallel.virtual_stages or 1
-        why = f"the model has {num_layers} layers; use at most {most} stages{pieces}"
+        stages_max = num_layers // parallel.virtual_stages or 1
+        why = f"the model has {num_layers} layers; use at most {stages_max} stages{pieces}"
         raise ConfigError("parallelism.stages", parallel.stages, why)
 
 
 def describe_changes(previous: View | None, view: View) -> str:
     if previous is None:
         return ""
-    gone = [member.rank for member in absent_from(previous, view)]
-    come = [member.rank for member in absent_from(view, previous)]
-    changes = [f"another worker as rank {rank}" for rank in gone if rank in come]
-    changes += [f"without rank {rank}" for rank in gone if rank not in come]
-    changes += [f"with rank {rank}" for rank in come if rank not in gone]
+    lost_ranks = [member.rank for member in absent_from(previous, view)]
+    joined_ranks = [member.rank for member in absent_from(view, previous)]
+    changes = [f"another worker as rank {rank}" for rank in lost_ranks if rank in joined_ranks]
+    changes += [f"without rank {rank}" for rank in lost_ranks if rank not in joined_ranks]
+    changes += [f"with rank {rank}" for rank in joined_ranks if rank not in lost_ranks]
     return f"{', '.join(changes) or 'same members'}: "
 
 
@@ -363,9 +369,9 @@ def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:
 def _micro_batch_counts(tasks: Sequence[Task], num_members: int) -> list[int]:
     """Number of micro-batches of each member; counted by shared legs, as a large plan has few different ones."""
     counts = [0] * num_members
-    same = {id(task.legs): task.legs for task in tasks}
+    legs_by_identity = {id(task.legs): task.legs for task in tasks}
     for identity, count in Counter(id(task.legs) for task in tasks).items():
-        for member in {leg.member for leg in same[identity]}:
+        for member in {leg.member for leg in legs_by_identity[identity]}:
             counts[member] += count
     return counts
 

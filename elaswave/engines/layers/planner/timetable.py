@@ -50,19 +50,21 @@ class ScheduleLimits:
     in_order: bool  # a member starts its forwards strictly in order, even if a later one is ready earlier
 
 
-def simulate(legs: Legs, num_members: int, rules: ScheduleLimits) -> tuple[float, list[int]]:
+def simulate(legs: Legs, num_members: int, limits: ScheduleLimits) -> tuple[float, list[int]]:
     """The end in ticks, and the operations in order of their start."""
     columns = (legs.member, legs.times, legs.is_first, legs.forward, legs.backward)
-    compiled_result = library.simulate(columns, num_members, (rules.waiting, rules.held), rules.split, rules.in_order)
-    return compiled_result or PipelineSimulation(legs, num_members, rules).run()
+    compiled_result = library.simulate(
+        columns, num_members, (limits.waiting, limits.held), limits.split, limits.in_order
+    )
+    return compiled_result or PipelineSimulation(legs, num_members, limits).run()
 
 
 class PipelineSimulation:
     """State of the simulation; every list has one entry per member, unless it says otherwise."""
 
-    def __init__(self, legs: Legs, num_members: int, rules: ScheduleLimits) -> None:
+    def __init__(self, legs: Legs, num_members: int, limits: ScheduleLimits) -> None:
         self._legs = legs
-        self._rules = rules
+        self._limits = limits
         self._ready: list[list[list[tuple[int, int]]]] = [[[], [], []] for _ in range(num_members)]  # by kind
         self._waiting = [0] * num_members
         self._held = [0] * num_members
@@ -79,7 +81,7 @@ class PipelineSimulation:
             heapify(queues[FORWARD])
         self._is_last = [second for _, second in pairwise([*legs.is_first, True])]  # per leg
         self._ends: list[tuple[int, int]] = []  # of running operations, with their members
-        self._began: list[int] = []
+        self._started: list[int] = []
 
     def run(self) -> tuple[float, list[int]]:
         now = 0
@@ -97,7 +99,7 @@ class PipelineSimulation:
                 woken += [member, *self._end(member, now)]
         assert not any(self._forwards), "the pipeline has come to a halt"
         assert not any(self._held), "something has not been computed backward"
-        return now, self._began
+        return now, self._started
 
     def _choose(self, member: int) -> int:
         """The operation that an idle member starts next; `IDLE` if it can't start any."""
@@ -109,23 +111,23 @@ class PipelineSimulation:
                 self._waiting[member] += 1
                 self._held[member] += 1
             return PASSES * leg + FORWARD
-        if inputs and (self._rules.waiting is not None or not self._forwards[member]):
+        if inputs and (self._limits.waiting is not None or not self._forwards[member]):
             return PASSES * heappop(inputs)[1] + INPUT
         return PASSES * heappop(weights)[1] + WEIGHTS if weights else IDLE
 
     def _may_begin_forward(self, member: int) -> bool:
-        rules = self._rules
-        if rules.in_order and self._ready[member][FORWARD][0][0] != self._forwards[member][-1]:
+        limits = self._limits
+        if limits.in_order and self._ready[member][FORWARD][0][0] != self._forwards[member][-1]:
             return False
-        if rules.waiting is None or rules.held is None:
+        if limits.waiting is None or limits.held is None:
             return True
-        return self._waiting[member] < rules.waiting[member] and self._held[member] < rules.held[member]
+        return self._waiting[member] < limits.waiting[member] and self._held[member] < limits.held[member]
 
     def _begin(self, member: int, operation: int, now: int) -> None:
-        took = self._legs.times[operation // PASSES][operation % PASSES]
+        ticks = self._legs.times[operation // PASSES][operation % PASSES]
         self._running[member] = operation
-        self._began.append(operation)
-        heappush(self._ends, (now + took, member))
+        self._started.append(operation)
+        heappush(self._ends, (now + ticks, member))
 
     def _end(self, member: int, now: int) -> list[int]:
         """End a member's operation; returns the other members that may be able to continue."""
@@ -139,14 +141,14 @@ class PipelineSimulation:
             return []
         if kind == WEIGHTS:
             self._held[member] -= 1
-            self._waiting[member] -= not self._rules.split
+            self._waiting[member] -= not self._limits.split
             return []
-        wanted = not self._legs.is_first[leg] and self._legs.times[leg - 1][INPUT] > 0
-        woken = [self._mark_ready(leg - 1, INPUT)] if wanted else []
+        is_needed_below = not self._legs.is_first[leg] and self._legs.times[leg - 1][INPUT] > 0
+        woken = [self._mark_ready(leg - 1, INPUT)] if is_needed_below else []
         if not self._legs.times[leg][WEIGHTS]:
             self._waiting[member] -= 1
             self._held[member] -= 1
-        elif self._rules.split:
+        elif self._limits.split:
             self._waiting[member] -= 1
             self._mark_ready(leg, WEIGHTS)
         else:
@@ -213,17 +215,17 @@ def timetable(
     as it needs on a full grid to stay busy; then each backward makes room for one more. `1f1b-split`: the same with `I`
     in place of the backward, and `W` runs when nothing else can; on a full grid this is ZB-H1 of the zero bubble paper.
     """
-    (end, began), legs, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
+    (end, started), legs, unit = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages)
     order = list[tuple[int, Op]]()
     busy = [0] * num_members
     positions = [(task.micro_batch, index, leg) for task in tasks for index, leg in enumerate(task.legs)]
-    for operation in began:
+    for operation in started:
         number, kind = divmod(operation, PASSES)
         micro_batch, index, leg = positions[number]
         op = Op(kind=KINDS[kind], micro_batch=micro_batch, leg=index, start=leg.start, stop=leg.stop)
         order.append((leg.member, op))
         busy[leg.member] += legs.times[number][kind]
-    return Timetable(order=tuple(order), finish=end * unit, busy=tuple(each * unit for each in busy))
+    return Timetable(order=tuple(order), finish=end * unit, busy=tuple(ticks * unit for ticks in busy))
 
 
 def end_of(
@@ -234,11 +236,11 @@ def end_of(
     virtual_stages: int,
 ) -> float:
     """The `finish` of their timetable."""
-    (end, _), _, unit = _simulated(tasks, stages, costs, schedule, virtual_stages)
+    (end, _), _, unit = _simulate_tasks(tasks, stages, costs, schedule, virtual_stages)
     return end * unit
 
 
-def _simulated(
+def _simulate_tasks(
     tasks: Sequence[Task],
     stages: Sequence[Sequence[int]],
     costs: Sequence[float],
@@ -248,7 +250,7 @@ def _simulated(
     members = sorted(member for group in stages for member in group)
     ticks, unit = ticks_of(costs)
     legs, early = legs_of(tasks, stages, members, ticks, virtual_stages)
-    return simulate(legs, len(members), rules_of(schedule, stages, members, early, virtual_stages)), legs, unit
+    return simulate(legs, len(members), schedule_limits(schedule, stages, members, early, virtual_stages)), legs, unit
 
 
 def plan_timetable(
@@ -265,9 +267,9 @@ def plan_timetable(
     order = list[tuple[int, Op]]()
     busy = [0.0] * len(plan.worker_ids)
     finish = 0.0
-    wanted = [team for team, members in enumerate(plan.teams) if member is None or member in members]
+    wanted_teams = [team for team, members in enumerate(plan.teams) if member is None or member in members]
     stages = plan.stages_by_team()
-    for team in wanted:
+    for team in wanted_teams:
         team_table = timetable(tasks_by_team[team], stages[team], costs, schedule, len(plan.worker_ids), virtual_stages)
         order += team_table.order
         finish = max(finish, team_table.finish)
@@ -279,12 +281,12 @@ def step_time_function(
     table: Timetable, tasks: Sequence[Task], costs: Sequence[float], message: float = 0.0
 ) -> Callable[[Sequence[float]], float]:
     """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
-    total = prefix_sums(costs)
+    cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
     position: dict[OpKey | None, int] = {}
     rows: list[tuple[int, float, int | None]] = []  # member, work, and the position of the operation that it waits for
     for member, op in table.order:
-        work = pass_costs(op.start, op.stop, missing[op.micro_batch], total)[KINDS.index(op.kind)]
+        work = pass_costs(op.start, op.stop, missing[op.micro_batch], cost_below)[KINDS.index(op.kind)]
         position[op.kind, op.micro_batch, op.leg] = len(rows)
         rows.append((member, work, position.get(_sender_of(op))))
 
@@ -313,7 +315,7 @@ def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
     return [max(1, round(cost / unit)) for cost in costs], unit
 
 
-def rules_of(
+def schedule_limits(
     schedule: Schedule, stages: Sequence[Sequence[int]], members: Sequence[int], early: "EarlyLegs", virtual_stages: int
 ) -> ScheduleLimits:
     """The limits that a schedule sets for each of these members."""
@@ -336,7 +338,7 @@ def legs_of(
 ) -> tuple[Legs, EarlyLegs]:
     """All legs, those of a task adjacent, with members numbered by their position in `members`."""
     position_of = {member: position for position, member in enumerate(members)}
-    total = prefix_sums(ticks)
+    ticks_below = prefix_sums(ticks)
     times_by_leg: dict[tuple[int, int, Ranges], tuple[int, int, int]] = {}
     member: list[int] = []
     times: list[tuple[int, int, int]] = []
@@ -346,7 +348,7 @@ def legs_of(
         for index, leg in enumerate(task.legs):
             key = (leg.start, leg.stop, missing)
             if (leg_times := times_by_leg.get(key)) is None:
-                forward, inputs, weights = pass_costs(leg.start, leg.stop, missing, total)
+                forward, inputs, weights = pass_costs(leg.start, leg.stop, missing, ticks_below)
                 leg_times = times_by_leg[key] = (int(forward), int(inputs), int(weights))
             member.append(position_of[leg.member])
             times.append(leg_times)
@@ -354,7 +356,7 @@ def legs_of(
     if virtual_stages == 1:
         in_order = range(len(member))
         return Legs(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
-    forward_keys, backward_keys, early = _rounds(tasks, stages, position_of)
+    forward_keys, backward_keys, early = _urgencies(tasks, stages, position_of)
     forward = _ranked(forward_keys)
     backward = _ranked(backward_keys)
     return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
@@ -363,7 +365,7 @@ def legs_of(
 Urgency = tuple[int, int]  # the lowest comes first; among equals, the earlier micro-batch
 
 
-def _rounds(
+def _urgencies(
     tasks: Sequence[Task], stages: Sequence[Sequence[int]], position_of: Mapping[int, int]
 ) -> tuple[list[Urgency], list[Urgency], EarlyLegs]:
     """Urgency of each leg's forward and backward, if micro-batches come to each stage several times.
@@ -411,22 +413,22 @@ def _leg_limits(
     As many as on a full grid, scaled to the members of its stage, but more than a group has before its last round. So
     the first forward in order that has not started can always start, which prevents a deadlock.
     """
-    live = [group for group in stages if group]
-    depth = len(live)
-    largest = max(map(len, live))
-    least = Counter[int]()
+    staffed_stages = [group for group in stages if group]
+    depth = len(staffed_stages)
+    largest = max(map(len, staffed_stages))
+    minimum_of = Counter[int]()
     for (position, _), count in early.items():
-        least[position] = max(least[position], count + 1)
+        minimum_of[position] = max(minimum_of[position], count + 1)
 
     def limit(stage: int, stage_size: int) -> int:
         warmup = depth - stage if virtual_stages == 1 else (depth - stage - 1) * 2 + (virtual_stages - 1) * depth + 1
         return math.ceil(warmup * largest / stage_size)
 
-    stage_of = {member: stage for stage, group in enumerate(live) for member in group}
+    stage_of = {member: stage for stage, group in enumerate(staffed_stages) for member in group}
     waiting = list[int]()
     held = list[int]()
     for position, member in enumerate(members):
         stage = stage_of[member]
-        waiting.append(max(limit(stage, len(live[stage])), least[position]))
-        held.append(max(limit(0, len(live[stage])), least[position]))
+        waiting.append(max(limit(stage, len(staffed_stages[stage])), minimum_of[position]))
+        held.append(max(limit(0, len(staffed_stages[stage])), minimum_of[position]))
     return waiting, held
