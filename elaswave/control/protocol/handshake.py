@@ -7,13 +7,8 @@ nonces) or reflected to its sender (direction). The keys for the messages that f
 import hashlib
 import hmac
 import secrets
-from typing import TYPE_CHECKING
 
 from elaswave.errors import AuthenticationError
-
-if TYPE_CHECKING:
-    pass
-
 
 WORKER_CONTEXT = b"worker"  # of connections between a worker and its node
 MAGIC = b"ElasWav3"  # ends with the protocol version, so that incompatible releases detect each other at once

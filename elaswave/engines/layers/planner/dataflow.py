@@ -29,17 +29,15 @@ def replica_teams(ranks: Sequence[int], num_stages: int) -> tuple[Groups, ...]:
 def lending_teams(ranks: Sequence[int], num_stages: int) -> tuple[tuple[Groups, ...], ...]:
     """Teams if replicas lend each other workers: either as many complete ones as possible, or equal ones."""
     num_complete, num_left_over = divmod(len(ranks), num_stages)
-    num_teams = num_complete + (num_left_over > 0)
+    complete_sizes = [num_stages] * num_complete + ([num_left_over] if num_left_over else [])
+    num_teams = len(complete_sizes)
     equal_sizes = [len(ranks) // num_teams + (i < len(ranks) % num_teams) for i in range(num_teams)]
-    return tuple(
-        _merge_crowded(
-            [
-                _as_team(replica, num_stages)
-                for replica in _after_lending(_replicas(ranks, num_stages), num_stages, sizes)
-            ]
-        )
-        for sizes in ([num_stages] * num_complete + [num_left_over] * (num_left_over > 0), equal_sizes)
-    )
+
+    def teams_of(sizes: Sequence[int]) -> tuple[Groups, ...]:
+        replicas = _after_lending(_replicas(ranks, num_stages), num_stages, sizes)
+        return _merge_crowded([_as_team(replica, num_stages) for replica in replicas])
+
+    return teams_of(complete_sizes), teams_of(equal_sizes)
 
 
 def _replicas(ranks: Sequence[int], num_stages: int) -> list[dict[int, int]]:

@@ -2,7 +2,7 @@
 
 import math
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from functools import lru_cache
@@ -35,6 +35,8 @@ LEGS_SIMULATED_MAX = 4096  # for a larger step, one team of all members is only 
 WORTH_MOVING = 0.995  # workers move to another replica only if the step then takes less than this share of its duration
 EXCHANGES_MAX = 2  # how many single micro-batches move from the last team to the first one
 SHAPES_KEPT = 256
+TEAMS_SHOWN_MAX = 8  # in the reason of a plan
+VARIANTS_SHOWN_MAX = 3
 
 Cuts = Sequence[tuple[int, ...]]  # per micro-batch the bounds of its chunks of layers
 
@@ -113,6 +115,7 @@ def divide(
     num_micro_batches: int,
     memory_limit: MemoryLimit = NO_MEMORY_LIMIT,
 ) -> Division:
+    """The division with the shortest step, for members of equal speed."""
     single_team = dataflow.one_team(ranks, parallel.stages)
     if not parallel.fluid:
         return _make_division(parallel, costs, single_team, (num_micro_batches,), (CutKind.WHOLE,), memory_limit)
@@ -120,25 +123,26 @@ def divide(
     def best_cut(team: Groups, count: int) -> tuple[float, CutKind]:
         return _best_cut(tuple(len(members) for members in team if members), count, parallel, costs, memory_limit)
 
-    chosen = (single_team, (num_micro_batches,))
-    best_end = math.inf
-    replicas = dataflow.replica_teams(ranks, parallel.stages)
-    after_lending = dataflow.lending_teams(ranks, parallel.stages)
-    for teams, share_to_beat in (
-        (replicas, 1.0),
-        *((teams, WORTH_MOVING) for teams in after_lending),
+    is_too_large = num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX
+    candidates = [
+        (dataflow.replica_teams(ranks, parallel.stages), 1.0),
+        *((teams, WORTH_MOVING) for teams in dataflow.lending_teams(ranks, parallel.stages)),
         (single_team, 1.0),
-    ):
-        if teams == single_team and num_micro_batches * parallel.stages > LEGS_SIMULATED_MAX and best_end < math.inf:
+    ]
+    chosen = None
+    best_end = math.inf
+    for teams, share_to_beat in candidates:
+        if teams == single_team and is_too_large and chosen is not None:
             continue
-        shares, teams_end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
-        if teams_end < best_end * share_to_beat:
+        shares, end = _shares(teams, num_micro_batches, lambda team, count: best_cut(team, count)[0])
+        if end < best_end * share_to_beat:
             chosen = (teams, shares)
-            best_end = teams_end
-    if math.isinf(best_end):
+            best_end = end
+    if chosen is None:
         raise ConfigError("limits", memory_limit.limit_bytes, "the layers fit in no cut")
-    kinds = [best_cut(team, count)[1] for team, count in zip(*chosen, strict=True)]
-    return _make_division(parallel, costs, *chosen, kinds, memory_limit)
+    teams, shares = chosen
+    kinds = [best_cut(team, count)[1] for team, count in zip(teams, shares, strict=True)]
+    return _make_division(parallel, costs, teams, shares, kinds, memory_limit)
 
 
 def _shares(
@@ -342,19 +346,24 @@ def describe_changes(previous: View | None, view: View) -> str:
 
 
 def _describe_work(division: Division, stages: Groups, layers: Sequence[tuple[int, ...]]) -> str:
-    tasks = division.tasks
+    num_tasks = len(division.tasks)
     counts = _micro_batch_counts(division.tasks, len(layers))
     each = f"{min(counts)} each" if min(counts) == max(counts) else f"{min(counts)}-{max(counts)} each"
     if len(stages) == 1:
-        return f"{len(tasks)} micro-batches over {len(layers)} workers ({each})"
+        return f"{num_tasks} micro-batches over {len(layers)} workers ({each})"
     workers = "+".join(str(len(members)) for members in stages)
-    spans = [sorted({layers[member] for member in members}) for members in stages]
-    cuts = " | ".join(
-        "; ".join(map(number_ranges, each)) or "none" if len(each) < 4 else f"{len(each)} ways" for each in spans
-    )
-    sizes = sorted((dataflow.team_size(team) for team in division.teams), reverse=True)
-    teams = f" in teams of {'+'.join(map(str, sizes))}" if len(set(sizes)) > 1 and len(sizes) < 9 else ""
-    return f"stages of {workers} workers{teams}, layers {cuts}, {len(tasks)} micro-batches ({each})"
+    cuts = " | ".join(_describe_layers({layers[member] for member in members}) for members in stages)
+    sizes = sorted(map(dataflow.team_size, division.teams), reverse=True)
+    are_teams_shown = len(set(sizes)) > 1 and len(sizes) <= TEAMS_SHOWN_MAX
+    teams = f" in teams of {'+'.join(map(str, sizes))}" if are_teams_shown else ""
+    return f"stages of {workers} workers{teams}, layers {cuts}, {num_tasks} micro-batches ({each})"
+
+
+def _describe_layers(variants: Collection[tuple[int, ...]]) -> str:
+    """The layers of a stage, which may differ between teams."""
+    if len(variants) > VARIANTS_SHOWN_MAX:
+        return f"{len(variants)} ways"
+    return "; ".join(map(number_ranges, sorted(variants))) or "none"
 
 
 def _describe_slow(view: View, slowdowns: Mapping[str, float]) -> str:

@@ -283,7 +283,7 @@ def step_time_function(
     """Members' slowdowns -> the end of a step, its longest path, if it takes `message` to send a result."""
     cost_below = prefix_sums(costs)
     missing = {task.micro_batch: task.missing for task in tasks}
-    position: dict[OpKey | None, int] = {}
+    position: dict[OpKey, int] = {}
     rows: list[tuple[int, float, int | None]] = []  # member, work, and the position of the operation that it waits for
     for member, op in table.order:
         work = pass_costs(op.start, op.stop, missing[op.micro_batch], cost_below)[KINDS.index(op.kind)]
@@ -302,11 +302,11 @@ def step_time_function(
     return step_end
 
 
-def _sender_of(op: Op) -> OpKey | None:
+def _sender_of(op: Op) -> OpKey:
     """The operation of an adjacent leg whose result this one needs; all else is ensured by its member's order."""
     if op.kind == "F":
         return "F", op.micro_batch, op.leg - 1
-    return ("I", op.micro_batch, op.leg + 1) if op.kind == "I" else None
+    return "I", op.micro_batch, op.leg + 1
 
 
 def ticks_of(costs: Sequence[float]) -> tuple[list[int], float]:
