@@ -108,7 +108,7 @@ def cut(
     for units, members in chosen:
         if not units:
             continue
-        index = list(units)
+        index = np.array(units)
         if kind is ZeroLayout.INTERLEAVED:
             bounds = interleaved(len(members))[index]
         else:

@@ -356,35 +356,29 @@ def legs_of(
     if virtual_stages == 1:
         in_order = range(len(member))
         return Legs(member=member, times=times, is_first=is_first, forward=in_order, backward=in_order), {}
-    forward_keys, backward_keys, early = _urgencies(tasks, stages, position_of)
-    forward = _ranked(forward_keys)
-    backward = _ranked(backward_keys)
+    forward, backward, early = _interleaved_order(tasks, stages, position_of)
     return Legs(member=member, times=times, is_first=is_first, forward=forward, backward=backward), early
 
 
-Urgency = tuple[int, int]  # the lowest comes first; among equals, the earlier micro-batch
-
-
-def _urgencies(
+def _interleaved_order(
     tasks: Sequence[Task], stages: Sequence[Sequence[int]], position_of: Mapping[int, int]
-) -> tuple[list[Urgency], list[Urgency], EarlyLegs]:
-    """Urgency of each leg's forward and backward, if micro-batches come to each stage several times.
+) -> tuple[list[int], list[int], EarlyLegs]:
+    """Position of each leg among all forwards and all backwards, if micro-batches come to each stage several times.
 
     They go through these rounds in groups, just large enough to keep all stages busy; backwards do so in reverse.
     """
     stage_of = {member: stage for stage, members in enumerate(stages) for member in members}
     group_size = sum(map(bool, stages)) * max(map(len, stages))
-    forward = list[Urgency]()
-    backward = list[Urgency]()
+    forward = list[int]()
+    backward = list[int]()
     early: Counter[tuple[int, int]] = Counter()
     for group, first in enumerate(range(0, len(tasks), group_size)):
         legs = [row for task in tasks[first : first + group_size] for row in _members_and_rounds(task, stage_of)]
-        last_round = max(round_number for _, round_number in legs)
-        for member, round_number in legs:
-            forward.append((group, round_number))
-            backward.append((group, -round_number))
-            if round_number < last_round:
-                early[position_of[member], group] += 1
+        rounds = [round_number for _, round_number in legs]
+        forward += _positions(rounds, first=len(forward), reverse=False)
+        backward += _positions(rounds, first=len(backward), reverse=True)
+        last_round = max(rounds)
+        early.update((position_of[member], group) for member, round_number in legs if round_number < last_round)
     return forward, backward, early
 
 
@@ -397,10 +391,10 @@ def _members_and_rounds(task: Task, stage_of: Mapping[int, int]) -> Iterator[tup
         yield leg.member, round_number
 
 
-def _ranked(keys: Sequence[Urgency]) -> list[int]:
-    """The position of each key in sorted order; equal keys keep their order."""
+def _positions(keys: Sequence[int], *, first: int, reverse: bool) -> list[int]:
+    """The position of each key in sorted order, counted from `first`; equal keys keep their order."""
     positions = [0] * len(keys)
-    for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__)):
+    for position, index in enumerate(sorted(range(len(keys)), key=keys.__getitem__, reverse=reverse), first):
         positions[index] = position
     return positions
 
