@@ -95,7 +95,7 @@ def _enter_view(
 
 def _next_view(member: Member) -> View:
     deadline = Deadline(patience_for_others_s(member.config), member.recorder.clock)
-    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.ahead)) is None:
+    while (target := member.views.next_to_enter(member.client.worker_id, member.mesh.inbox.newest_peer_epoch)) is None:
         member.client.wait_view(member.newest_epoch(), deadline)
     return target
 

@@ -190,7 +190,7 @@ class Role:
                 return
             mesh.send_note(candidate_id, WAITS_TAG, self._section)
             while not _has_passed(mesh, candidate_id, position) and stay.client.newest.member(candidate_id) is not None:
-                has_next_training_begun = mesh.inbox.ahead > mesh.epoch
+                has_next_training_begun = mesh.inbox.newest_peer_epoch > mesh.epoch
                 if deadline.passed() or stay.client.leaving or has_next_training_begun:
                     return
                 try:

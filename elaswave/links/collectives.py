@@ -32,10 +32,10 @@ def send_notes(group: "Group", tag: int, peers: Iterable[str], payload: bytes) -
 
 def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequence[int]) -> list[Payload]:
     """Wait for the payloads of all `peers` in the round `tag`, which must have these sizes."""
-    number = group.id
+    group_id = group.id
     epoch = group.epoch
     notes = group.mesh.inbox.notes
-    keys = [(peer, number, epoch, tag) for peer in peers]
+    keys = [(peer, group_id, epoch, tag) for peer in peers]
 
     def missing() -> list[str]:
         return [key[0] for key in keys if key not in notes]
@@ -54,8 +54,8 @@ def receive_notes(group: "Group", tag: int, peers: Sequence[str], sizes: Sequenc
 
 
 PIECE_BYTES = 1 << 20
-AHEAD = 2  # how many pieces a member sends ahead of those that it has summed
-DEPTH = 2 * AHEAD + 1
+PIECES_AHEAD = 2  # how many pieces a member sends ahead of those that it has summed
+BUFFERS_PER_MEMBER = 2 * PIECES_AHEAD + 1
 ROUND_BYTES = 4 << 20  # total size of one piece of every member
 ALIGN_BYTES = 64
 DIRECT_MEMBERS_MAX = 2  # larger groups send through the first member: two steps, but fewer messages and less work
@@ -85,17 +85,17 @@ def _other_ranks(group: "Group") -> list[int]:
     return [(group.rank + i) % group.size for i in range(1, group.size)]
 
 
-def agree(group: "Group", yes: bool) -> bool:
+def agree(group: "Group", vote: bool) -> bool:
     """Whether all members pass true; the first member collects the answers and sends the result."""
     if group.size == 1:
-        return yes
+        return vote
     tag = group.next_tag()
     if group.rank:
-        send_notes(group, tag, group.members[:1], bytes([yes]))
+        send_notes(group, tag, group.members[:1], bytes([vote]))
         return receive_notes(group, tag, group.members[:1], [1]) == [YES]
-    yes = receive_notes(group, tag, group.peers, [1] * len(group.peers)) == [YES] * len(group.peers) and yes
-    send_notes(group, tag, group.peers, bytes([yes]))
-    return yes
+    vote = receive_notes(group, tag, group.peers, [1] * len(group.peers)) == [YES] * len(group.peers) and vote
+    send_notes(group, tag, group.peers, bytes([vote]))
+    return vote
 
 
 def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
@@ -110,7 +110,10 @@ def broadcast(group: "Group", data: np.ndarray, src: int) -> None:
 def _combine_from_all(
     group: "Group", payload: bytes, sizes: Sequence[int], out: np.ndarray, combine: Callable[[list[Payload]], object]
 ) -> None:
-    """Every member gets the bytes of all, of these sizes, and makes `out`; in larger groups the first one for all."""
+    """Every member sends its payload, of one of these sizes, and `combine` makes `out` from all of them.
+
+    In larger groups only the first member combines them, and sends `out` to the others.
+    """
     tag = group.next_tag()
     direct = group.size <= DIRECT_MEMBERS_MAX
     if direct or group.rank:
@@ -126,10 +129,10 @@ def _combine_from_all(
 
 
 def all_reduce(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
-    def make(parts: list[Payload]) -> None:
+    def add_parts(parts: list[Payload]) -> None:
         add([np.frombuffer(part, np.uint8) for part in parts], out, dtype)
 
-    _combine_from_all(group, source.tobytes(), [len(out)] * group.size, out, make)
+    _combine_from_all(group, source.tobytes(), [len(out)] * group.size, out, add_parts)
 
 
 def all_gather_small(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[np.ndarray]) -> None:
@@ -145,12 +148,12 @@ def reduce_scatter(
 ) -> None:
     """Every member sends each other member its part in pieces, and sums each piece as soon as all have sent it."""
     runs = [pieces(cut, _piece_bytes(group)) for cut in cuts]
-    exchange = Exchange(group, source, runs, out)
-    done = 0
+    exchange = PieceExchange(group, source, runs, out)
+    offset = 0
     for number, run in enumerate(runs[group.rank]):
         size = size_of(run)
-        add(exchange.take(number), out[done : done + size], dtype)
-        done += size
+        add(exchange.take(number), out[offset : offset + size], dtype)
+        offset += size
     exchange.finish()
 
 
@@ -164,13 +167,13 @@ def all_gather(group: "Group", source: np.ndarray, out: np.ndarray, cuts: list[n
             for start, stop in run.tolist():
                 receiving.append(mesh.inbox.post(_key(group, rank, tag), out[start:stop]))
     sending = []
-    done = 0
+    offset = 0
     for run in pieces(cuts[group.rank], PIECE_BYTES):
         for start, stop in run.tolist():
-            part = source[done : done + stop - start]
+            part = source[offset : offset + stop - start]
             sending += [mesh.outbox.start(_key(group, rank, tag), part) for rank in _other_ranks(group)]
             out[start:stop] = part
-            done += stop - start
+            offset += stop - start
     wait(group, [*receiving, *sending])
 
 
@@ -192,7 +195,7 @@ def all_reduce_large(group: "Group", source: np.ndarray, out: np.ndarray, dtype:
         for start, stop in run.tolist()
     ]
     sending: deque[PendingMessage] = deque()
-    exchange = Exchange(group, source, runs, out)
+    exchange = PieceExchange(group, source, runs, out)
     for number, run in enumerate(runs[group.rank]):
         start, stop = run.tolist()[0]
         summed = out[start:stop]
@@ -207,12 +210,12 @@ def _piece_bytes(group: "Group") -> int:
     return min(PIECE_BYTES, ROUND_BYTES // (group.size * ALIGN_BYTES) * ALIGN_BYTES)
 
 
-class Exchange:
+class PieceExchange:
     """Exchanges pieces among all members, a few at a time, so that each can sum its own share.
 
-    A member sends piece i + AHEAD when it has summed piece i, for which it needed piece i of all others. So no member
-    is more than AHEAD pieces behind another, and with 2 * AHEAD + 1 buffers per member every piece finds a posted
-    receive, as long as all shares have the same size. Other pieces are kept until their receive is posted.
+    A member sends piece i + `PIECES_AHEAD` when it has summed piece i, for which it needed piece i of all others. So no
+    member is more than `PIECES_AHEAD` behind another, and with `BUFFERS_PER_MEMBER` every piece finds a posted receive,
+    as long as all shares have the same size. Other pieces are kept until their receive is posted.
     """
 
     def __init__(
@@ -228,17 +231,17 @@ class Exchange:
         self._buffer_bytes = max((size_of(run) for run in self._local_runs), default=0)
         self._posted: deque[tuple[list[PendingMessage], list[np.ndarray]]] = deque()
         self._sending: deque[PendingMessage] = deque()
-        self._scratch = group.mesh.scratch(self._buffer_bytes * len(self._other_ranks) * DEPTH)
-        for number in range(min(DEPTH, len(self._local_runs))):
+        self._scratch = group.mesh.scratch(self._buffer_bytes * len(self._other_ranks) * BUFFERS_PER_MEMBER)
+        for number in range(min(BUFFERS_PER_MEMBER, len(self._local_runs))):
             self._post(number)
-        for number in range(AHEAD):
+        for number in range(PIECES_AHEAD):
             self._send(number)
 
     def take(self, number: int) -> list[np.ndarray]:
         """All members' values of piece `number` of this one's share, in order of rank; valid until the next call."""
         if number:
-            self._post(number - 1 + DEPTH)
-        self._send(number + AHEAD)
+            self._post(number - 1 + BUFFERS_PER_MEMBER)
+        self._send(number + PIECES_AHEAD)
         handles, parts = self._posted.popleft()
         wait(self._group, handles)
         local_piece = piece_of(self._source, self._local_runs[number])
@@ -246,7 +249,7 @@ class Exchange:
         return parts
 
     def finish(self) -> None:
-        for number in range(len(self._local_runs) + AHEAD, max(map(len, self._runs))):
+        for number in range(len(self._local_runs) + PIECES_AHEAD, max(map(len, self._runs))):
             self._send(number)
         wait(self._group, self._sending)
 
@@ -255,7 +258,7 @@ class Exchange:
             return
         group = self._group
         size = size_of(self._local_runs[number])
-        first = number % DEPTH * len(self._other_ranks) * self._buffer_bytes
+        first = number % BUFFERS_PER_MEMBER * len(self._other_ranks) * self._buffer_bytes
         parts = [self._scratch[first + at * self._buffer_bytes :][:size] for at in range(len(self._other_ranks))]
         ranks = zip(group.peer_ranks, parts, strict=True)
         handles: list[PendingMessage] = [
@@ -288,7 +291,7 @@ Addresses = Mapping[str, int]  # by worker id, the address of its tensor in its 
 
 
 @contextmanager
-def opened(group: "Group", source: np.ndarray) -> Iterator[Addresses]:
+def opened_for_reading(group: "Group", source: np.ndarray) -> Iterator[Addresses]:
     """Let all members read this one's tensor until all have left the block; yields the addresses of theirs.
 
     The last round confirms that no tensor changed before all members had read it. A member that is interrupted doesn't
@@ -299,10 +302,10 @@ def opened(group: "Group", source: np.ndarray) -> Iterator[Addresses]:
         meet(group)
 
 
-def meet(group: "Group", place: int = 0) -> list[int]:
+def meet(group: "Group", number: int = 0) -> list[int]:
     """Wait until all members have called this; returns the numbers that the others have passed."""
     tag = group.next_tag()
-    send_notes(group, tag, group.peers, place.to_bytes(ADDRESS_BYTES))
+    send_notes(group, tag, group.peers, number.to_bytes(ADDRESS_BYTES))
     return [int.from_bytes(note) for note in receive_notes(group, tag, group.peers, [ADDRESS_BYTES] * len(group.peers))]
 
 
@@ -310,7 +313,7 @@ def _exchange_addresses(group: "Group", source: np.ndarray) -> Addresses:
     return dict(zip(group.peers, meet(group, address_of(source)), strict=True))
 
 
-def reduce(
+def reduce_in_place(
     group: "Group",
     source: np.ndarray,
     addresses: Addresses,
@@ -318,9 +321,9 @@ def reduce(
     local_spans: np.ndarray,
     dtype: torch.dtype,
 ) -> None:
-    """Sum the spans `own`, (spans, 2) byte offsets, of opened tensors over all members, in order of rank."""
+    """Sum `local_spans`, (spans, 2) byte offsets, of opened tensors over all members, in order of rank."""
     blocks = group.mesh.scratch(BLOCK_BYTES * group.size).reshape(-1, BLOCK_BYTES)
-    done = 0
+    offset = 0
     for first, last in local_spans.tolist():
         for start in range(first, last, BLOCK_BYTES):
             size = min(BLOCK_BYTES, last - start)
@@ -328,8 +331,8 @@ def reduce(
             parts[group.rank] = source[start : start + size]
             for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
                 _read(group, rank, addresses[peer] + start, parts[rank])
-            add(parts, out[done : done + size], dtype)
-            done += size
+            add(parts, out[offset : offset + size], dtype)
+            offset += size
 
 
 def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dtype: torch.dtype) -> None:
@@ -337,8 +340,8 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
     width = torch.empty(0, dtype=dtype).element_size()
     cuts = byte_spans(equal_spans(len(out) // width, group.size), width)
     summed = np.empty(size_of(cuts[group.rank]), np.uint8)
-    with opened(group, source) as addresses:
-        reduce(group, source, addresses, summed, cuts[group.rank], dtype)
+    with opened_for_reading(group, source) as addresses:
+        reduce_in_place(group, source, addresses, summed, cuts[group.rank], dtype)
         sums = _exchange_addresses(group, summed)  # now all have read the sources
         scatter(summed, cuts[group.rank], out)
         gather_in_place(group, sums, out, cuts)
@@ -347,13 +350,13 @@ def all_reduce_in_place(group: "Group", source: np.ndarray, out: np.ndarray, dty
 def gather_in_place(group: "Group", addresses: Addresses, out: np.ndarray, cuts: Sequence[np.ndarray]) -> None:
     """Copy the others' opened parts to their spans of `out`; `cuts` has them per member, (spans, 2) byte offsets."""
     for rank, peer in zip(group.peer_ranks, group.peers, strict=True):
-        done = 0
+        offset = 0
         for start, stop in cuts[rank].tolist():
-            _read(group, rank, addresses[peer] + done, out[start:stop])
-            done += stop - start
+            _read(group, rank, addresses[peer] + offset, out[start:stop])
+            offset += stop - start
 
 
-Copy = Callable[[int, np.ndarray, np.ndarray], None]
+CopyFromMember = Callable[[int, np.ndarray, np.ndarray], None]
 
 
 class ExposedTensors:
@@ -367,23 +370,28 @@ class ExposedTensors:
     """
 
     def __init__(
-        self, rank: int, local_table: np.ndarray, addresses: Sequence[int], copy: Copy, meet: Callable[[], object]
+        self,
+        rank: int,
+        local_table: np.ndarray,
+        addresses: Sequence[int],
+        copy: CopyFromMember,
+        meet: Callable[[], object],
     ) -> None:
         self.copy = copy
         self.meet = meet
         self.tables = np.empty((len(addresses), *local_table.shape), np.int64)
         self.tables[rank] = local_table
-        for other, place in enumerate(addresses):
+        for other, address in enumerate(addresses):
             if other != rank:
-                here = np.array([[address_of(self.tables[other]), local_table.nbytes]])
-                copy(other, np.array([[place, local_table.nbytes]]), here)
+                local = np.array([[address_of(self.tables[other]), local_table.nbytes]])
+                copy(other, np.array([[address, local_table.nbytes]]), local)
 
 
-def copy(group: "Group", rank: int, there: np.ndarray, here: np.ndarray) -> None:
+def copy_from_member(group: "Group", rank: int, remote: np.ndarray, local: np.ndarray) -> None:
     """Copy pieces of a member's memory; raises PeerLost when that can't be read any more."""
     peer = group.members[rank]
     link = group.mesh.links.get(peer)
-    if link is None or link.memory is None or not link.memory.copy(there, here):  # wait for the view without it
+    if link is None or link.memory is None or not link.memory.copy(remote, local):  # wait for the view without it
         what = f"a view without worker {peer}, which has ended"
         group.mesh.wait(lambda: False, what=lambda: what, needs=lambda: (peer,))
 
@@ -395,4 +403,4 @@ def table_of(tensors: Sequence[torch.Tensor | None]) -> np.ndarray:
 
 
 def _read(group: "Group", rank: int, address: int, out: np.ndarray) -> None:
-    copy(group, rank, np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))
+    copy_from_member(group, rank, np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from elaswave.links.mesh import Mesh
 
 TAG_MAX = (1 << 31) - 1
-COLLECTIVE = 1 << 31
+COLLECTIVE_TAG_BIT = 1 << 31
 SHIFT_TAG = 0x5A0F
 STAR_BYTES_MAX = 32 << 10
 IN_PLACE_BYTES_MIN = 1 << 20
@@ -53,14 +53,13 @@ class Group:
     def edit(self, epoch: int, spec: GroupSpec) -> None:
         self.epoch = epoch
         self._sequence = 0
-        self._in_place: bool | None = None
+        self._can_read_in_place: bool | None = None
         if spec == self.spec:
             return
         self.spec = spec
         self.members = spec.members
-        me = self.mesh.worker_id
         members = spec.members
-        self.rank = members.index(me)
+        self.rank = members.index(self.mesh.worker_id)
         self.size = len(members)
         self.peers = members[: self.rank] + members[self.rank + 1 :]
 
@@ -71,19 +70,19 @@ class Group:
     def next_tag(self) -> int:
         """A tag for one round of a collective; all members count the same rounds."""
         self._sequence = (self._sequence + 1) & TAG_MAX
-        return COLLECTIVE | self._sequence
+        return COLLECTIVE_TAG_BIT | self._sequence
 
     def isend(self, tensor: torch.Tensor, dst: int, tag: int = 0, *, patient: bool = False) -> PendingMessage:
         """Begin to send to a member; the tensor must not change until the handle is done.
 
         Messages of one tag arrive in order. `patient`, the same for all messages of a tag: let other tags pass.
         """
-        key = (self.members[dst], self.id, self.epoch, self._user(tag))
+        key = (self.members[dst], self.id, self.epoch, self._checked_user_tag(tag))
         return self.mesh.outbox.start(key, flat(tensor), patient=patient)
 
     def irecv(self, tensor: torch.Tensor, src: int, tag: int = 0) -> PendingMessage:
         """Begin to receive from a member; shape and dtype must be those of the sent tensor."""
-        return self.mesh.inbox.post((self.members[src], self.id, self.epoch, self._user(tag)), flat(tensor))
+        return self.mesh.inbox.post((self.members[src], self.id, self.epoch, self._checked_user_tag(tag)), flat(tensor))
 
     def poll(self) -> None:
         self.mesh.poll()
@@ -106,7 +105,7 @@ class Group:
         sending = [self.isend(tensor, rank, SHIFT_TAG) for rank, tensor in sends if tensor.numel()]
         self.wait([*receiving, *sending])
 
-    def _user(self, tag: int) -> int:
+    def _checked_user_tag(self, tag: int) -> int:
         if not 0 <= tag <= TAG_MAX:
             raise ValueError(f"tag = {tag}: use 0 to {TAG_MAX}")
         return tag
@@ -143,7 +142,11 @@ class Group:
         """
         source = flat(x)
         remaining = iter(blocks)
-        with collectives.opened(self, source) if self._reads_in_place(len(source)) else nullcontext() as addresses:
+        with (
+            collectives.opened_for_reading(self, source)
+            if self._reads_in_place(len(source))
+            else nullcontext() as addresses
+        ):
             yield lambda out: self._reduce_scatter(x, source, addresses, out, next(remaining))
 
     @contextmanager
@@ -154,10 +157,14 @@ class Group:
         """
         if self.size > 1 and self._all_can_read():
             table = collectives.table_of(tensors)
-            with collectives.opened(self, table) as addresses:
+            with collectives.opened_for_reading(self, table) as addresses:
                 table_addresses = [addresses.get(member, 0) for member in self.members]
                 yield collectives.ExposedTensors(
-                    self.rank, table, table_addresses, partial(collectives.copy, self), partial(collectives.meet, self)
+                    self.rank,
+                    table,
+                    table_addresses,
+                    partial(collectives.copy_from_member, self),
+                    partial(collectives.meet, self),
                 )
         else:
             yield None
@@ -171,11 +178,11 @@ class Group:
         spans: Spans | None,
     ) -> None:
         result = flat(out)
-        cuts = self._cuts(x.numel(), x.element_size(), spans, len(result))
+        cuts = self._checked_byte_spans(x.numel(), x.element_size(), spans, len(result))
         if self.size == 1:
             gather(source, cuts[0], result)
         elif addresses is not None:
-            collectives.reduce(self, source, addresses, result, cuts[self.rank], x.dtype)
+            collectives.reduce_in_place(self, source, addresses, result, cuts[self.rank], x.dtype)
         else:
             collectives.reduce_scatter(self, source, result, cuts, x.dtype)
 
@@ -184,30 +191,33 @@ class Group:
 
     def _all_can_read(self) -> bool:
         """Whether all members can read each other's memory; they agree on it once in an epoch."""
-        if self._in_place is None:
+        if self._can_read_in_place is None:
             links = [self.mesh.links.get(peer) for peer in self.peers]
-            near = all(link is not None and link.near for link in links)  # the same on all members, as it is mutual
-            reads = all(link is not None and link.memory is not None for link in links)
-            self._in_place = near and collectives.agree(self, reads)
-        return self._in_place
+            # All members find the same here, as it is mutual.
+            are_on_one_host = all(link is not None and link.is_on_same_host for link in links)
+            can_read_all = all(link is not None and link.memory is not None for link in links)
+            self._can_read_in_place = are_on_one_host and collectives.agree(self, can_read_all)
+        return self._can_read_in_place
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         """Collect every member's part, its concatenated `spans` of the flat `out`; see `reduce_scatter`."""
         source = flat(x)
         result = flat(out)
-        cuts = self._cuts(out.numel(), out.element_size(), spans, len(source))
+        cuts = self._checked_byte_spans(out.numel(), out.element_size(), spans, len(source))
         if self.size == 1:
             scatter(source, cuts[0], result)
         elif len(result) <= STAR_BYTES_MAX:
             collectives.all_gather_small(self, source, result, cuts)
         elif self._reads_in_place(len(result)):
-            with collectives.opened(self, source) as addresses:
+            with collectives.opened_for_reading(self, source) as addresses:
                 scatter(source, cuts[self.rank], result)
                 collectives.gather_in_place(self, addresses, result, cuts)
         else:
             collectives.all_gather(self, source, result, cuts)
 
-    def _cuts(self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int) -> list[np.ndarray]:
+    def _checked_byte_spans(
+        self, num_elements: int, element_size: int, spans: Spans | None, own_bytes: int
+    ) -> list[np.ndarray]:
         cuts = byte_spans(equal_spans(num_elements, self.size) if spans is None else spans, element_size)
         if len(cuts) != self.size:
             raise ValueError(f"group {self.name}: got spans for {len(cuts)} members, but it has {self.size}")

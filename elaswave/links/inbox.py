@@ -14,7 +14,7 @@ Key = tuple[str, int, int, int]
 """Peer, group, epoch, tag: messages with the same key arrive in the order in which they were sent."""
 
 OFFER_BYTES = FRAME_BYTES_MAX
-OFFERS = 4  # limit of offered pieces that a peer has not read yet, so that it can handle other messages in between
+OFFERS_MAX = 4  # limit of offered pieces that a peer has not read yet, so that it can handle other messages in between
 LOAN_BYTES_MIN = 128 << 10  # the kernel takes smaller messages at once, also where it limits the buffers of sockets
 
 
@@ -27,33 +27,33 @@ class PendingMessage:
 
 
 class Receive(PendingMessage):
-    __slots__ = ("buffer", "got", "view")
+    __slots__ = ("buffer", "received_bytes", "view")
 
     def __init__(self, peer: str, buffer: np.ndarray) -> None:
         super().__init__(peer)
         self.buffer = buffer
         self.view = buffer.data
-        self.got = 0
+        self.received_bytes = 0
 
 
 class Send(PendingMessage):
-    __slots__ = ("buffer", "key", "patient", "sent")
+    __slots__ = ("buffer", "key", "patient", "sent_bytes")
 
     def __init__(self, key: Key, buffer: np.ndarray, patient: bool) -> None:
         super().__init__(key[0])
         self.key = key
         self.buffer = buffer
         self.patient = patient
-        self.sent = 0
+        self.sent_bytes = 0
 
     def push(self, link: Link) -> None:
-        if self.patient and link.read and len(self.buffer) > OFFER_BYTES:
+        if self.patient and link.peer_reads_memory and len(self.buffer) > OFFER_BYTES:
             self._push_offers(link)
-        elif not self.patient and link.read and len(self.buffer) > LOAN_BYTES_MIN:
+        elif not self.patient and link.peer_reads_memory and len(self.buffer) > LOAN_BYTES_MIN:
             self._push_loans(link)
-        elif self.sent < max(len(self.buffer), 1):
+        elif self.sent_bytes < max(len(self.buffer), 1):
             self._push_inline(link)
-        elif link.idle:
+        elif link.is_idle:
             self.done = True
 
     def _push_offers(self, link: Link) -> None:
@@ -61,12 +61,14 @@ class Send(PendingMessage):
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         address = address_of(self.buffer)
-        while self.sent < total and link.offers < OFFERS:
-            size = min(OFFER_BYTES, total - self.sent)
-            link.send(pack(FrameKind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent))
-            self.sent = self.sent + size
-            link.offers = link.offers + 1
-        if self.sent == total and not link.offers and not link.dead:
+        while self.sent_bytes < total and link.offers < OFFERS_MAX:
+            size = min(OFFER_BYTES, total - self.sent_bytes)
+            link.send(
+                pack(FrameKind.OFFER, group=group, epoch=epoch, tag=tag, size=size, place=address + self.sent_bytes)
+            )
+            self.sent_bytes += size
+            link.offers += 1
+        if self.sent_bytes == total and not link.offers and not link.dead:
             link.send(pack(FrameKind.DATA, last=True, group=group, epoch=epoch, tag=tag))
             self.done = True
 
@@ -74,28 +76,28 @@ class Send(PendingMessage):
         """Let the peer read copies: a full socket would make it wait until this worker makes progress again."""
         _, group, epoch, tag = self.key
         total = len(self.buffer)
-        while self.sent < total and len(link.loans) < OFFERS and not link.dead:
-            piece = self.buffer[self.sent : self.sent + OFFER_BYTES].copy()
-            self.sent = self.sent + len(piece)
+        while self.sent_bytes < total and len(link.loans) < OFFERS_MAX and not link.dead:
+            piece = self.buffer[self.sent_bytes : self.sent_bytes + OFFER_BYTES].copy()
+            self.sent_bytes += len(piece)
             place = address_of(piece)
             link.loans[place] = piece
-            last = self.sent == total
+            last = self.sent_bytes == total
             link.send(pack(FrameKind.LOAN, last=last, group=group, epoch=epoch, tag=tag, size=len(piece), place=place))
-        self.done = self.sent == total
+        self.done = self.sent_bytes == total
 
     def _push_inline(self, link: Link) -> None:
         _, group, epoch, tag = self.key
         total = len(self.buffer)
         view = self.buffer.data
-        for start in range(self.sent, max(total, 1), FRAME_BYTES_MAX):
-            if self.patient and not link.idle:
+        for start in range(self.sent_bytes, max(total, 1), FRAME_BYTES_MAX):
+            if self.patient and not link.is_idle:
                 return
             size = min(FRAME_BYTES_MAX, total - start)
             last = start + size == total
             header = pack(FrameKind.DATA, last=last, group=group, epoch=epoch, tag=tag, size=size)
             link.send(header, view[start : start + size])
-            self.sent = start + max(size, 1)
-        self.done = link.idle
+            self.sent_bytes = start + max(size, 1)
+        self.done = link.is_idle
 
 
 class Outbox:
@@ -114,8 +116,8 @@ class Outbox:
         send = Send(key, buffer, patient)
         peer = key[0]
         link = self._links.get(peer)
-        before = (*self._urgent, *self._patient) if patient else self._urgent
-        if link is not None and not any(other.peer == peer for other in before):
+        earlier_sends = (*self._urgent, *self._patient) if patient else self._urgent
+        if link is not None and not any(other.peer == peer for other in earlier_sends):
             send.push(link)
         if not send.done:
             (self._patient if patient else self._urgent).append(send)
@@ -152,34 +154,38 @@ T = TypeVar("T")
 
 
 class Inbox:
-    """Received frames of this epoch and newer ones; `ahead`: the newest of which one of `members` has sent a frame."""
+    """Received frames of this epoch and newer ones.
+
+    Attributes:
+        newest_peer_epoch: the newest epoch in which one of `members` has sent a frame.
+    """
 
     def __init__(self) -> None:
         self.epoch = 0
-        self.ahead = 0
+        self.newest_peer_epoch = 0
         self.members: set[str] = set()
         self.notes: dict[Key, Payload] = {}
         self._posted: dict[Key, deque[Receive]] = {}
-        self._early: dict[Key, deque[EarlyFrame]] = {}
+        self._early_frames: dict[Key, deque[EarlyFrame]] = {}
         self._early_bytes = 0
-        self._asked: dict[str, Link] = {}
+        self._links_awaiting_epoch: dict[str, Link] = {}
 
     def enter(self, epoch: int, members: set[str]) -> None:
         self.epoch = epoch
         self.members = members
-        while self._asked:
-            self._tell_epoch(self._asked.popitem()[1])
+        while self._links_awaiting_epoch:
+            self._tell_epoch(self._links_awaiting_epoch.popitem()[1])
         self._posted.clear()
-        for key in [key for key in self._early if key[2] < epoch]:
-            self._early_bytes -= sum(frame.size for _, frame, _ in self._early.pop(key))
+        for key in [key for key in self._early_frames if key[2] < epoch]:
+            self._early_bytes -= sum(frame.size for _, frame, _ in self._early_frames.pop(key))
         for key in [key for key in self.notes if key[2] < epoch]:
             del self.notes[key]
 
     def post(self, key: Key, buffer: np.ndarray) -> Receive:
         receive = Receive(key[0], buffer)
         self._posted.setdefault(key, deque()).append(receive)
-        while not receive.done and self._expected(key) is receive:
-            if (early := _pop(self._early, key)) is None:
+        while not receive.done and self._next_receive(key) is receive:
+            if (early := _pop(self._early_frames, key)) is None:
                 break
             link, frame, payload = early
             self._early_bytes -= frame.size
@@ -188,28 +194,28 @@ class Inbox:
 
     def payload_target(self, link: Link, frame: Frame) -> memoryview:
         if frame.kind == FrameKind.DATA and frame.epoch >= self.epoch:
-            receive = self._expected((link.peer, frame.group, frame.epoch, frame.tag))
-            if receive is not None and len(receive.view) - receive.got >= frame.size:
-                return receive.view[receive.got : receive.got + frame.size]
+            receive = self._next_receive((link.peer, frame.group, frame.epoch, frame.tag))
+            if receive is not None and len(receive.view) - receive.received_bytes >= frame.size:
+                return receive.view[receive.received_bytes : receive.received_bytes + frame.size]
         return memoryview(bytearray(frame.size))
 
-    def arrived(self, link: Link, frame: Frame, payload: Payload | None) -> None:
+    def on_frame(self, link: Link, frame: Frame, payload: Payload | None) -> None:
         kind = frame.kind
         epoch = frame.epoch
         if kind == FrameKind.READER:
-            link.read = link.near  # a worker on another host can't read this memory
+            link.peer_reads_memory = link.is_on_same_host  # a worker on another host can't read this memory
             return
         if kind == FrameKind.EPOCH and frame.place:
-            self._asked[link.peer] = link
+            self._links_awaiting_epoch[link.peer] = link
         if epoch < self.epoch:
-            if kind == FrameKind.EPOCH and self._asked.pop(link.peer, None):
+            if kind == FrameKind.EPOCH and self._links_awaiting_epoch.pop(link.peer, None):
                 self._tell_epoch(link)
             return
         if kind == FrameKind.TAKEN:
             _release_offer(link, frame.place)
             return
-        if epoch > self.epoch and epoch > self.ahead and link.peer in self.members:
-            self.ahead = epoch
+        if epoch > self.epoch and epoch > self.newest_peer_epoch and link.peer in self.members:
+            self.newest_peer_epoch = epoch
         if kind == FrameKind.EPOCH:
             return
         key = (link.peer, frame.group, epoch, frame.tag)
@@ -217,7 +223,7 @@ class Inbox:
             if len(self.notes) >= NOTES_MAX:
                 raise ProtocolError(f"more than {NOTES_MAX} notes have arrived for which nothing waits")
             self.notes[key] = payload or b""
-        elif (receive := self._expected(key)) is not None:
+        elif (receive := self._next_receive(key)) is not None:
             self._deliver(link, frame, payload, key, receive)
         else:
             self._stash(link, frame, payload, key)
@@ -227,8 +233,8 @@ class Inbox:
         link.send(pack(FrameKind.EPOCH, epoch=self.epoch))
 
     def _deliver(self, link: Link, frame: Frame, payload: Payload | None, key: Key, receive: Receive) -> None:
-        start = receive.got
-        stop = receive.got + frame.size
+        start = receive.received_bytes
+        stop = receive.received_bytes + frame.size
         if stop > len(receive.view) or (frame.last and stop != len(receive.view)):
             raise ProtocolError(f"worker {link.peer} sent {stop} bytes for a receive of {len(receive.view)}")
         if frame.kind in (FrameKind.OFFER, FrameKind.LOAN):
@@ -236,7 +242,7 @@ class Inbox:
                 return  # the peer has ended or is about to: the offered data is lost
         elif isinstance(payload, bytes) or (payload is not None and payload.obj is not receive.view.obj):
             receive.view[start:stop] = payload
-        receive.got = stop
+        receive.received_bytes = stop
         if frame.last:
             receive.done = True
             _pop(self._posted, key)
@@ -251,9 +257,9 @@ class Inbox:
         self._early_bytes += frame.size
         if self._early_bytes > STASH_BYTES_MAX:
             raise ProtocolError(f"more than {STASH_BYTES_MAX} bytes have arrived for which no receive is posted")
-        self._early.setdefault(key, deque()).append((link, frame, payload))
+        self._early_frames.setdefault(key, deque()).append((link, frame, payload))
 
-    def _expected(self, key: Key) -> Receive | None:
+    def _next_receive(self, key: Key) -> Receive | None:
         queue = self._posted.get(key)
         return queue[0] if queue else None
 
@@ -271,7 +277,7 @@ def _pop(queues: dict[Key, deque[T]], key: Key) -> T | None:
 
 def _read_offer(link: Link, frame: Frame, out: np.ndarray) -> bool:
     """Read what a peer has offered, and confirm it; false when that can't be read any more."""
-    if not link.fetch(frame.place, out):
+    if not link.read_peer_memory(frame.place, out):
         return False
     link.send(pack(FrameKind.TAKEN, epoch=frame.epoch, place=frame.place))
     return True
@@ -294,25 +300,26 @@ class EpochWatch:
 
     epoch: int = 0  # of the worker's view
     # epoch of the first view that invalidates the current work; has no effect once that is entered
-    interrupted: int = 0
-    broken: dict[str, float] = field(default_factory=dict)  # by worker, when the link to it broke
+    interrupted_by_epoch: int = 0
+    broken_since_s: dict[str, float] = field(default_factory=dict)  # by worker, when the link to it broke
     _ahead_since_s: float | None = None
 
     def enter(self, epoch: int) -> None:
         self.epoch = epoch
         self._ahead_since_s = None
-        self.broken.clear()
+        self.broken_since_s.clear()
 
-    def verdict(self, now: float, ahead: int, needs: Callable[[], Iterable[str]]) -> int | None:
+    def epoch_to_await(self, now: float, newest_peer_epoch: int, needs: Callable[[], Iterable[str]]) -> int | None:
         """The epoch to wait for instead, if any; `needs` returns the workers whose messages are missing."""
-        if self.interrupted > self.epoch:
-            return self.interrupted
+        if self.interrupted_by_epoch > self.epoch:
+            return self.interrupted_by_epoch
         # a short lead is normal: who enters the next view at the end of a step is ahead of those without the commit
-        if ahead > self.epoch:
-            self._ahead_since_s = now if self._ahead_since_s is None else self._ahead_since_s
+        if newest_peer_epoch > self.epoch:
+            if self._ahead_since_s is None:
+                self._ahead_since_s = now
             if now - self._ahead_since_s > LEFT_BEHIND_S:
-                return ahead
-        latest = now - LEFT_BEHIND_S  # of a needed link that broke before, a view without the lost worker is due
-        if self.broken and any(self.broken.get(peer, latest) < latest for peer in needs()):
+                return newest_peer_epoch
+        long_ago_s = now - LEFT_BEHIND_S  # if a needed link broke before, a view without the lost worker is due
+        if self.broken_since_s and any(self.broken_since_s.get(peer, long_ago_s) < long_ago_s for peer in needs()):
             return self.epoch + 1
         return None

@@ -29,15 +29,22 @@ _PR_SET_PTRACER = 0x59616D61
 _LIBC = ctypes.CDLL(None, use_errno=True)
 
 
-class _Vector(ctypes.Structure):
+class _IoVector(ctypes.Structure):
     _fields_ = (("base", ctypes.c_void_p), ("length", ctypes.c_size_t))
 
 
-_VECTOR = ctypes.POINTER(_Vector)
-_READ = getattr(_LIBC, "process_vm_readv", None)
-if _READ is not None:
-    _READ.argtypes = (ctypes.c_int, _VECTOR, ctypes.c_ulong, _VECTOR, ctypes.c_ulong, ctypes.c_ulong)
-    _READ.restype = ctypes.c_ssize_t
+_IO_VECTOR_POINTER = ctypes.POINTER(_IoVector)
+_PROCESS_VM_READV = getattr(_LIBC, "process_vm_readv", None)
+if _PROCESS_VM_READV is not None:
+    _PROCESS_VM_READV.argtypes = (
+        ctypes.c_int,
+        _IO_VECTOR_POINTER,
+        ctypes.c_ulong,
+        _IO_VECTOR_POINTER,
+        ctypes.c_ulong,
+        ctypes.c_ulong,
+    )
+    _PROCESS_VM_READV.restype = ctypes.c_ssize_t
 
 
 class ReadProbe:
@@ -56,16 +63,18 @@ class PeerMemory:
         """Fill a flat uint8 array; false when the process has ended, or the address isn't mapped there."""
         return self.copy(np.array([[address, len(out)]]), np.array([[address_of(out), len(out)]]))
 
-    def copy(self, there: np.ndarray, here: np.ndarray) -> bool:
+    def copy(self, remote: np.ndarray, local: np.ndarray) -> bool:
         """Copy at most `PIECES_MAX` pieces of the process's memory into local memory; false as in `read`.
 
-        `there` and `here` are (p, 2) int64, address and size of each piece in bytes, both with the same total size.
+        `remote` and `local` are (p, 2) int64, address and size of each piece in bytes, both with the same total size.
         """
-        vectors = [(ctypes.cast(pieces.ctypes.data, _VECTOR), len(pieces)) for pieces in (here, there)]
-        return _READ is not None and _READ(self._pid, *vectors[0], *vectors[1], 0) == int(here[:, 1].sum())
+        vectors = [(ctypes.cast(pieces.ctypes.data, _IO_VECTOR_POINTER), len(pieces)) for pieces in (local, remote)]
+        return _PROCESS_VM_READV is not None and _PROCESS_VM_READV(self._pid, *vectors[0], *vectors[1], 0) == int(
+            local[:, 1].sum()
+        )
 
 
-def attach(sock: socket.socket, probe: bytes) -> PeerMemory | None:
+def attach_peer_memory(sock: socket.socket, probe: bytes) -> PeerMemory | None:
     """The memory of the process at the other end of a unix socket, which has sent `probe`; None if unreadable."""
     if len(probe) != PROBE_BYTES:
         return None
@@ -86,7 +95,7 @@ FRAME_BYTES_MAX = 1 << 20
 INLINE_BYTES_MAX = 32 << 10
 ID_BYTES = 12
 HELLO_BYTES = HEADER_BYTES + ID_BYTES + PROBE_BYTES
-LAST = 1
+LAST_FLAG = 1
 
 
 class FrameKind:
@@ -102,7 +111,7 @@ class FrameKind:
     EPOCH = 8  # 0; 1: the sender waits for the receiver, and asks for its epoch if that is newer; 0: the answer
 
 
-KINDS = frozenset(range(FrameKind.HELLO, FrameKind.EPOCH + 1))
+FRAME_KINDS = frozenset(range(FrameKind.HELLO, FrameKind.EPOCH + 1))
 WITH_PAYLOAD = frozenset((FrameKind.DATA, FrameKind.NOTE))  # frames that are followed by a payload
 
 
@@ -119,19 +128,19 @@ class Frame(NamedTuple):
 def pack(
     kind: int, *, last: bool = False, group: int = 0, epoch: int = 0, tag: int = 0, size: int = 0, place: int = 0
 ) -> bytes:
-    return HEADER.pack(kind, LAST if last else 0, 0, group, epoch, tag, size, place)
+    return HEADER.pack(kind, LAST_FLAG if last else 0, 0, group, epoch, tag, size, place)
 
 
 def parse(buffer: bytes, offset: int) -> Frame:
     """Parse the header at `offset`; raises ProtocolError when the kind is unknown, or a size is above its limit."""
     kind, flags, _, group, epoch, tag, size, place = HEADER.unpack_from(buffer, offset)
-    if kind not in KINDS:
+    if kind not in FRAME_KINDS:
         raise ProtocolError(f"unknown frame kind {kind}")
     if kind in WITH_PAYLOAD and size > (bound := FRAME_BYTES_MAX if kind == FrameKind.DATA else INLINE_BYTES_MAX):
         raise ProtocolError(f"the peer sent a frame of {size} bytes; the limit is {bound}")
     if kind in (FrameKind.OFFER, FrameKind.LOAN) and size > FRAME_BYTES_MAX:
         raise ProtocolError(f"the peer sent an offer of {size} bytes; the limit is {FRAME_BYTES_MAX}")
-    return Frame(kind, bool(flags & LAST), group, epoch, tag, size, place)
+    return Frame(kind, bool(flags & LAST_FLAG), group, epoch, tag, size, place)
 
 
 READ_BYTES = 16 << 10
@@ -143,16 +152,16 @@ DIAL_RETRIES_MAX = 2
 """A host counts as unreachable after this many TCP retransmissions without an acknowledgement: about 3 s."""
 
 
-class Owner(Protocol):
+class LinkOwner(Protocol):
     """The mesh, as far as a link calls it."""
 
     def payload_target(self, link: "Link", frame: Frame) -> memoryview: ...
 
-    def arrived(self, link: "Link", frame: Frame, payload: bytes | memoryview | None) -> None: ...
+    def on_frame(self, link: "Link", frame: Frame, payload: bytes | memoryview | None) -> None: ...
 
-    def came_up(self, link: "Link") -> None: ...
+    def on_link_up(self, link: "Link") -> None: ...
 
-    def broke(self, link: "Link", why: str) -> None: ...
+    def on_link_broken(self, link: "Link", why: str) -> None: ...
 
     def want_write(self, link: "Link", wanted: bool) -> None: ...
 
@@ -171,95 +180,95 @@ class Link:
     """A connection to another worker, from its handshake on.
 
     Attributes:
-        up: both sides have authenticated and sent their hello; `peer` is empty before.
+        is_up: both sides have authenticated and sent their hello; `peer` is empty before.
         memory: all memory of the peer, if it can be read.
-        read: the peer can read all memory of this worker.
+        peer_reads_memory: the peer can read all memory of this worker.
         offers: how many offered pieces of messages in flight the peer has not read yet.
         loans: by address, copies that were offered, and that the peer has not read yet.
-        write_closed: the peer doesn't read any more; what it has sent is still read to the end.
+        is_write_closed: the peer doesn't read any more; what it has sent is still read to the end.
     """
 
-    def __init__(self, owner: Owner, sock: socket.socket, shake: Handshake, hello: bytes) -> None:
+    def __init__(self, owner: LinkOwner, sock: socket.socket, handshake: Handshake, hello: bytes) -> None:
         sock.setblocking(False)
         self._owner = owner
         self.sock = sock
         self.fd = sock.fileno()
-        self._shake = shake
+        self._handshake = handshake
         self._hello = hello
-        self.near = sock.family == socket.AF_UNIX
+        self.is_on_same_host = sock.family == socket.AF_UNIX
         self.peer = ""
-        self.up = False
+        self.is_up = False
         self.dead = False
-        self.write_closed = False
+        self.is_write_closed = False
         self.memory: PeerMemory | None = None
-        self.read = False
+        self.peer_reads_memory = False
         self.offers = 0
         self.loans: dict[int, np.ndarray] = {}
         self._late_loans = self.loans  # of the epoch before: a peer that is still in it may read them
-        self._probe = b""
+        self._peer_probe = b""
         self._queue: deque[_QueuedFrame] = deque()
         self._wants_write = False
-        self._buffer = b""
+        self._unparsed = b""
         self._frame: Frame | None = None
-        self._target: memoryview | None = None
-        self._missing = 0
+        self._payload_rest: memoryview | None = None
+        self._payload_missing_bytes = 0
         self._payload: memoryview | None = None
 
     def start(self) -> None:
-        self._introduce_with(self._shake.hello())
+        self._send_introduction(self._handshake.hello())
 
-    def _introduce_with(self, data: bytes) -> None:
+    def _send_introduction(self, data: bytes) -> None:
         """Send a part of the introduction, which belongs to no epoch and is never dropped."""
         self._enqueue(_QueuedFrame([memoryview(data)], started=True))
 
     def open_memory(self) -> None:
         """From now on read the peer's memory in place, if that is permitted, and notify the peer."""
-        self.memory = attach(self.sock, self._probe) if self.near else None
+        self.memory = attach_peer_memory(self.sock, self._peer_probe) if self.is_on_same_host else None
         if self.memory is not None:
             self.send(pack(FrameKind.READER))
 
-    def fetch(self, address: int, out: np.ndarray) -> bool:
+    def read_peer_memory(self, address: int, out: np.ndarray) -> bool:
         """Fill `out` from the peer's memory; false when that can't be read any more."""
         return self.memory is not None and not self.dead and self.memory.read(address, out)
 
     def send(self, header: bytes, payload: memoryview | None = None) -> None:
         """Queue a frame, and send as much as the kernel accepts; `payload` must not change until all is sent."""
-        if self.dead or self.write_closed:
+        if self.dead or self.is_write_closed:
             return
-        out = _QueuedFrame([memoryview(header)] if payload is None else [memoryview(header), payload])
+        queued = _QueuedFrame([memoryview(header)] if payload is None else [memoryview(header), payload])
         if self._queue:
-            self._enqueue(out)
+            self._enqueue(queued)
             return
         try:
-            sent = self.sock.send(header) if payload is None else self.sock.sendmsg(out.rest)
+            sent = self.sock.send(header) if payload is None else self.sock.sendmsg(queued.rest)
         except BlockingIOError:
             sent = 0
         except OSError:
             self._stop_writing()
             return
-        if _advance(out, sent) < 0:
-            self._enqueue(out)
+        if _advance(queued, sent) < 0:
+            self._enqueue(queued)
 
     @property
-    def idle(self) -> bool:
-        return not self._queue and not self.write_closed
+    def is_idle(self) -> bool:
+        return not self._queue and not self.is_write_closed
 
     @property
     def unanswered(self) -> bool:
         """Whether the peer's host has stopped acknowledging; it still does when only the worker doesn't read."""
-        if self.near:
+        if self.is_on_same_host:
             return False
         state, _, retries = self.sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 3)
         return retries >= (DIAL_RETRIES_MAX if state == SYN_SENT else RETRIES_MAX)
 
-    def _enqueue(self, out: _QueuedFrame) -> None:
-        if not self.write_closed:
-            self._queue.append(out)
+    def _enqueue(self, queued: _QueuedFrame) -> None:
+        if not self.is_write_closed:
+            self._queue.append(queued)
             self.flush()
 
     def _stop_writing(self) -> None:
         """Stop writing after an error. The socket may still hold the peer's last messages, so reading goes on."""
-        self.write_closed = True
+        self.is_write_closed = True
         self._queue.clear()
 
     def flush(self) -> None:
@@ -276,8 +285,8 @@ class Link:
 
     def _send_some(self) -> None:
         buffers: list[memoryview] = []
-        for out in self._queue:
-            buffers += out.rest
+        for queued in self._queue:
+            buffers += queued.rest
             if len(buffers) >= BUFFERS_MAX:
                 break
         sent = self.sock.sendmsg(buffers) if len(buffers) > 1 else self.sock.send(buffers[0])
@@ -289,9 +298,9 @@ class Link:
         self.offers = 0
         self._late_loans = self.loans
         self.loans = {}
-        self._queue = deque(out for out in self._queue if out.started)
-        if self._target is not None:
-            self._target = memoryview(bytearray(self._missing))
+        self._queue = deque(queued for queued in self._queue if queued.started)
+        if self._payload_rest is not None:
+            self._payload_rest = memoryview(bytearray(self._payload_missing_bytes))
 
     def on_event(self, mask: int) -> None:
         if mask & select.EPOLLOUT:
@@ -302,40 +311,40 @@ class Link:
             except BlockingIOError:
                 return
             except (OSError, ProtocolError) as error:
-                self._owner.broke(self, str(error))
+                self._owner.on_link_broken(self, str(error))
 
     def _read(self) -> None:
-        while not self.up:
-            if not self._introduce():
+        while not self.is_up:
+            if not self._read_introduction():
                 return
         for _ in range(READS_MAX):
             if self.dead:
                 return
-            if self._missing:
+            if self._payload_missing_bytes:
                 if not self._read_payload():
                     return
                 continue
             data = self.sock.recv(READ_BYTES)
             if not data:
                 raise ProtocolError("the peer closed the connection")
-            self._parse(self._buffer + data if self._buffer else data)
-            if len(data) < READ_BYTES and not self._missing:
+            self._parse(self._unparsed + data if self._unparsed else data)
+            if len(data) < READ_BYTES and not self._payload_missing_bytes:
                 return
 
     def _read_payload(self) -> bool:
-        assert self._target is not None
-        got = self.sock.recv_into(self._target, self._missing)
+        assert self._payload_rest is not None
+        got = self.sock.recv_into(self._payload_rest, self._payload_missing_bytes)
         if not got:
             raise ProtocolError("the peer closed the connection")
-        self._missing -= got
-        self._target = self._target[got:]
-        if self._missing:
+        self._payload_missing_bytes -= got
+        self._payload_rest = self._payload_rest[got:]
+        if self._payload_missing_bytes:
             return True
         frame = self._frame
         self._frame = None
-        self._target = None
+        self._payload_rest = None
         assert frame is not None
-        self._owner.arrived(self, frame, self._payload)
+        self._owner.on_frame(self, frame, self._payload)
         return True
 
     def _parse(self, data: bytes) -> None:
@@ -345,53 +354,53 @@ class Link:
             frame = parse(data, offset)
             offset += HEADER_BYTES
             if frame.kind not in WITH_PAYLOAD:
-                self._owner.arrived(self, frame, None)
+                self._owner.on_frame(self, frame, None)
                 continue
             available = end - offset
             if available >= frame.size:
                 payload = data[offset : offset + frame.size]
                 offset += frame.size
-                self._owner.arrived(self, frame, payload)
+                self._owner.on_frame(self, frame, payload)
                 continue
             target = self._owner.payload_target(self, frame)
             target[:available] = data[offset:]
             self._frame = frame
             self._payload = target
             offset = end
-            self._target = target[available:]
-            self._missing = frame.size - available
+            self._payload_rest = target[available:]
+            self._payload_missing_bytes = frame.size - available
             break
-        self._buffer = data[offset:] if not self._missing else b""
+        self._unparsed = data[offset:] if not self._payload_missing_bytes else b""
 
-    def _introduce(self) -> bool:
-        wanted = self._shake.wanted_bytes
+    def _read_introduction(self) -> bool:
+        wanted = self._handshake.wanted_bytes
         if wanted:
             data = self.sock.recv(wanted)
             if not data:
                 raise ProtocolError("the peer closed the connection before its hello")
-            answer = self._shake.receive(data)
+            answer = self._handshake.receive(data)
             if answer is not None:
-                self._introduce_with(answer)
-            if self._shake.done:
-                self._introduce_with(pack(FrameKind.HELLO, size=len(self._hello)) + self._hello)
+                self._send_introduction(answer)
+            if self._handshake.done:
+                self._send_introduction(pack(FrameKind.HELLO, size=len(self._hello)) + self._hello)
             return True
-        data = self.sock.recv(HELLO_BYTES - len(self._buffer))
+        data = self.sock.recv(HELLO_BYTES - len(self._unparsed))
         if not data:
             raise ProtocolError("the peer closed the connection before its hello")
-        self._buffer += data
-        if len(self._buffer) == HELLO_BYTES:
-            self._accept_hello(self._buffer)
+        self._unparsed += data
+        if len(self._unparsed) == HELLO_BYTES:
+            self._accept_hello(self._unparsed)
         return True
 
     def _accept_hello(self, data: bytes) -> None:
         frame = parse(data, 0)
-        self._buffer = b""
+        self._unparsed = b""
         if frame.kind != FrameKind.HELLO or frame.size != ID_BYTES + PROBE_BYTES:
             raise ProtocolError("the peer's first frame is not a hello")
         self.peer = data[HEADER_BYTES:-PROBE_BYTES].decode("ascii", "replace")
-        self._probe = data[-PROBE_BYTES:]
-        self.up = True
-        self._owner.came_up(self)
+        self._peer_probe = data[-PROBE_BYTES:]
+        self.is_up = True
+        self._owner.on_link_up(self)
 
     def shut_down(self) -> None:
         """Break the connection, from any thread: both ends find it closed."""
@@ -404,14 +413,14 @@ class Link:
         self.sock.close()
 
 
-def _advance(out: _QueuedFrame, sent: int) -> int:
+def _advance(queued: _QueuedFrame, sent: int) -> int:
     """Remove `sent` bytes from a frame; returns the rest of `sent`, or -1 if the frame isn't complete."""
-    while out.rest and sent >= len(out.rest[0]):
-        sent -= len(out.rest.pop(0))
-        out.started = True
-    if not out.rest:
+    while queued.rest and sent >= len(queued.rest[0]):
+        sent -= len(queued.rest.pop(0))
+        queued.started = True
+    if not queued.rest:
         return sent
     if sent:
-        out.rest[0] = out.rest[0][sent:]
-        out.started = True
+        queued.rest[0] = queued.rest[0][sent:]
+        queued.started = True
     return -1

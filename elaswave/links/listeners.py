@@ -92,7 +92,7 @@ class Listeners:
                 sock.setsockopt(socket.IPPROTO_TCP, option, value)
         self.strangers[sock.fileno()] = Deadline(STRANGER_TIMEOUT_S)
 
-    def overdue(self) -> list[int]:
+    def overdue_fds(self) -> list[int]:
         return [fd for fd, deadline in self.strangers.items() if deadline.passed()]
 
     def close(self) -> None:

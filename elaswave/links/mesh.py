@@ -76,21 +76,23 @@ class Mesh:
         self.links: dict[str, Link] = {}
         self.outbox = Outbox(self.links)
         self.payload_target = self.inbox.payload_target  # links call these two
-        self.arrived = self.inbox.arrived
+        self.on_frame = self.inbox.on_frame
         self._secret = secret
         self._on_broken = on_broken
-        self._reads_peers = transport is Transport.AUTO
+        self._may_read_peer_memory = transport is Transport.AUTO
         self._groups: dict[str, Group] = {}
-        self._by_fd: dict[int, Link] = {}
+        self._links_by_fd: dict[int, Link] = {}
         self._scratch = np.empty(0, np.uint8)
         self.watcher: Watcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
-        self._events = 0
+        self._link_event_count = 0
         self.edits = 0
-        self._known: Mapping[str, object] = {}  # workers of this view; others may have connected from a later one
+        self._view_addresses: Mapping[
+            str, object
+        ] = {}  # workers of this view; others may have connected from a later one
         self._attached: dict[int, Callable[[], None]] = {}  # other descriptors that every wait watches
         self._notifier: DeviceNotifier | None = None
-        self._listen = partial(Listeners, host_id=host_id, transport=transport, bind=bind)
+        self._create_listeners = partial(Listeners, host_id=host_id, transport=transport, bind=bind)
         self.open(worker_id)
 
     def open(self, worker_id: str) -> None:
@@ -99,7 +101,7 @@ class Mesh:
         self._attached.clear()
         self._probe = ReadProbe()
         self._epoll = select.epoll()
-        self._listeners = self._listen(worker_id)
+        self._listeners = self._create_listeners(worker_id)
         self.address = self._listeners.address
         for fd in self._listeners.sockets:
             self._epoll.register(fd, select.EPOLLIN)
@@ -120,13 +122,13 @@ class Mesh:
 
     def interrupt(self, epoch: int) -> None:
         """Make every wait raise PeerLost until an edit reaches `epoch`."""
-        self._epoch_watch.interrupted = max(self._epoch_watch.interrupted, epoch)
+        self._epoch_watch.interrupted_by_epoch = max(self._epoch_watch.interrupted_by_epoch, epoch)
 
     def poll(self, timeout_s: float = 0.0) -> None:
         """Make progress, waiting at most `timeout_s` for an event; raises PeerLost when a newer view interrupts."""
         self._progress(timeout_s)
-        if self._epoch_watch.interrupted > self.epoch:
-            raise PeerLost(self._epoch_watch.interrupted)
+        if self._epoch_watch.interrupted_by_epoch > self.epoch:
+            raise PeerLost(self._epoch_watch.interrupted_by_epoch)
 
     def await_device(self, event: torch.Event) -> None:
         """Wait for an event of a device, and process messages meanwhile; raises PeerLost as `poll` does."""
@@ -166,7 +168,7 @@ class Mesh:
         return self._scratch[:num_bytes]
 
     def close(self) -> None:
-        for link in list(self._by_fd.values()):
+        for link in list(self._links_by_fd.values()):
             self._drop(link)
         self._listeners.close()
         if self._notifier is not None:
@@ -182,9 +184,9 @@ class Mesh:
         self._epoch_watch.enter(epoch)
         links = self.links
         for peer in links.keys() - addresses.keys():
-            if peer in self._known:
+            if peer in self._view_addresses:
                 self._drop(links[peer])
-        self._known = addresses
+        self._view_addresses = addresses
         self._edit_groups(groups, groups)
         members = {peer for group in self._groups.values() for peer in group.peers}
         self.outbox.clear()
@@ -193,15 +195,15 @@ class Mesh:
         self.inbox.enter(epoch, members)
         if not members <= links.keys():
             self.wait(
-                lambda: self._linked(members, addresses),
+                lambda: self._dial_missing(members, addresses),
                 what=lambda: f"links to {sorted(members - links.keys())}",
                 needs=lambda: members - links.keys(),
             )
 
-    def _linked(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
-        """Whether all members are linked; connects to missing ones: of two workers, the one with the larger id."""
+    def _dial_missing(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
+        """Connect to members without a link, and return whether all have one. Of two workers, the larger id dials."""
         missing = members - self.links.keys()
-        dialled = {link.peer for link in self._by_fd.values()} if missing else set()
+        dialled = {link.peer for link in self._links_by_fd.values()} if missing else set()
         for peer in sorted(missing - dialled):
             if self.worker_id > peer:
                 self._dial(peer, addresses[peer])
@@ -214,8 +216,8 @@ class Mesh:
         all members: then no message of a closing group is in flight. Use a new group only after a further collective of
         all members, which ensures that all have the new groups.
         """
-        known = {name: group.spec for name, group in self._groups.items()}
-        self._edit_groups(groups, [name for name in groups if groups[name] != known.get(name)])
+        old_specs = {name: group.spec for name, group in self._groups.items()}
+        self._edit_groups(groups, [name for name in groups if groups[name] != old_specs.get(name)])
 
     def _edit_groups(self, groups: Mapping[str, GroupSpec], changed: Iterable[str]) -> None:
         self.edits += 1
@@ -249,16 +251,16 @@ class Mesh:
         limit_s = self.timeout_s if timeout_s is None else timeout_s
         start = SYSTEM.monotonic()
         waited_s = 0.0
-        report_s = REPORT_S
+        next_report_s = REPORT_S
         last_event_s = 0.0
-        events = self._events
-        reported = ""
+        event_count = self._link_event_count
+        description = ""
         asked = set[Link]()
         try:
             while True:
-                newer = self._epoch_watch.verdict(start + waited_s, self.inbox.ahead, needs)
-                if newer is not None:
-                    raise PeerLost(newer)
+                newer_epoch = self._epoch_watch.epoch_to_await(start + waited_s, self.inbox.newest_peer_epoch, needs)
+                if newer_epoch is not None:
+                    raise PeerLost(newer_epoch)
                 if waited_s >= limit_s:
                     raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
                 self.on_wait()
@@ -266,19 +268,19 @@ class Mesh:
                 if done():
                     return
                 waited_s = SYSTEM.monotonic() - start
-                if self._events != events:
-                    events = self._events
+                if self._link_event_count != event_count:
+                    event_count = self._link_event_count
                     last_event_s = waited_s
-                if waited_s < report_s:
+                if waited_s < next_report_s:
                     continue
-                report_s = waited_s + REPORT_S
-                reported = reported or what()
+                next_report_s = waited_s + REPORT_S
+                description = description or what()
                 self._close_unanswered()
                 self._ask_epoch(needs(), asked)
                 if self.watcher is not None:
-                    self.watcher.waits(needs(), reported, waited_s - last_event_s)
+                    self.watcher.waits(needs(), description, waited_s - last_event_s)
         finally:
-            if reported and self.watcher is not None:
+            if description and self.watcher is not None:
                 self.watcher.goes_on()
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
@@ -290,9 +292,9 @@ class Mesh:
 
     def _progress(self, timeout_s: float) -> None:
         for fd, mask in self._epoll.poll(timeout_s):
-            link = self._by_fd.get(fd)
+            link = self._links_by_fd.get(fd)
             if link is not None:
-                self._events += 1
+                self._link_event_count += 1
                 link.on_event(mask)
             elif fd in self._listeners.sockets:
                 self._accept(fd)
@@ -301,14 +303,14 @@ class Mesh:
         if self.outbox:
             self.outbox.push()
         if self._listeners.strangers:
-            for fd in self._listeners.overdue():
-                self._drop(self._by_fd[fd])
+            for fd in self._listeners.overdue_fds():
+                self._drop(self._links_by_fd[fd])
 
     def _close_unanswered(self) -> None:
         """Close connections to hosts that don't acknowledge; the kernel would retry for a quarter of an hour."""
-        for link in [link for link in self._by_fd.values() if link.unanswered]:
-            self.broke(link, "its host does not answer")
-            if not link.up and link.peer:
+        for link in [link for link in self._links_by_fd.values() if link.unanswered]:
+            self.on_link_broken(link, "its host does not answer")
+            if not link.is_up and link.peer:
                 self._suspect(link.peer, "its host does not answer")
 
     def _accept(self, fd: int) -> None:
@@ -328,31 +330,31 @@ class Mesh:
         self._listeners.admit(sock)
         self._epoll.register(sock.fileno(), select.EPOLLIN)
         probe = self._probe.published if sock.family == socket.AF_UNIX else bytes(PROBE_BYTES)
-        shake = Handshake(self._secret, initiator=initiator, context=b"link")
-        link = Link(self, sock, shake, self.worker_id.encode("ascii") + probe)
-        self._by_fd[link.fd] = link
+        handshake = Handshake(self._secret, initiator=initiator, context=b"link")
+        link = Link(self, sock, handshake, self.worker_id.encode("ascii") + probe)
+        self._links_by_fd[link.fd] = link
         link.start()
         return link
 
-    def came_up(self, link: Link) -> None:
+    def on_link_up(self, link: Link) -> None:
         """A link is ready; of two links to the same worker, keep the newer one."""
         self._listeners.strangers.pop(link.fd, None)
         older = self.links.get(link.peer)
         if older is not None:
             self._drop(older)
         self.links[link.peer] = link
-        self._epoch_watch.broken.pop(link.peer, None)
-        if self._reads_peers:
+        self._epoch_watch.broken_since_s.pop(link.peer, None)
+        if self._may_read_peer_memory:
             link.open_memory()
 
-    def broke(self, link: Link, why: str) -> None:
+    def on_link_broken(self, link: Link, why: str) -> None:
         """A link has broken: drop it and report the peer as suspect; the nodes decide whether the worker is dead."""
-        current = self.links.get(link.peer) is link
+        is_current = self.links.get(link.peer) is link
         self.outbox.push()  # what the kernel has taken counts as sent, even if the peer has left since
         self._drop(link)
-        if current:
-            self._epoch_watch.broken[link.peer] = SYSTEM.monotonic()
-        if link.up:
+        if is_current:
+            self._epoch_watch.broken_since_s[link.peer] = SYSTEM.monotonic()
+        if link.is_up:
             self._suspect(link.peer, why)
 
     def want_write(self, link: Link, wanted: bool) -> None:
@@ -366,7 +368,7 @@ class Mesh:
     def _drop(self, link: Link) -> None:
         if link.dead:
             return
-        self._by_fd.pop(link.fd, None)
+        self._links_by_fd.pop(link.fd, None)
         self._listeners.strangers.pop(link.fd, None)
         try:
             self._epoll.unregister(link.fd)

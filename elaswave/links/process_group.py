@@ -56,16 +56,16 @@ class ElasticProcessGroup(dist.ProcessGroup):
         for operation, pick in EXTREMES:
             if _operation(opts) == operation:
                 for tensor in tensors:
-                    _in_place(tensor, lambda x, pick=pick: self._extreme(x, pick))
+                    _in_place(tensor, lambda x, pick=pick: self._reduce_extreme(x, pick))
                 return done(list(tensors))
-        average = _averages(opts)
+        average = _is_average(opts)
         for tensor in tensors:
             _in_place(tensor, self.group.all_reduce)
             if average:
                 tensor.div_(self.group.size)
         return done(list(tensors))
 
-    def _extreme(self, x: torch.Tensor, pick: Callable[..., torch.Tensor]) -> None:
+    def _reduce_extreme(self, x: torch.Tensor, pick: Callable[..., torch.Tensor]) -> None:
         whole = x.new_empty(self.group.size * x.numel())
         self.group.all_gather(x.view(-1), whole)
         x.copy_(pick(whole.view(self.group.size, *x.shape), dim=0))
@@ -114,7 +114,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def _reduce_scatter_base(
         self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
     ) -> dist.Work:
-        average = _averages(opts)
+        average = _is_average(opts)
         x = inputTensor.contiguous().view(-1)
         _in_place(outputTensor, lambda local_part: self.group.reduce_scatter(x, local_part.view(-1)))
         if average:
@@ -150,7 +150,7 @@ def _operation(opts: Any) -> Any:
     return getattr(opts, "reduceOp", ReduceOp.SUM)
 
 
-def _averages(opts: Any) -> bool:
+def _is_average(opts: Any) -> bool:
     operation = _operation(opts)
     if operation == ReduceOp.AVG:
         return True
@@ -169,7 +169,7 @@ def _in_place(tensor: torch.Tensor, operation: Callable[[torch.Tensor], object])
         tensor.copy_(copy)
 
 
-class _Done(dist.Work):
+class _CompletedWork(dist.Work):
     def __init__(self, result: list[torch.Tensor]) -> None:
         super().__init__()
         self._result = result
@@ -190,4 +190,4 @@ class _Done(dist.Work):
 
 
 def done(result: list[torch.Tensor]) -> dist.Work:
-    return _Done(result)
+    return _CompletedWork(result)

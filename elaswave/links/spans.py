@@ -32,12 +32,12 @@ def pieces(cuts: np.ndarray, num_bytes: int) -> list[np.ndarray]:
     runs = []
     current = []
     room = num_bytes
-    for a, b in cuts.tolist():
-        while a < b:
-            size = min(b - a, room)
-            current.append((a, a + size))
-            a = a + size
-            room = room - size
+    for start, stop in cuts.tolist():
+        while start < stop:
+            size = min(stop - start, room)
+            current.append((start, start + size))
+            start += size
+            room -= size
             if not room:
                 runs.append(np.array(current, np.int64))
                 current = []
@@ -91,7 +91,7 @@ def scatter(source: np.ndarray, cuts: np.ndarray, out: np.ndarray) -> None:
         offset += stop - start
 
 
-_NUMPY = {
+_NUMPY_DTYPES = {
     torch.float32: np.dtype(np.float32),
     torch.float64: np.dtype(np.float64),
     torch.int64: np.dtype(np.int64),
@@ -119,7 +119,7 @@ def flat(tensor: torch.Tensor) -> np.ndarray:
 
 def add(parts: Sequence[np.ndarray], out: np.ndarray, dtype: torch.dtype) -> None:
     """out = ((parts[0] + parts[1]) + parts[2]) ..., flat uint8 arrays of `dtype`; `out` may be the first part."""
-    kind = _NUMPY.get(dtype)
+    kind = _NUMPY_DTYPES.get(dtype)
     size = len(out) if len(parts) == 2 and kind is not None else BLOCK_BYTES  # of two parts, blocks would bring nothing
     for start in range(0, len(out), size or 1):
         stop = start + size

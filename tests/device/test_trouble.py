@@ -50,7 +50,7 @@ def test_a_loop_behind_a_hanging_device_hears_of_a_new_view(late: bool, monkeypa
             return
         entered.append(job.step)
         pretend.hang(hangs=False)
-        job.member.mesh._epoch_watch.interrupted = 0
+        job.member.mesh._epoch_watch.interrupted_by_epoch = 0
 
     monkeypatch.setattr(ActiveWorkers, "recover", recover)
     model = nn.Linear(4, 2)

@@ -85,7 +85,7 @@ def test_every_operation(members: int, transport: str) -> None:
 
 def test_one_that_may_not_read_the_others_gets_the_same() -> None:
     def body(me: Rank) -> str:
-        me.mesh._reads_peers = me.rank != 1
+        me.mesh._may_read_peer_memory = me.rank != 1
         return every_operation(me)
 
     with start(3, body) as ranks:
@@ -149,7 +149,7 @@ def test_who_waits_for_a_member_that_has_gone_on_follows_it(before: bool) -> Non
             with pytest.raises(PeerLost):
                 group.recv(torch.zeros(1), 0)
         elif me.rank == 0 and before:  # it is asked before it goes on
-            me.mesh.wait(lambda: bool(me.mesh.inbox._asked))
+            me.mesh.wait(lambda: bool(me.mesh.inbox._links_awaiting_epoch))
         me.enter().barrier()
         return "ok"
 

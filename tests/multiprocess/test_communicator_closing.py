@@ -115,7 +115,7 @@ def test_waits_that_do_not_need_the_closed_one_go_on() -> None:
             leave(me)
         x = torch.full((10,), float(me.rank))
         if me.rank == 1:
-            me.mesh.wait(lambda: bool(me.mesh._epoch_watch.broken))
+            me.mesh.wait(lambda: bool(me.mesh._epoch_watch.broken_since_s))
             since_s = SYSTEM.monotonic()
             me.mesh.wait(lambda: SYSTEM.monotonic() - since_s > 2.0)
             group.send(x, 0)

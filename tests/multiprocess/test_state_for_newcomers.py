@@ -18,8 +18,8 @@ def test_a_survivor_and_a_newcomer_that_is_not_ready_receive_next_to_nothing():
     def body(me: Rank) -> list:
         world = me.enter()
         received = []
-        arrived = me.mesh.arrived
-        me.mesh.arrived = lambda link, frame, payload: (received.append(frame.size), arrived(link, frame, payload))
+        arrived = me.mesh.on_frame
+        me.mesh.on_frame = lambda link, frame, payload: (received.append(frame.size), arrived(link, frame, payload))
         adopted = []
         engine = SimpleNamespace(
             whole_state=nullcontext, state_to_send=lambda: {"agreed": 7, "weights": WEIGHTS}, adopt_state=adopted.append

@@ -6,7 +6,7 @@ from elaswave.control.detector import Timeouts
 from elaswave.control.primary.membership import JobLimits
 from elaswave.control.primary.roster import NodeRegistry
 from elaswave.control.protocol.messages import Activate, NodeEntry, NodeHello
-from elaswave.links.inbox import OFFERS, Inbox
+from elaswave.links.inbox import OFFERS_MAX, Inbox
 from elaswave.links.link import Frame, FrameKind, parse
 
 
@@ -59,7 +59,7 @@ def test_only_who_asks_is_told_the_epoch_at_once_or_when_it_changes():
     inbox, line = Inbox(), Line()
     inbox.enter(5, {line.peer})
     for epoch, asks, told in ((4, False, []), (4, True, [5]), (5, True, [5])):
-        inbox.arrived(line, Frame(FrameKind.EPOCH, True, 0, epoch, 0, 0, int(asks)), None)
+        inbox.on_frame(line, Frame(FrameKind.EPOCH, True, 0, epoch, 0, 0, int(asks)), None)
         assert [frame.epoch for frame in line.sent] == told
     inbox.enter(6, {line.peer})
     assert [frame.epoch for frame in line.sent] == [5, 6]
@@ -68,6 +68,6 @@ def test_only_who_asks_is_told_the_epoch_at_once_or_when_it_changes():
 def test_a_peer_can_always_write_although_nobody_has_asked_for_what_it_sent():
     inbox, line = Inbox(), Line()
     inbox.enter(1, {line.peer})
-    for tag in range(2 * OFFERS):
-        inbox.arrived(line, Frame(FrameKind.LOAN, True, 0, 1, tag, 8, tag), None)
+    for tag in range(2 * OFFERS_MAX):
+        inbox.on_frame(line, Frame(FrameKind.LOAN, True, 0, 1, tag, 8, tag), None)
         assert (line.sent[-1].kind, line.sent[-1].place) == (FrameKind.TAKEN, tag)

@@ -118,10 +118,10 @@ class _Owner(Inbox):
         self.post((PEER, 7, 5, 3), np.zeros(64, np.uint8))
         self.up = False
 
-    def came_up(self, link: Link) -> None:
+    def on_link_up(self, link: Link) -> None:
         self.up = True
 
-    def broke(self, link: Link, why: str) -> None:
+    def on_link_broken(self, link: Link, why: str) -> None:
         link.close()
 
     def want_write(self, link: Link, wanted: bool) -> None:
@@ -145,7 +145,7 @@ def data_stranger(data: bytes) -> None:
 def data_member(data: bytes) -> None:
     """What a worker receives from one that has proved itself."""
     _, link = _link(data)
-    link._shake.done = link.up = True
+    link._handshake.done = link.is_up = True
     link.peer = PEER
     link.on_event(select.EPOLLIN)
 

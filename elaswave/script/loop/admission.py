@@ -126,7 +126,7 @@ class Admission:
                 look_s=POLL_S,
             )
             if not answer.done:
-                raise PeerLost(member.mesh.inbox.ahead)
+                raise PeerLost(member.mesh.inbox.newest_peer_epoch)
             with member.phase(Phase.MIGRATE, {}):
                 self._meet(can_join=can_join)
             if workers.has_state:
@@ -139,14 +139,14 @@ class Admission:
         try:
             self._member.mesh.poll()
             if self._is_left_behind:
-                raise PeerLost(self._member.mesh.inbox.ahead)
+                raise PeerLost(self._member.mesh.inbox.newest_peer_epoch)
         except PeerLost:
             self._workers.recover()
 
     @property
     def _is_left_behind(self) -> bool:
         """Whether the others have entered a view that has interrupted nothing, as one with a further member."""
-        return self._member.mesh.inbox.ahead > self._member.entered_epoch
+        return self._member.mesh.inbox.newest_peer_epoch > self._member.entered_epoch
 
     # -- both sides --------------------------------------------------------------------------------------------
 

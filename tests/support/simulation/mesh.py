@@ -27,14 +27,14 @@ class SimMesh:
         edits: of groups; nobody counts them here.
         rounds: what members told in each round: (epoch, number) -> worker id -> (what, row).
         parcels: what arrived of a single member: (epoch, what) -> worker id -> row.
-        inbox: where `ahead` is looked for.
+        inbox: where `newest_peer_epoch` is looked for.
     """
 
     def __init__(self, worker: SimWorker) -> None:
         self.worker, self.patience = worker, EpochWatch()
         self.links: dict[str, End] = {}
         self.members: tuple[str, ...] = ()
-        self.ahead = self.edits = 0
+        self.newest_peer_epoch = self.edits = 0
         self.rounds: dict[tuple[int, int], dict[str, tuple[str, Any]]] = {}
         self.parcels: dict[tuple[int, str], dict[str, Any]] = {}
         self.inbox = self
@@ -64,7 +64,7 @@ class SimMesh:
 
     def interrupt(self, epoch: int) -> None:
         """As `Mesh.interrupt`."""
-        self.patience.interrupted = max(self.patience.interrupted, epoch)
+        self.patience.interrupted_by_epoch = max(self.patience.interrupted_by_epoch, epoch)
 
     def listeners(self) -> list[int]:
         """As `Mesh.listeners`."""
@@ -120,14 +120,14 @@ class SimMesh:
             self._broke(peer, end)
             return
         self.links[peer] = end
-        self.patience.broken.pop(peer, None)
+        self.patience.broken_since_s.pop(peer, None)
         end.on_message = lambda said: self.worker.mesh_event(lambda: self._arrived(peer, *said))
         end.on_close = lambda: self.worker.mesh_event(lambda: self._broke(peer, end))
 
     def _broke(self, peer: str, end: End) -> None:
         if self.links.get(peer) is end:
             del self.links[peer]
-            self.patience.broken[peer] = self.worker.now()
+            self.patience.broken_since_s[peer] = self.worker.now()
         self.worker.agent.suspect(peer)
 
     def close(self) -> None:
@@ -141,8 +141,8 @@ class SimMesh:
     def _arrived(self, peer: str, epoch: int, number: int, what: str, row: Any) -> None:
         if epoch < self.patience.epoch:
             return
-        if epoch > self.patience.epoch and epoch > self.ahead and peer in self.members:
-            self.ahead = epoch
+        if epoch > self.patience.epoch and epoch > self.newest_peer_epoch and peer in self.members:
+            self.newest_peer_epoch = epoch
         if number < 0:
             self.parcels.setdefault((epoch, what), {})[peer] = row
         else:

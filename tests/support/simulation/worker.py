@@ -126,8 +126,8 @@ class SimWorker(Process):
         """As `Mesh.poll`: between two operations."""
         self._progress()
         patience = self.mesh.patience
-        if patience.interrupted > patience.epoch:
-            raise PeerLost(patience.interrupted)
+        if patience.interrupted_by_epoch > patience.epoch:
+            raise PeerLost(patience.interrupted_by_epoch)
 
     def _progress(self) -> None:
         while self.mesh_in:
@@ -197,7 +197,7 @@ class SimWorker(Process):
             return True
         now = self.now()
         if isinstance(request, Wait):
-            newer = self.mesh.patience.verdict(now, self.mesh.ahead, request.needs)
+            newer = self.mesh.patience.epoch_to_await(now, self.mesh.newest_peer_epoch, request.needs)
             if newer is not None:
                 raise PeerLost(newer)
         limit_s = COLLECTIVE_TIMEOUT_S if isinstance(request, Wait) else request.timeout_s

@@ -5,7 +5,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from elaswave.errors import ProtocolError
-from elaswave.links.link import FRAME_BYTES_MAX, HEADER, HEADER_BYTES, INLINE_BYTES_MAX, KINDS, FrameKind, pack, parse
+from elaswave.links.link import (
+    FRAME_BYTES_MAX,
+    FRAME_KINDS,
+    HEADER,
+    HEADER_BYTES,
+    INLINE_BYTES_MAX,
+    FrameKind,
+    pack,
+    parse,
+)
 
 U32, U64 = st.integers(0, (1 << 32) - 1), st.integers(0, (1 << 64) - 1)
 
@@ -25,7 +34,7 @@ def test_packed_is_parsed(last: bool, group: int, epoch: int, tag: int, size: in
     assert parse(bytes(offset) + packed, offset) == (FrameKind.DATA, last, group, epoch, tag, size, place)
 
 
-@pytest.mark.parametrize("kind", [0, max(KINDS) + 1, 255])
+@pytest.mark.parametrize("kind", [0, max(FRAME_KINDS) + 1, 255])
 def test_unknown_kinds_are_refused(kind: int) -> None:
     with pytest.raises(ProtocolError, match=f"unknown frame kind {kind}"):
         parse(header(kind), 0)
@@ -46,6 +55,6 @@ def test_any_bytes_are_refused_or_stay_within_bounds(data: bytes) -> None:
         frame = parse(data, 0)
     except ProtocolError:
         return
-    assert frame.kind in KINDS
+    assert frame.kind in FRAME_KINDS
     if frame.kind in (FrameKind.DATA, FrameKind.OFFER):
         assert frame.size <= FRAME_BYTES_MAX

@@ -45,8 +45,8 @@ def test_stale_frames_are_not_let_in(link: Link) -> None:
     inbox = entered(5)
     buffer = np.zeros(4, np.uint8)
     inbox.post((PEER, GROUP, 5, TAG), buffer)
-    inbox.arrived(link, frame(FrameKind.DATA, 4, size=4), b"old!")
-    inbox.arrived(link, frame(FrameKind.NOTE, 4, size=4), b"old!")
+    inbox.on_frame(link, frame(FrameKind.DATA, 4, size=4), b"old!")
+    inbox.on_frame(link, frame(FrameKind.NOTE, 4, size=4), b"old!")
     assert inbox.notes == {}
     assert not buffer.any()
 
@@ -54,9 +54,9 @@ def test_stale_frames_are_not_let_in(link: Link) -> None:
 def test_newer_frames_wait_for_their_epoch_and_older_ones_are_forgotten(link: Link) -> None:
     inbox = entered(5)
     for epoch in (5, 6):
-        inbox.arrived(link, frame(FrameKind.NOTE, epoch, size=1), b"n")
-        inbox.arrived(link, frame(FrameKind.DATA, epoch, tag=1, size=2), bytes([epoch, epoch]))
-    assert inbox.ahead == 6
+        inbox.on_frame(link, frame(FrameKind.NOTE, epoch, size=1), b"n")
+        inbox.on_frame(link, frame(FrameKind.DATA, epoch, tag=1, size=2), bytes([epoch, epoch]))
+    assert inbox.newest_peer_epoch == 6
     inbox.enter(6, {PEER})
     assert inbox.notes == {(PEER, GROUP, 6, TAG): b"n"}
     buffer = np.zeros(2, np.uint8)
@@ -68,8 +68,8 @@ def test_newer_frames_wait_for_their_epoch_and_older_ones_are_forgotten(link: Li
 def test_who_is_no_member_is_not_ahead(link: Link) -> None:
     inbox = Inbox()
     inbox.enter(5, set())
-    inbox.arrived(link, frame(FrameKind.NOTE, 9), b"")
-    assert inbox.ahead == 0
+    inbox.on_frame(link, frame(FrameKind.NOTE, 9), b"")
+    assert inbox.newest_peer_epoch == 0
 
 
 @pytest.mark.parametrize("size", [3, 5])
@@ -77,7 +77,7 @@ def test_another_size_than_asked_for_is_refused(link: Link, size: int) -> None:
     inbox = entered(1)
     inbox.post((PEER, GROUP, 1, TAG), np.zeros(4, np.uint8))
     with pytest.raises(ProtocolError, match=f"sent {size} bytes for a receive of 4"):
-        inbox.arrived(link, frame(FrameKind.DATA, 1, size=size), bytes(size))
+        inbox.on_frame(link, frame(FrameKind.DATA, 1, size=size), bytes(size))
 
 
 def test_what_nobody_asks_for_is_bounded(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,12 +85,12 @@ def test_what_nobody_asks_for_is_bounded(link: Link, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(inbox_module, "STASH_BYTES_MAX", 10)
     inbox = entered(1)
     for tag in range(10):
-        inbox.arrived(link, frame(FrameKind.NOTE, 1, tag=tag), b"")
+        inbox.on_frame(link, frame(FrameKind.NOTE, 1, tag=tag), b"")
     with pytest.raises(ProtocolError, match="more than 10 notes"):
-        inbox.arrived(link, frame(FrameKind.NOTE, 1, tag=10), b"")
-    inbox.arrived(link, frame(FrameKind.DATA, 1, size=10), bytes(10))
+        inbox.on_frame(link, frame(FrameKind.NOTE, 1, tag=10), b"")
+    inbox.on_frame(link, frame(FrameKind.DATA, 1, size=10), bytes(10))
     with pytest.raises(ProtocolError, match="more than 10 bytes"):
-        inbox.arrived(link, frame(FrameKind.DATA, 1, size=1), bytes(1))
+        inbox.on_frame(link, frame(FrameKind.DATA, 1, size=1), bytes(1))
 
 
 def test_what_a_peer_offers_is_read_in_its_memory_and_whole_when_it_says_so(
@@ -100,14 +100,14 @@ def test_what_a_peer_offers_is_read_in_its_memory_and_whole_when_it_says_so(
     monkeypatch.setattr(link, "send", lambda header: answers.append(parse(header, 0)))
     inbox, there, buffer = entered(1), np.arange(8, dtype=np.uint8), np.zeros(8, np.uint8)
     first, second = (frame(FrameKind.OFFER, 1, size=4, place=address_of(there) + at, last=False) for at in (0, 4))
-    inbox.arrived(link, first, None)
+    inbox.on_frame(link, first, None)
     link.memory = PeerMemory(os.getpid())
     receive = inbox.post((PEER, GROUP, 1, TAG), buffer)
-    inbox.arrived(link, second, None)
+    inbox.on_frame(link, second, None)
     assert buffer.tolist() == there.tolist()
     assert [(answer.kind, answer.epoch) for answer in answers] == 2 * [(FrameKind.TAKEN, 1)]
     assert not receive.done
-    inbox.arrived(link, frame(FrameKind.DATA, 1), b"")
+    inbox.on_frame(link, frame(FrameKind.DATA, 1), b"")
     assert receive.done
 
 
@@ -116,7 +116,7 @@ def test_a_loan_that_comes_early_is_read_and_given_back_at_once(link: Link, monk
     monkeypatch.setattr(link, "send", lambda header: answers.append(parse(header, 0)))
     inbox, there, buffer = entered(1), np.arange(8, dtype=np.uint8), np.zeros(8, np.uint8)
     link.memory = PeerMemory(os.getpid())
-    inbox.arrived(link, frame(FrameKind.LOAN, 1, size=8, place=address_of(there)), None)
+    inbox.on_frame(link, frame(FrameKind.LOAN, 1, size=8, place=address_of(there)), None)
     assert [(answer.kind, answer.place) for answer in answers] == [(FrameKind.TAKEN, address_of(there))]
     assert inbox.post((PEER, GROUP, 1, TAG), buffer).done
     assert buffer.tolist() == there.tolist()
@@ -127,24 +127,24 @@ def test_an_offer_of_a_peer_that_is_gone_never_arrives(link: Link, monkeypatch: 
     link.memory = PeerMemory(os.getpid())
     inbox = entered(1)
     receive = inbox.post((PEER, GROUP, 1, TAG), np.zeros(4, np.uint8))
-    inbox.arrived(link, frame(FrameKind.OFFER, 1, size=4, place=0, last=False), None)
-    assert (receive.got, receive.done) == (0, False)
+    inbox.on_frame(link, frame(FrameKind.OFFER, 1, size=4, place=0, last=False), None)
+    assert (receive.received_bytes, receive.done) == (0, False)
 
 
 def test_only_what_was_offered_can_have_been_read(link: Link) -> None:
     inbox = entered(5)
     link.offers = 1
-    inbox.arrived(link, frame(FrameKind.TAKEN, 4), None)  # of what was offered in an epoch before
+    inbox.on_frame(link, frame(FrameKind.TAKEN, 4), None)  # of what was offered in an epoch before
     assert link.offers == 1
     link.loans[64] = np.zeros(1, np.uint8)
-    inbox.arrived(link, frame(FrameKind.TAKEN, 5, place=64), None)
+    inbox.on_frame(link, frame(FrameKind.TAKEN, 5, place=64), None)
     assert (link.offers, link.loans) == (1, {})
-    inbox.arrived(link, frame(FrameKind.TAKEN, 5), None)
+    inbox.on_frame(link, frame(FrameKind.TAKEN, 5), None)
     with pytest.raises(ProtocolError, match="confirmed an offer that was not made"):
-        inbox.arrived(link, frame(FrameKind.TAKEN, 5), None)
+        inbox.on_frame(link, frame(FrameKind.TAKEN, 5), None)
 
 
 def test_a_worker_of_another_host_reads_nothing_here(link: Link) -> None:
-    link.near = False
-    entered(1).arrived(link, frame(FrameKind.READER, 0), None)
-    assert not link.read
+    link.is_on_same_host = False
+    entered(1).on_frame(link, frame(FrameKind.READER, 0), None)
+    assert not link.peer_reads_memory

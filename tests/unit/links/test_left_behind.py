@@ -38,7 +38,7 @@ class World:
         self._events.append((self._clock.now_s + delay_s, event))
 
     def leave_behind(self) -> None:
-        self.mesh.inbox.ahead = self.mesh.epoch + 1
+        self.mesh.inbox.newest_peer_epoch = self.mesh.epoch + 1
 
 
 @pytest.fixture

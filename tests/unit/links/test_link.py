@@ -26,13 +26,13 @@ class Owner:
     def payload_target(self, link: Link, frame: Frame) -> memoryview:
         return memoryview(bytearray(frame.size))
 
-    def arrived(self, link: Link, frame: Frame, payload: bytes | memoryview | None) -> None:
+    def on_frame(self, link: Link, frame: Frame, payload: bytes | memoryview | None) -> None:
         self.frames.append((frame, None if payload is None else bytes(payload)))
 
-    def came_up(self, link: Link) -> None:
+    def on_link_up(self, link: Link) -> None:
         self.up = True
 
-    def broke(self, link: Link, why: str) -> None:
+    def on_link_broken(self, link: Link, why: str) -> None:
         self.broken.append(why)
         link.close()
 
@@ -105,7 +105,7 @@ def test_a_half_sent_frame_is_finished_and_unsent_ones_are_dropped(pair: Pair) -
     sender, receiver = pair.links
     for i in range(4):
         sender.send(*data(1, bytes([i]) * FRAME_BYTES_MAX))
-    assert not sender.idle
+    assert not sender.is_idle
     sender.leave_epoch()
     sender.send(*data(2, b"new"))
     receiver.leave_epoch()

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from elaswave.links.inbox import OFFER_BYTES, OFFERS, Outbox, Send
+from elaswave.links.inbox import OFFER_BYTES, OFFERS_MAX, Outbox, Send
 from elaswave.links.link import FRAME_BYTES_MAX, Frame, FrameKind, parse
 
 PEER = "b" * 12
@@ -13,14 +13,14 @@ class Wire:
     """A link to a peer that takes what it is given, as long as it is not full."""
 
     def __init__(self) -> None:
-        self.idle, self.dead = True, False
-        self.read, self.offers = False, 0
+        self.is_idle, self.dead = True, False
+        self.peer_reads_memory, self.offers = False, 0
         self.loans: dict[int, np.ndarray] = {}
         self.frames: list[Frame] = []
 
     def send(self, header: bytes, payload: memoryview | None = None) -> None:
         self.frames.append(parse(header, 0))
-        self.idle = False  # it is full after one frame
+        self.is_idle = False  # it is full after one frame
 
     def tags(self) -> list[int]:
         return [frame.tag for frame in self.frames]
@@ -38,7 +38,7 @@ def test_an_activation_is_behind_one_frame_of_state_at_most_in_a_socket():
     activation = start(outbox, ACTIVATION, 2 * FRAME_BYTES_MAX)
     assert wire.tags() == [STATE, ACTIVATION, ACTIVATION]
     while outbox:
-        wire.idle = True
+        wire.is_idle = True
         outbox.push()
     assert state.done
     assert later.done
@@ -49,12 +49,12 @@ def test_an_activation_is_behind_one_frame_of_state_at_most_in_a_socket():
 
 def test_state_is_whole_for_a_peer_that_reads_it_here_once_the_sender_says_so():
     wire = Wire()
-    wire.read = True
+    wire.peer_reads_memory = True
     outbox = Outbox({PEER: wire})
-    pieces = OFFERS + 2
+    pieces = OFFERS_MAX + 2
     state = start(outbox, STATE, pieces * OFFER_BYTES, patient=True)
     for taken in range(pieces):
-        assert len(wire.frames) == min(taken + OFFERS, pieces)
+        assert len(wire.frames) == min(taken + OFFERS_MAX, pieces)
         assert not state.done
         wire.offers -= 1
         outbox.push()
@@ -68,13 +68,13 @@ def test_state_is_whole_for_a_peer_that_reads_it_here_once_the_sender_says_so():
 
 def test_an_activation_is_done_before_a_peer_reads_its_copy():
     wire = Wire()
-    wire.read = True
+    wire.peer_reads_memory = True
     outbox = Outbox({PEER: wire})
-    activation = start(outbox, ACTIVATION, (OFFERS + 1) * OFFER_BYTES)
+    activation = start(outbox, ACTIVATION, (OFFERS_MAX + 1) * OFFER_BYTES)
     assert not activation.done
-    assert len(wire.loans) == OFFERS
+    assert len(wire.loans) == OFFERS_MAX
     assert list(wire.loans) == [frame.place for frame in wire.frames]
     del wire.loans[wire.frames[0].place]
     outbox.push()
     assert activation.done
-    assert [frame.last for frame in wire.frames] == [False] * OFFERS + [True]
+    assert [frame.last for frame in wire.frames] == [False] * OFFERS_MAX + [True]

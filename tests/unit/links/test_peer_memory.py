@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from elaswave.links import link
-from elaswave.links.link import PROBE_BYTES, PeerMemory, ReadProbe, address_of, attach
+from elaswave.links.link import PROBE_BYTES, PeerMemory, ReadProbe, address_of, attach_peer_memory
 
 
 def test_memory_of_another_process_is_read_until_it_is_gone():
@@ -39,9 +39,9 @@ def test_a_card_tells_whether_the_other_end_can_be_read(monkeypatch: pytest.Monk
     with near, far:
         probe = ReadProbe()
         assert len(probe.published) == PROBE_BYTES
-        assert attach(near, probe.published) is not None
-        assert attach(near, probe.published[:-1] + bytes([probe.published[-1] ^ 1])) is None
-        assert attach(near, bytes(PROBE_BYTES)) is None
-        assert attach(near, b"") is None
-        monkeypatch.setattr(link, "_READ", None)
-        assert attach(near, probe.published) is None
+        assert attach_peer_memory(near, probe.published) is not None
+        assert attach_peer_memory(near, probe.published[:-1] + bytes([probe.published[-1] ^ 1])) is None
+        assert attach_peer_memory(near, bytes(PROBE_BYTES)) is None
+        assert attach_peer_memory(near, b"") is None
+        monkeypatch.setattr(link, "_PROCESS_VM_READV", None)
+        assert attach_peer_memory(near, probe.published) is None
