@@ -297,7 +297,7 @@ def agree_on_origin(member: "Member", origin: Path | None) -> Path | None:
     if len(names) > 1:
         why = "workers find different checkpoints; put checkpoint.folder on storage that all hosts share"
         raise ConfigError("checkpoint.resume", folders.AUTO, why)
-    if member.rank == min(member.client.newest.ranks()):
+    if member.rank == min(member.client.newest_view.ranks()):
         print_origin(origin)
     return origin
 

@@ -50,9 +50,9 @@ def let_leave(member: Member, leaving: Collection[str], *, replaced: bool = Fals
             raise Fenced("this worker was slow; a spare takes its place")
         return
     deadline = Deadline(timeout_s, member.recorder.clock)
-    while set(leaving) & set(client.newest.worker_ids()):
+    while set(leaving) & set(client.newest_view.worker_ids()):
         client.wait_view(member.newest_epoch(), deadline)
-    recover(member, client.newest.reason, member.views.at_boundary(member.newest_epoch()))
+    recover(member, client.newest_view.reason, member.views.at_boundary(member.newest_epoch()))
 
 
 def _stop_job(member: Member, group: Group) -> None:
@@ -94,7 +94,7 @@ def finish_together(member: Member) -> bool:
         member.engine.finish()
         member.world().barrier()
     except PeerLost:
-        if not member.client.newest.finished:
+        if not member.client.newest_view.finished:
             recover(member)
             return False
     except Damaged as damaged:

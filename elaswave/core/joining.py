@@ -37,11 +37,11 @@ class SoloClient:
         self.node_id = "solo"
         self.host_id = "solo"
         self.rank = 0
-        self.leaving = False
-        self.spares = 0
+        self.is_leaving = False
+        self.ready_spares = 0
         self.was_signalled = False
         self.status = 0
-        self.memory = 0
+        self.memory_inode = 0
         self.is_interrupted = False
         self.release: Callable[[], object] = lambda: None
         self.on_view: Callable[[View], None] | None = None
@@ -60,7 +60,7 @@ class SoloClient:
         return int(os.environ.get("LOCAL_RANK", "0")), False
 
     @property
-    def newest(self) -> View:
+    def newest_view(self) -> View:
         if self._view is None:
             raise RuntimeError("no view before join()")
         return self._view
@@ -74,11 +74,11 @@ class SoloClient:
     def ignore(self, *_: object, **__: object) -> None:
         """There are no messages, no other workers, and nobody to tell."""
 
-    on_readable = progress = waiting = awaits = suspect = depart = report_error = ignore
+    on_readable = report_progress = report_waiting = report_awaited = suspect = depart = report_error = ignore
 
     def ask_to_leave(self, signal: int) -> None:
         """Handle a signal to end: this process ends after the current step."""
-        self.leaving = True
+        self.is_leaving = True
         self.status = SIGNALLED + signal
         self.is_interrupted = signal == Signals.SIGINT
         sys.stderr.write(f"elaswave: {Signals(signal).name}: ending after the current step; once more to end at once\n")
@@ -179,7 +179,7 @@ def take_rank(member: Member) -> None:
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
     member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare
-    view = client.newest
+    view = client.newest_view
     recorder.identity.update(rank=client.rank, worker_id=client.worker_id, pid=os.getpid())
     if not member.has_committed_step and client.rank == min(view.ranks()):
         run = config.run  # its name is that of the run folder, unless the config sets one
@@ -194,6 +194,6 @@ def take_rank(member: Member) -> None:
         step=member.step,
         node_id=client.node_id,
         started_ticks=started_ticks(os.getpid()),
-        memory=client.memory,
+        memory=client.memory_inode,
         listeners=mesh.listeners(),
     )

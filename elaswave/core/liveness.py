@@ -68,14 +68,14 @@ class Liveness:
         is_new = self.is_last or self._is_new
         losses = self._losses if step == self._step else 0
         limit_s = patience_s(self._settings, self._steps_s, point, is_new=is_new, losses=min(losses, LOSSES_MAX))
-        self._client.progress(step, str(point), limit_s)
+        self._client.report_progress(step, str(point), limit_s)
         self._is_new = False
 
     def note_loading(self, step: int) -> None:
         """The worker waits for a batch of the step after `step`, from storage that may be slow for all."""
         self._where = f"loading of step {step + 1}"
         self._waiting = False
-        self._client.progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
+        self._client.report_progress(step, LOADING, patience_s(self._settings, (), StepPart.FORWARD))
 
     def note_batch_shape(self, shape: Hashable) -> None:
         """The worker is about to reach the computation of a batch of this shape."""
@@ -107,18 +107,18 @@ class Liveness:
         self.check_peers(peers)
         if not self._waiting:
             self._waiting = True
-            self._client.waiting(True)
+            self._client.report_waiting(True)
         if self._settings.hang_factor and quiet_s >= COMPLAINT_SHARE * self._settings.hang_s:
             for peer in peers[:NAMED_MAX]:
-                self._client.awaits(peer, f"{self._where} ({what})", quiet_s)
+                self._client.report_awaited(peer, f"{self._where} ({what})", quiet_s)
 
     def stalls(self, suspect: str, what: str, stalled_s: float) -> None:
         """The device waits in NCCL, and the main thread may wait for the device; see `links.guard.Guard`."""
-        self._client.waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
+        self._client.report_waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
         if self._settings.hang_factor and stalled_s >= COMPLAINT_SHARE * self._settings.hang_s:
-            self._client.awaits(suspect, f"{self._where} ({what})", stalled_s, is_guess=True)
+            self._client.report_awaited(suspect, f"{self._where} ({what})", stalled_s, is_guess=True)
 
     def goes_on(self) -> None:
         if self._waiting:
             self._waiting = False
-            self._client.waiting(False)
+            self._client.report_waiting(False)

@@ -145,7 +145,7 @@ def report_recovery(member: Member, fields: RecoveryFields) -> None:
         epoch=view.epoch,
         lowest_rank=view.members[0].rank,
         plan="; ".join(filter(None, (member.engine.describe_plan(), recovery.reason_of_choice))),
-        memory=member.client.memory,
+        memory=member.client.memory_inode,
         step=member.step,
         **fields,
     )

@@ -23,7 +23,7 @@ StepTime = Callable[[Mapping[str, float]], float]  # slowdown factors by worker 
 
 
 def spares_report(member: Member, step: int) -> list[int]:
-    return [member.client.spares, *member.timings.row(step)]
+    return [member.client.ready_spares, *member.timings.row(step)]
 
 
 class Speeds:

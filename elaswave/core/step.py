@@ -90,7 +90,7 @@ def exchange_reports(
     What `change_members` decides by travels along: the newest view that all know, and who wants to leave.
     """
     gather = gather or partial(gather_rows, group)
-    rows = gather([member.newest_epoch(), member.client.leaving, *report])
+    rows = gather([member.newest_epoch(), member.client.is_leaving, *report])
     member.agreed_epoch = min(row[0] for row in rows)
     member.leavers = {worker_id for worker_id, row in zip(group.members, rows, strict=True) if row[1]}
     return [row[2:] for row in rows]

@@ -189,9 +189,12 @@ class Role:
                 self._set_is_main(True)
                 return
             mesh.send_note(candidate_id, WAITS_TAG, self._section)
-            while not _has_passed(mesh, candidate_id, position) and stay.client.newest.member(candidate_id) is not None:
+            while (
+                not _has_passed(mesh, candidate_id, position)
+                and stay.client.newest_view.member(candidate_id) is not None
+            ):
                 has_next_training_begun = mesh.inbox.newest_peer_epoch > mesh.epoch
-                if deadline.passed() or stay.client.leaving or has_next_training_begun:
+                if deadline.passed() or stay.client.is_leaving or has_next_training_begun:
                     return
                 try:
                     mesh.poll(LOOK_S)
@@ -199,7 +202,7 @@ class Role:
                     continue
                 except ElasWaveError:  # the job is over for this worker, and its launcher tells why
                     return
-            if _has_passed(mesh, candidate_id, position) or _has_finished(stay.client.newest, candidate_id):
+            if _has_passed(mesh, candidate_id, position) or _has_finished(stay.client.newest_view, candidate_id):
                 return
 
     def _release_waiting_workers(self, mesh: Mesh) -> None:

@@ -44,13 +44,13 @@ class NodeClientCore:
     host_id: str = ""
     rank: int = -1  # -1 until it has joined
     local_rank: int | None = None  # the local rank that a spare has taken over; None before
-    leaving: bool = False  # the node asked for a planned leave at the next step boundary
+    is_leaving: bool = False  # the node asked for a planned leave at the next step boundary
     is_interrupted: bool = False  # the reason for that is Ctrl-C
-    spares: int = 0  # how many spares are ready on this node
+    ready_spares: int = 0  # on this node
     view: View | None = None  # the newest one
-    verdict: ElasWaveError | None = None  # why this worker must stop; None while it may go on
+    stop_error: ElasWaveError | None = None  # why this worker must stop; None while it may go on
     on_view: Callable[[View], None] | None = None  # called with every new view
-    memory: int = 0  # inode of the page of its life mutex, which identifies its process's memory; 0 for none
+    memory_inode: int = 0  # of the page of its life mutex, which identifies its process's memory; 0 for none
 
     def handle(self, message: msg.Message) -> None:
         match message:
@@ -62,12 +62,12 @@ class NodeClientCore:
             case msg.Activate(local_rank=local_rank):
                 self.local_rank = local_rank
             case msg.LeaveSoon(is_interrupt=is_interrupt):
-                self.leaving = True
+                self.is_leaving = True
                 self.is_interrupted |= is_interrupt
             case msg.Spares(ready=ready):
-                self.spares = ready
+                self.ready_spares = ready
             case msg.Turned(turn=turn, reason=reason):
-                self.verdict = msg.ERRORS[turn](reason)
+                self.stop_error = msg.ERRORS[turn](reason)
             case _:
                 pass
 
@@ -109,7 +109,7 @@ class NodeClient(NodeClientCore):
         self._stopping = threading.Event()
         self._heartbeats: threading.Thread | None = None
         self.was_signalled = False
-        self.memory = os.fstat(life_mutex.descriptor).st_ino
+        self.memory_inode = os.fstat(life_mutex.descriptor).st_ino
 
     @classmethod
     def connect(cls, *, deadline: Deadline, secret: bytes | None = None) -> Self:
@@ -227,7 +227,7 @@ class NodeClient(NodeClientCore):
                 self._exchange_messages(Deadline(SPARE_POLL_S), "need this spare")
 
     @property
-    def newest(self) -> View:
+    def newest_view(self) -> View:
         """The newest view that was received; only after `join`."""
         if self.view is None:
             raise RuntimeError("no view before join()")
@@ -241,11 +241,11 @@ class NodeClient(NodeClientCore):
         try:
             self._inbox.extend(self._stream.receive())
         except Closed as closed:
-            self.verdict = self.verdict or Fenced(f"the node is gone: {closed}")
+            self.stop_error = self.stop_error or Fenced(f"the node is gone: {closed}")
         while self._inbox:  # if `on_view` raises, the next call handles the rest
             self.handle(self._inbox.popleft())
-        if self.verdict is not None:
-            raise self.verdict
+        if self.stop_error is not None:
+            raise self.stop_error
         if self._stream.unsent:
             with self._lock:
                 self._send_queued()
@@ -263,26 +263,27 @@ class NodeClient(NodeClientCore):
             self._exchange_messages(deadline, f"report a view newer than {newer_than}")
         return self.view
 
-    def progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
+    def report_progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
         """Report the point that this worker has reached. After `patience_s` there it counts as hung; 0: never."""
         points = self._pulse.points + 1
         this_worker.step = step
         self._pulse = msg.Pulse(step=step, stage=stage, points=points, patience_s=patience_s)
 
-    def waiting(self, waits: bool) -> None:
+    def report_waiting(self, waits: bool) -> None:
         """Report with the next heartbeat whether this worker waits for others: then it doesn't count as hung."""
         self._pulse = replace(self._pulse, points=self._pulse.points + 1, waiting=waits)
 
     def report_training_ended(self) -> None:
         """Report that a training has ended, and the script may now take as long as it likes."""
-        self.progress(this_worker.step, msg.RESTS)
+        self.report_progress(this_worker.step, msg.RESTS)
         self._send(self._pulse)
 
     def suspect(self, worker_id: str, why: str) -> None:
         """Report that another worker doesn't respond; its node will check it."""
         self._send(msg.Suspect(worker_id=worker_id, why=why[:WHY_MAX]))
 
-    def awaits(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
+    def report_awaited(self, worker_id: str, why: str, waited_s: float, *, is_guess: bool = False) -> None:
+        """Report that this worker has waited so long for another one, whose node then checks whether that hangs."""
         self._send(msg.Await(worker_id=worker_id, why=why[:WHY_MAX], waited_s=waited_s, is_guess=is_guess))
 
     def depart(self, *, replace: bool = False) -> None:
@@ -291,7 +292,7 @@ class NodeClient(NodeClientCore):
 
     def ask_to_leave(self, signal: int = 0) -> None:
         """Leave at the next step boundary, as if the node had asked for it; a new worker may take over the rank."""
-        self.leaving = True
+        self.is_leaving = True
         self.was_signalled = True
         self.is_interrupted |= signal == SIGINT
 

@@ -30,7 +30,7 @@ def live(told: Connection, environment: Mapping[str, str], number: int) -> None:
         client.finish()
     else:
         client.ask_to_leave()
-        told.send((client.leaving, client.was_signalled))
+        told.send((client.is_leaving, client.was_signalled))
         client.depart()
     client.close()
     told.send("closed")

@@ -45,7 +45,7 @@ def run():
         ready, _, _ = select.select([agent.fileno(), 0], [], [], 30)
         if agent.fileno() in ready:
             agent.on_readable()
-        if agent.leaving:
+        if agent.is_leaving:
             agent.depart()
             agent.close()
             return 0

@@ -21,8 +21,8 @@ COMPLETE_AT = (9, 16)  # steps by which a lost worker has been replaced, so that
 
 def wait_for_all_workers(job) -> None:
     deadline = Deadline(90)
-    while len(job.member.client.newest.members) < int(os.environ.get("WORLD_SIZE", "1")):
-        job.member.client.wait_view(job.member.client.newest.epoch, deadline)
+    while len(job.member.client.newest_view.members) < int(os.environ.get("WORLD_SIZE", "1")):
+        job.member.client.wait_view(job.member.client.newest_view.epoch, deadline)
 
 
 def main() -> None:

@@ -28,8 +28,8 @@ def await_members(job, size):
     if loop.is_catching_up:
         return
     loop.admission._patience_s = 120  # however busy the machine is, they take part in the next step
-    while len(job.member.client.newest.members) < size:
-        job.member.client.wait_view(job.member.client.newest.epoch, deadline)
+    while len(job.member.client.newest_view.members) < size:
+        job.member.client.wait_view(job.member.client.newest_view.epoch, deadline)
     while len(loop.workers.ids) < job.member.world().size and not loop.admission.are_all_ready():
         job.member.mesh.poll()
         assert not deadline.passed()
@@ -49,6 +49,6 @@ def stop_job(job, step):
         return
     os.kill(os.getpid(), signal.SIGTERM)
     deadline = Deadline(60)
-    while not job.member.client.leaving:
+    while not job.member.client.is_leaving:
         job.member.mesh.poll()
         assert not deadline.passed()

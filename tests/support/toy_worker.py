@@ -54,7 +54,7 @@ def work(agent: NodeClient, view: View) -> None:
     while True:
         if select.select([agent.fileno()], [], [], LOOK_S)[0]:
             agent.on_readable()
-        if agent.leaving:
+        if agent.is_leaving:
             agent.depart()
             tell("departed", rank=rank)
             return

@@ -196,7 +196,9 @@ class GoingBack:
         with suppress(DeadlineExceeded):
             while not any(map(self.request.has_all_workers, member.newer_views)):
                 member.client.wait_view(member.newest_epoch(), deadline)
-        member.views.agreed_next = next(filter(self.request.has_all_workers, member.newer_views), member.client.newest)
+        member.views.agreed_next = next(
+            filter(self.request.has_all_workers, member.newer_views), member.client.newest_view
+        )
 
     def note_commit(self) -> None:
         if self.request is not None and self._path is not None:

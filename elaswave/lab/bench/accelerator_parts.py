@@ -369,8 +369,8 @@ def job(kind: str, workers: int, collectives: str, *, small: bool) -> None:
         deadline = Deadline(REPLACED_S)
         if this_worker.is_replaying:
             return
-        while len(client.newest.members) < workers:
-            client.wait_view(client.newest.epoch, deadline)
+        while len(client.newest_view.members) < workers:
+            client.wait_view(client.newest_view.epoch, deadline)
         is_short_of_workers = kind in STRAINS and len(loop_of(job).workers.ids) < workers
         if is_short_of_workers or (workers > 1 and job.member.carrier.used is Collectives.LINKS):
             time.sleep(FORMS_S)

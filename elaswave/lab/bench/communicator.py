@@ -261,7 +261,7 @@ def _survivor(me: Rank) -> dict[str, float]:
         freed = time.monotonic()
     else:
         raise BenchError("a silent peer has sent something")
-    worker.enter(worker.client.newest)
+    worker.enter(worker.client.newest_view)
     recovered = time.monotonic()
     me.meet()
     return {"freed": freed, "recovered": recovered}

@@ -78,7 +78,7 @@ def _option(name: str) -> str:
 
 
 def _speed(word: str) -> float:
-    """As `amount`, and also a small number such as 5e-6."""
+    """As `parse_amount`, and also a small number such as 5e-6."""
     try:
         value = float(word)
     except ValueError:

@@ -69,7 +69,7 @@ class LoopEngine(Engine):
     def release(self) -> None:
         """Nothing needs to be interrupted; but the job may have ended, or gone back."""
         self.loop.rechecks.referee.going_back.follow_others()
-        if self.member.client.newest.finished:
+        if self.member.client.newest_view.finished:
             raise Dismissed("the job was done before this worker could take part")
 
     def describe_plan(self) -> str:

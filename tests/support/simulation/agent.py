@@ -40,8 +40,8 @@ class SimAgent:
         return getattr(self.core, name)
 
     @property
-    def newest(self) -> View:
-        """As `Agent.newest`."""
+    def newest_view(self) -> View:
+        """As `Agent.newest_view`."""
         assert self.core.view is not None
         return self.core.view
 
@@ -58,14 +58,14 @@ class SimAgent:
         self._worker.wait(
             WaitControl(lambda: self.core.view is not None, "a view with this worker in it", deadline.timeout_s)
         )
-        return self.newest
+        return self.newest_view
 
     def wait_view(self, newer_than: int, deadline: Deadline) -> View:
         """As `Agent.wait_view`."""
-        self._worker.wait(WaitControl(lambda: self.newest.epoch > newer_than, "a newer view", deadline.left_s()))
-        return self.newest
+        self._worker.wait(WaitControl(lambda: self.newest_view.epoch > newer_than, "a newer view", deadline.left_s()))
+        return self.newest_view
 
-    def progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
+    def report_progress(self, step: int, stage: str, patience_s: float = 0.0) -> None:
         """The step rides on heartbeats; nobody hangs here but whole processes."""
 
     def suspect(self, peer: str) -> None:

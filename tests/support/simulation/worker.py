@@ -119,8 +119,8 @@ class SimWorker(Process):
         core = self.agent.core
         while self.control_in:
             core.handle(self.control_in.popleft())
-        if core.verdict is not None:
-            raise core.verdict
+        if core.stop_error is not None:
+            raise core.stop_error
 
     def look_up(self) -> None:
         """As `Mesh.poll`: between two operations."""

@@ -69,13 +69,13 @@ class Heard:
     def __init__(self):
         self.said = []
 
-    def progress(self, step, stage, patience_s=0.0):
+    def report_progress(self, step, stage, patience_s=0.0):
         self.said.append(("at", step, stage, patience_s))
 
-    def waiting(self, waits):
+    def report_waiting(self, waits):
         self.said.append(("waiting", waits))
 
-    def awaits(self, worker_id, why, waited_s, *, is_guess=False):
+    def report_awaited(self, worker_id, why, waited_s, *, is_guess=False):
         self.said.append(("guesses" if is_guess else "awaits", worker_id, why))
 
 

@@ -174,7 +174,7 @@ def test_where_a_processor_can_not_a_run_keeps_them_and_others_are_refused(monke
     member: Any = SimpleNamespace(
         config=Config(),
         rank=0,
-        client=SimpleNamespace(newest=SimpleNamespace(ranks=lambda: [0, 1])),
+        client=SimpleNamespace(newest_view=SimpleNamespace(ranks=lambda: [0, 1])),
         recorder=SimpleNamespace(emit=lambda kind, message: told.append(message)),
         flushes_denormals=False,
     )
