@@ -61,7 +61,7 @@ def test_a_checkpoint_is_written_behind_the_next_steps(tmp_path: Path, monkeypat
 
 def test_a_copy_that_does_not_fit_on_the_device_is_made_on_the_host(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(checkpoints, "never_used_memory", lambda device: 1 << 36)
-    own = {"training": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
+    own = {"training_index": 0, "checkpoints": SimpleNamespace(set_training=lambda number: None)}
     kept, job = Kept(), SimpleNamespace(await_device=torch.accelerator.synchronize, **own)
     kept.add(nn.Linear(1 << 10, 1 << 10, bias=False).to("pretend"))
     copy_of = checkpoints.StateSaver(job, kept, dict)._copier()
