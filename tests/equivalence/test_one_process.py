@@ -115,7 +115,7 @@ class Trial:
                 if a < b:
                     parameter = nn.Parameter(old[a:b].clone())
                     parameter.grad = gradient[a:b] * scale
-                    groups[one.decayed].append((a, b, parameter))
+                    groups[len(one.shape) >= 2].append((a, b, parameter))
         pieces = [*groups[True], *groups[False]]
         if not pieces:
             return

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from elaswave.engines.layers.models.build import LowRank, adapt, merge, penalty
+from elaswave.engines.layers.models.build import LowRank, adapt, penalty
 from elaswave.lab.continual.ewc import EWC
 
 
@@ -35,6 +35,13 @@ def test_a_new_adapter_changes_nothing_and_is_all_that_is_trained():
     names = [name for name, p in net.named_parameters() if p.requires_grad]
     assert names == ["first.down", "first.up", "second.down", "second.up"]
     assert sum(p.numel() for p in net.parameters() if p.requires_grad) == 2 * (6 + 8 + 8 + 5)
+
+
+@torch.no_grad()
+def merge(net: nn.Module, adapters: dict[str, LowRank]) -> None:
+    for name, adapter in adapters.items():
+        adapter.base.weight += adapter.change()
+        net.set_submodule(name, adapter.base)
 
 
 def test_merged_layers_compute_what_adapters_did():

@@ -39,10 +39,9 @@ def test_a_layer_finds_its_parameters_in_its_own_order():
     assert TABLE.of_unit(1) == ()
 
 
-def test_spans_cover_everything_and_only_matrices_decay():
+def test_spans_cover_everything():
     spans = TABLE.parameters
     assert [one.start for one in spans] == [0, *(one.stop for one in spans[:-1])]
-    assert [one.decayed for one in spans] == [True, False, False, False, False, True]
     assert TABLE.named_spans()[-1] == ("embedding.token.weight", 18, 30)
     assert TABLE.shapes()["embedding.token.weight"] == (6, 2)
 

@@ -82,14 +82,6 @@ def penalty(adapters: Mapping[str, LowRank], fisher: Mapping[str, Tensor], stren
     return strength * torch.stack(parts).sum()
 
 
-@torch.no_grad()
-def merge(model: nn.Module, adapters: Mapping[str, LowRank]) -> None:
-    for name, adapter in adapters.items():
-        adapter.base.weight += adapter.change()
-        parent, _, last = name.rpartition(".")
-        setattr(model.get_submodule(parent), last, adapter.base)
-
-
 IMPORTANCE = "importance"
 """Suffix: the importance of the weight `w`, as the optimizer `ewc` keeps it, is stored as `w.importance`."""
 

@@ -23,13 +23,12 @@ class ParameterUse:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Parameter:
-    """One weight: `uses` are (layer, name inside it), and the first one names it; `decayed` is for a matrix."""
+    """One weight: `uses` are (layer, name inside it), and the first one names it."""
 
     name: str
     shape: tuple[int, ...]
     start: int
     stop: int
-    decayed: bool
     unit: int
     uses: tuple[tuple[int, str], ...]
     is_trained: bool = True
@@ -121,7 +120,6 @@ def _parameter(uses: Sequence[tuple[int, ParameterUse]], names: Sequence[str], u
         shape=first_use.shape,
         start=start,
         stop=start + prod(first_use.shape),
-        decayed=len(first_use.shape) >= 2,
         unit=unit,
         uses=tuple((number, use.name) for number, use in uses),
         is_trained=any(use.is_trained for _, use in uses),
