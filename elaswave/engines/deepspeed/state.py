@@ -98,9 +98,8 @@ def copy_into_engine(zero: Any, layout: Layout, rank: int, source: TensorBlock) 
                 if name == MASTER:
                     tensor = weights
                 else:
-                    tensor = _optimizer_state(zero, group).setdefault(
-                        name, torch.zeros_like(weights, dtype=values.dtype)
-                    )
+                    zeros = torch.zeros_like(weights, dtype=values.dtype)
+                    tensor = _optimizer_state(zero, group).setdefault(name, zeros)
                 tensor[: last - first].copy_(values[first:last])
 
 

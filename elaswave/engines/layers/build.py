@@ -69,9 +69,9 @@ class MicroBatches:
     @cached_property
     def targets_per_sample(self) -> int:
         """Nominal number of values predicted per sample; the largest of a few samples, as they may differ."""
-        probes = (
-            getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset)))) if self._dataset_batch else [0]
-        )
+        probes = [0]  # samples that are stacked all have one shape
+        if self._dataset_batch:
+            probes = getattr(self._dataset, "probes", range(min(PROBES, len(self._dataset))))
         return max(1, *(count_elements(self._load([index])[1]) for index in probes))
 
     def ids(self, step: int, micro_batch: int) -> SampleIds:
@@ -173,9 +173,8 @@ def _check_options(
     known_options = sorted(parameters.keys() - {"params", "lr"} - settings)
     for name, value in options.items():
         if name not in known_options:
-            raise ConfigError(
-                f"optimizer.options.{name}", value, f"unknown option; known here: {', '.join(known_options)}"
-            )
+            why = f"unknown option; known here: {', '.join(known_options)}"
+            raise ConfigError(f"optimizer.options.{name}", value, why)
 
 
 Schedule = Callable[[torch.optim.Optimizer], Any] | LRScheduler
@@ -276,11 +275,9 @@ ConfigSchedule = Callable[[torch.optim.Optimizer], Any]
 
 def schedule_of(config: Config) -> ConfigSchedule:
     settings = config.optimizer
-    return (
-        _named_schedule(settings)
-        if settings.scheduler
-        else partial(WarmupCosine, config=settings, steps=config.training.steps)
-    )
+    if settings.scheduler:
+        return _named_schedule(settings)
+    return partial(WarmupCosine, config=settings, steps=config.training.steps)
 
 
 def schedule_for_script_optimizer(config: Config) -> ConfigSchedule | None:

@@ -280,9 +280,8 @@ class OptimizerHandle:
             options = options_of(tiny_optimizer(make, groups), state_schema.group_scalars)
             return lambda step: options
         excluded = set(state_schema.group_scalars) - {"lr"}
-        return ScheduledOptions(
-            partial(tiny_optimizer, make, groups), schedule, self._engine.member.config.training.steps, excluded
-        ).at
+        steps = self._engine.member.config.training.steps
+        return ScheduledOptions(partial(tiny_optimizer, make, groups), schedule, steps, excluded).at
 
     @property
     def schema(self) -> Schema:

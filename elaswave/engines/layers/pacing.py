@@ -126,9 +126,8 @@ class Pacing(Speeds):
         present_time = step_time(self.present_plan, parallel, costs, current)
         is_worth_it = step_time(new_plan, parallel, costs, current) < present_time * WORTHWHILE_TIME_SHARE
         better = new_plan if is_worth_it else None
-        self._agreed = replace(
-            self.agreed, considered=current, slowdowns=current if is_worth_it else self.agreed.slowdowns
-        )
+        planned_for = current if is_worth_it else self.agreed.slowdowns
+        self._agreed = replace(self.agreed, considered=current, slowdowns=planned_for)
         if member.index == 0:
             changed = considered.keys() | current.keys() if is_worth_it else considered.keys() ^ current.keys()
             for worker_id in sorted(changed):
@@ -185,9 +184,10 @@ def _report_speed_change(
         index = plan.index_of(worker_id)
         counts.append(len(plan.micro_batches[index]))
         layers.append(len(plan.layers[index]))
-    speed = (
-        "computes as fast as its peers again" if slowdown is None else f"computes {slowdown:.3g}x slower than its peers"
-    )
+    if slowdown is None:
+        speed = "computes as fast as its peers again"
+    else:
+        speed = f"computes {slowdown:.3g}x slower than its peers"
     effects = [f"{counts[0]} -> {counts[1]} micro-batches"] if counts[0] != counts[1] else []
     effects += [f"{layers[0]} -> {layers[1]} layers"] if layers[0] != layers[1] else []
     if not effects:

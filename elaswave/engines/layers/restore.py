@@ -240,9 +240,8 @@ def _initial_shard(layers: Layers, group: Group, ranges: Sequence[Range]) -> tor
 
 
 def _origin_in_members(engine: "LayersEngine", decision: RestorePlan, survey: Survey) -> Origin:
-    source = next(
-        (shards for shards in engine.state.kept_shards() if shards.layout_number == decision.layout_epoch), None
-    )
+    kept = engine.state.kept_shards()
+    source = next((shards for shards in kept if shards.layout_number == decision.layout_epoch), None)
     parts: dict[int, Part] = {}
     if source is None:
         layout = layout_of(

@@ -81,9 +81,8 @@ def salvage(
     next_step_passes = Passes().union(*(report.computed_passes for report in reports if report.step > version))
     lost_next_step = 0.0
     if any(report.step > version for report in reports):
-        computed_passes = all_passes(
-            kept, num_layers
-        )  # a whole step is rolled back, and the work on the next one is lost
+        # a whole step is rolled back, and the work on the next one is lost
+        computed_passes = all_passes(kept, num_layers)
         lost_next_step = sum(repeated_costs(plan.tasks, next_step_passes, costs).values())
     repeated = repeated_costs(tasks, computed_passes, costs)
     return Salvage(

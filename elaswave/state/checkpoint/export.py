@@ -65,10 +65,14 @@ def finish(unfinished: Path, common: CommonState) -> Path:
     if any(name.startswith(TIED_PREFIX) for name in common.shapes):
         info["pipeline_replicated_parameter_patterns"] = [r"tied_modules\..*"]
     groups = [{**group, "params": [number]} for number, group in enumerate(common.groups or [{}])]
-    optimizer = {"dynamic_loss_scale": False, "overflow": False, "clip_grad": common.clip_norm, "param_groups": groups}
-    torch.save(
-        {**optimizer, "ds_version": DEEPSPEED_VERSION, "universal_checkpoint_info": info}, unfinished / OPTIMIZER_FILE
-    )
+    optimizer: dict[str, Any] = {
+        "dynamic_loss_scale": False,
+        "overflow": False,
+        "clip_grad": common.clip_norm,
+        "param_groups": groups,
+    }
+    optimizer |= {"ds_version": DEEPSPEED_VERSION, "universal_checkpoint_info": info}
+    torch.save(optimizer, unfinished / OPTIMIZER_FILE)
     default_scheduler = {"last_batch_iteration": common.step - 1, "last_epoch": common.step}
     model = {
         "module": dict(common.module),

@@ -63,9 +63,11 @@ def _hash_of(spans: Ranges) -> int:
 
 def groups_by_decay(parameters: "Sequence[Parameter]", *, every: bool = False) -> Groups:
     """The default groups: matrices, or `every` parameter, have weight decay; all else has weight_decay 0."""
-    numbers = [
-        int(len(parameter.shape) < 2 and not every) if parameter.is_trained else None for parameter in parameters
-    ]
+    numbers: list[int | None] = []
+    for parameter in parameters:
+        has_decay = every or len(parameter.shape) >= 2
+        number = 0 if has_decay else 1
+        numbers.append(number if parameter.is_trained else None)
     return make_groups(parameters, numbers, (DECAYED, UNDECAYED), is_custom=None in numbers)
 
 

@@ -368,9 +368,8 @@ def _cache_folder() -> Path:
         folder = Path(os.environ.get(CACHE_VARIABLE) or Path.home() / ".cache") / "elaswave" / "tokens"
         folder.mkdir(parents=True, exist_ok=True)
     except (OSError, RuntimeError) as error:  # RuntimeError: there is no home directory
-        raise ConfigError(
-            CACHE_VARIABLE, os.environ.get(CACHE_VARIABLE, ""), f"{error}; name a folder that can be written"
-        ) from error
+        why = f"{error}; name a folder that can be written"
+        raise ConfigError(CACHE_VARIABLE, os.environ.get(CACHE_VARIABLE, ""), why) from error
     return folder
 
 

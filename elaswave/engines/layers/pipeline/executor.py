@@ -287,9 +287,8 @@ class Executor:
         self._between_operations()
         if op.next_member is not None:
             self._send_tensors(outputs, op.next_member, op.tag(op.leg, back=False) + 1, encode_header(outputs))
-            self._gradient_shapes[op.micro_batch, op.start] = shapes_of(
-                [tensor for tensor in outputs if tensor.requires_grad]
-            )
+            with_gradient = [tensor for tensor in outputs if tensor.requires_grad]
+            self._gradient_shapes[op.micro_batch, op.start] = shapes_of(with_gradient)
 
     def _backward_input(self, op: Operation) -> None:
         gradients = () if op.next_member is None else self._receive_gradient(op, op.next_member)

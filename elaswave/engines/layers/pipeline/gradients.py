@@ -41,9 +41,7 @@ class StageGradients:
         self.summed_layers: dict[int, set[int]] = {}  # by micro-batch, those whose gradients are in the sums
         self.set_aside: dict[int, torch.Tensor] = {}  # by unit, sums of those that this worker doesn't hold any more
         self.exponents: Mapping[int, int] = {}  # of this step's scales, by parameter; 0 if missing
-        self.largest_magnitudes: dict[
-            int, float
-        ] = {}  # magnitude in the sums, by parameter; complete without pending reads
+        self.largest_magnitudes: dict[int, float] = {}  # in the sums, by parameter; complete without pending reads
         self.renormalized_rows: dict[int, torch.Tensor] = {}  # rows of embeddings that were renormalised here
         self.magnitudes = MagnitudeReader(self._note_magnitude)
         self.buckets = buckets
@@ -61,9 +59,8 @@ class StageGradients:
         self.buckets = buckets
         self.sums = {}
         for key in buckets.keys:
-            self.sums[key] = (
-                old.get(key) or self._resized(unused, buckets.size(key)) or self._make_accumulator(buckets.size(key))
-            )
+            size = buckets.size(key)
+            self.sums[key] = old.get(key) or self._resized(unused, size) or self._make_accumulator(size)
 
     def _keep_or_set_aside(self, key: BucketKey, accumulator: Accumulator, buckets: Buckets) -> bool:
         """Whether a sum is still needed, in its place or set aside."""

@@ -152,12 +152,8 @@ class Layers:
         number = parameters[0].uses[0][0]
         if (given := self.listed.modules.get(number)) is not None:
             values = {name: self.listed.initial_values(parameter) for name, parameter in given.named_parameters()}
-        elif self.listed.loaded_weights:
-            values = {
-                name: self.listed.loaded_weights[i]
-                for name, i in self.table.of_layer(number)
-                if i in self.listed.loaded_weights
-            }
+        elif loaded := self.listed.loaded_weights:
+            values = {name: loaded[index] for name, index in self.table.of_layer(number) if index in loaded}
         else:
             values = {name: parameter.detach() for name, parameter in self._build_untied(number).named_parameters()}
         return torch.cat([values[parameter.uses[0][1]].reshape(-1) for parameter in parameters])
@@ -183,9 +179,8 @@ class Layers:
         if (values := state.get(parameter.name)) is not None:
             return values.detach().float().clone()
         start = self.table.unit_bounds[parameter.unit][0]
-        return self.initial_values(parameter.unit)[parameter.start - start : parameter.stop - start].view(
-            parameter.shape
-        )
+        unit_values = self.initial_values(parameter.unit)
+        return unit_values[parameter.start - start : parameter.stop - start].view(parameter.shape)
 
     def _defined_elsewhere(self, number: int) -> Mapping[int, list[tuple[str, str]]]:
         """Shared weights that an earlier layer defines: that layer -> (name in this layer, name in that one)."""
@@ -253,9 +248,8 @@ class Layers:
     def _call_build(self, number: int, spec: LayerSpec) -> nn.Module:
         module = spec.build()
         if not isinstance(module, nn.Module):
-            raise model_error(
-                self._model, f"layer {self.names[number]}: build made {type(module).__name__}, not a module"
-            )
+            why = f"layer {self.names[number]}: build made {type(module).__name__}, not a module"
+            raise model_error(self._model, why)
         return module
 
     def _parameter_uses(self, number: int, skeleton: nn.Module) -> tuple[ParameterUse, ...]:

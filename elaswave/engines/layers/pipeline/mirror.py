@@ -66,9 +66,8 @@ class Mirror:
             if id(parameter) not in shared_ids:
                 parameter.data = torch.tensor(torch.nan, dtype=torch.float32).expand(parameter.shape)
         for number, module in self._listed.modules.items():
-            self._mark_missing(
-                number, module, absent=any(id(parameter) not in shared_ids for parameter in module.parameters())
-            )
+            lacks_weights = any(id(parameter) not in shared_ids for parameter in module.parameters())
+            self._mark_missing(number, module, absent=lacks_weights)
         self.note_versions()
 
     def dismiss(self) -> None:
