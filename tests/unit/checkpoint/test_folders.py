@@ -80,6 +80,13 @@ def test_of_several_trainings_in_a_folder_the_last_one_keeps_its_checkpoints(tmp
     assert folders.resolve(str(tmp_path)).name == "step-00000030"
 
 
+def test_only_older_checkpoints_of_the_same_run_are_spared(tmp_path: Path):
+    made(tmp_path, 10, run="20260101-000000-a")
+    made(tmp_path, 20, 30, 40, run="20260102-000000-a")
+    folders.prune(folders.path_of_step(tmp_path, 40), keep=1, stays=lambda step, newest: step <= newest // 2)
+    assert steps_in(tmp_path) == [20, 40]
+
+
 def test_a_clock_that_was_set_back_costs_no_new_checkpoint(tmp_path: Path):
     made(tmp_path, 50, 60, run="20260102-000000-a")
     made(tmp_path, 10, run="20260101-000000-a")
