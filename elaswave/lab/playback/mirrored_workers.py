@@ -81,7 +81,7 @@ class MirroredGroup(Group):
 
 
 class MirroredMesh(mesh.Mesh):
-    def _linked(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
+    def _dial_missing(self, members: set[str], addresses: Mapping[str, Mapping[str, object]]) -> bool:
         return True
 
     def await_device(self, event: torch.Event) -> None:
