@@ -48,7 +48,7 @@ class Line:
     def __init__(self) -> None:
         self.sent: list[Frame] = []
 
-    def fetch(self, address: int, out: object) -> bool:
+    def read_peer_memory(self, address: int, out: object) -> bool:
         return True
 
     def send(self, header: bytes) -> None:
