@@ -11,7 +11,7 @@ EXPORTS = {
     "checkpoint.kept_file": "read save weights_in write",
     "checkpoint.tensors": "CheckpointPart MASTER Span pieces read_buffers read_into write",
     "max_norm": "NormLimit changed_rows limit_of renormalize renormalize_in_shard",
-    "numerics.audit": "SumDigests",
+    "numerics.audit": "SumAudit SumDigests",
     "numerics.collectives": "Collectives",
     "numerics.digests": "Digests combine digest digest_of_all first_difference flat impression start_digest_of_all",
     "numerics.flat_sums": "Accumulator MagnitudeReader add_exactly convert_all divisor_on dtype_of_sums to_float",

@@ -78,7 +78,7 @@ def digest_part(part: Part, bounds: Sequence[Range], dtype: torch.dtype) -> Shar
 
 
 def _update_of(gradient: torch.Tensor, start: torch.Tensor | None) -> torch.Tensor:
-    """What holders compute the next version from, see `Copy`."""
+    """What holders compute the next version from, see `ShardCopy`."""
     row = as_float(gradient)
     return row[None] if start is None else torch.stack([row, start.to(row.device)])
 
