@@ -163,7 +163,7 @@ class Carrier:
 
         Aborted operations seem to have worked. This sends nothing, and after a read from the device it doesn't wait.
         """
-        if not self._unconfirmed or self._edits != self._mesh.edits:
+        if not self._unconfirmed or self._edits != self._mesh.edit_count:
             return
         try:
             for process_group in self._unconfirmed:
@@ -200,14 +200,14 @@ class Carrier:
     def present(self, group: Group, device: torch.device) -> Group | TorchGroup:
         """What is going to carry the tensors of this step, as far as that is known already."""
         process_group = (
-            (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edits else None
+            (self._groups or {}).get(group.members) if self._agreed and self._edits == self._mesh.edit_count else None
         )
         return group if process_group is None or process_group.device != device else process_group
 
     @property
     def is_on(self) -> bool:
         """Whether process groups have carried the gradients of this step, and the members are still the same."""
-        return self.used is not Collectives.LINKS and self._edits == self._mesh.edits
+        return self.used is not Collectives.LINKS and self._edits == self._mesh.edit_count
 
     def expects_nccl(self) -> bool:
         """Whether NCCL carries this job's tensors, or will once it has formed; the same on all, after a `carry`."""
@@ -270,7 +270,7 @@ class Carrier:
 
     def _form_and_agree(self, everyone: Group, groups: Sequence[Group], device: torch.device) -> None:
         """Continue to form process groups, if that is under way, and agree on whether to use them from now on."""
-        if self._edits != self._mesh.edits:
+        if self._edits != self._mesh.edit_count:
             self._begin_anew(everyone, device)
         if self._agreed or self._failures >= FAILURES_MAX:
             return
@@ -297,7 +297,7 @@ class Carrier:
     def _begin_anew(self, everyone: Group, device: torch.device) -> None:
         """The groups were edited: agree on how often process groups of these very members have failed."""
         self.end()
-        self._edits = self._mesh.edits
+        self._edits = self._mesh.edit_count
         failures = self._failures if everyone.members == self._members else 0
         rows = gather_json(everyone, [failures, serial(device) if self._kind is Collectives.NCCL else ""])
         self._members = everyone.members

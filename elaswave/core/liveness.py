@@ -101,7 +101,7 @@ class Liveness:
                 f"{self._settings.tries})"
             )
 
-    def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
+    def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
         """The worker is blocked until `peers` continue; see `links.mesh.Watcher`."""
         peers = list(peers)
         self.check_peers(peers)
@@ -112,13 +112,13 @@ class Liveness:
             for peer in peers[:NAMED_MAX]:
                 self._client.report_awaited(peer, f"{self._where} ({what})", quiet_s)
 
-    def stalls(self, suspect: str, what: str, stalled_s: float) -> None:
+    def on_device_stalled(self, suspect: str, what: str, stalled_s: float) -> None:
         """The device waits in NCCL, and the main thread may wait for the device; see `links.guard.Guard`."""
         self._client.report_waiting(self._waiting)  # counts as progress, so that this worker isn't taken for hung
         if self._settings.hang_factor and stalled_s >= COMPLAINT_SHARE * self._settings.hang_s:
             self._client.report_awaited(suspect, f"{self._where} ({what})", stalled_s, is_guess=True)
 
-    def goes_on(self) -> None:
+    def on_wait_ended(self) -> None:
         if self._waiting:
             self._waiting = False
             self._client.report_waiting(False)

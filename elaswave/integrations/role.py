@@ -23,7 +23,7 @@ from elaswave.core.stay import Stay, current_stay
 from elaswave.errors import DeadlineExceeded, ElasWaveError, PeerLost
 from elaswave.job import Job
 from elaswave.launch.bootstrap import is_worker_itself
-from elaswave.links.mesh import LOOK_S, Mesh
+from elaswave.links.mesh import POLL_MAX_S, Mesh
 from elaswave.script.loop.engine import LoopEngine
 from elaswave.script.loop.loop import Loop
 from elaswave.script.variables import openings
@@ -197,7 +197,7 @@ class Role:
                 if deadline.passed() or stay.client.is_leaving or has_next_training_begun:
                     return
                 try:
-                    mesh.poll(LOOK_S)
+                    mesh.poll(POLL_MAX_S)
                 except PeerLost:
                     continue
                 except ElasWaveError:  # the job is over for this worker, and its launcher tells why

@@ -33,14 +33,14 @@ class BackgroundReader:
         self.rank = group.rank
         self.size = group.size
         self._group = group
-        self._mesh_edit_count = group.mesh.edits
+        self._mesh_edit_count = group.mesh.edit_count
         self._board = board.numpy()
         links = {rank: group.mesh.links.get(group.members[rank]) for rank in group.peer_ranks}
         self._peers = {rank: (boards[rank], None if link is None else link.memory) for rank, link in links.items()}
         self._never_set = threading.Event()  # to pause on
 
     def serves(self, group: "Group") -> bool:
-        return group is self._group and group.mesh.edits == self._mesh_edit_count
+        return group is self._group and group.mesh.edit_count == self._mesh_edit_count
 
     @contextmanager
     def exposing(self, tensors: Sequence[torch.Tensor | None]) -> Iterator[ExposedTensors]:

@@ -20,11 +20,11 @@ from elaswave.links.torch_group import NoMemoryAccess, TorchGroup
 TRANSFER_BLOCK = 1 << 18  # limit of elements of each member in one block
 BLOCK_TOTAL = 1 << 22  # the same, of all members together
 SHIFT_BYTES = 8 << 20  # of each tensor in one round of a shift
-TURNS = 2  # buffers per direction: one is reduced while the other is copied
-_IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
+BUFFERS_PER_DIRECTION = 2  # buffers per direction: one is reduced while the other is copied
+_BUFFERS_STILL_IN_USE = list[torch.Tensor]()  # buffers that a device still used when their owner was deleted
 
 
-def block_of(num_members: int) -> int:
+def block_elements(num_members: int) -> int:
     """Elements of each member in one block; equal on all members."""
     return max(1, min(TRANSFER_BLOCK, BLOCK_TOTAL // num_members))
 
@@ -36,11 +36,12 @@ class BounceBuffers:
         self._device = device
         self._mesh = mesh
         self._turn = 0
-        self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(TURNS)]
-        self._copied: list[torch.Event | None] = [None] * TURNS
+        self._buffers = [torch.empty(0, dtype=torch.uint8) for _ in range(BUFFERS_PER_DIRECTION)]
+        self._copied: list[torch.Event | None] = [None] * BUFFERS_PER_DIRECTION
 
     def take(self, size: int, dtype: torch.dtype) -> torch.Tensor:
-        turn = self._turn = (self._turn + 1) % TURNS
+        turn = (self._turn + 1) % BUFFERS_PER_DIRECTION
+        self._turn = turn
         if (copied := self._copied[turn]) is not None:
             self._mesh.await_device(copied)
             self._copied[turn] = None
@@ -60,7 +61,7 @@ class BounceBuffers:
     def __del__(self) -> None:
         """Never free memory that the device still uses, and never wait for a device that may hang."""
         with suppress(Exception):  # at interpreter exit, or after a device error
-            _IN_USE.extend(
+            _BUFFERS_STILL_IN_USE.extend(
                 buffer
                 for buffer, copied in zip(self._buffers, self._copied, strict=True)
                 if copied and not copied.query()
@@ -90,11 +91,11 @@ class DeviceGroup(NoMemoryAccess):
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
-        """See `Group.reducing`; a block has at most `block_of(size)` elements of each member."""
+        """See `Group.reducing`; a block has at most `block_elements(size)` of each member."""
         staging = self._staging
         remaining = [spans or equal_spans(x.numel(), self.size) for spans in reversed(blocks)]
         if self.size == 1:
-            yield lambda out: self._copy(x, remaining.pop()[0], out)
+            yield lambda out: self._copy_spans(x, remaining.pop()[0], out)
             return
         in_flight = deque[tuple[torch.Event, torch.Tensor, Spans]]()
 
@@ -113,20 +114,20 @@ class DeviceGroup(NoMemoryAccess):
                 staging.incoming.release_after(record_event(self.device))
 
         try:
-            for _ in range(TURNS):
+            for _ in range(BUFFERS_PER_DIRECTION):
                 copy_next()
             yield reduce_next
         finally:
             staging.copies.join()
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        parts = blocks(spans or equal_spans(x.numel(), self.size), block_of(self.size))
-        at = 0
+        parts = blocks(spans or equal_spans(x.numel(), self.size), block_elements(self.size))
+        offset = 0
         with self.reducing(x, parts) as reduce_next:
             for part in parts:
                 size = count(part[self.rank])
-                reduce_next(out[at : at + size])
-                at += size
+                reduce_next(out[offset : offset + size])
+                offset += size
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
         if self.size == 1:
@@ -134,22 +135,22 @@ class DeviceGroup(NoMemoryAccess):
             spread(x, spans[0], out)
             return
         staging = self._staging
-        at = 0
-        remaining = blocks(spans or equal_spans(out.numel(), self.size), block_of(self.size))[::-1]
+        offset = 0
+        remaining = blocks(spans or equal_spans(out.numel(), self.size), block_elements(self.size))[::-1]
         in_flight = deque[tuple[torch.Event, torch.Tensor, Spans]]()
 
         def copy_next() -> None:
-            nonlocal at
+            nonlocal offset
             if remaining:
                 part = remaining.pop()
-                start = at
-                at += count(part[self.rank])
-                arrived, on_host, _ = self._copy_to_host(x, [[(start, at)]])
+                start = offset
+                offset += count(part[self.rank])
+                arrived, on_host, _ = self._copy_to_host(x, [[(start, offset)]])
                 in_flight.append((arrived, on_host, part))
 
-        done = 0
+        gathered = 0
         try:
-            for _ in range(TURNS):
+            for _ in range(BUFFERS_PER_DIRECTION):
                 copy_next()
             while in_flight:
                 arrived, on_host, part = in_flight.popleft()
@@ -159,10 +160,10 @@ class DeviceGroup(NoMemoryAccess):
                 self._group.all_gather(on_host, whole, packed_spans)
                 copy_next()
                 for rank, (member, ((start, stop),)) in enumerate(zip(part, packed_spans, strict=True)):
-                    source = x[done:] if rank == self.rank else whole[start:stop]  # it never left the device
+                    source = x[gathered:] if rank == self.rank else whole[start:stop]  # it never left the device
                     spread(source, member, out)
                 staging.incoming.release_after(record_event(self.device))
-                done += len(on_host)
+                gathered += len(on_host)
         finally:
             staging.copies.join()
 
@@ -189,16 +190,16 @@ class DeviceGroup(NoMemoryAccess):
     def _copy_to_host(self, x: torch.Tensor, spans: Spans) -> tuple[torch.Event, torch.Tensor, Spans]:
         packed_spans = _packed(spans)
         on_host = self._staging.outgoing.take(packed_spans[-1][0][1], x.dtype)
-        at = 0
+        offset = 0
         pairs = list[tuple[torch.Tensor, torch.Tensor]]()
         for start, stop in (span for member in spans for span in member):
-            pairs.append((on_host[at : at + stop - start], x[start:stop]))
-            at += stop - start
+            pairs.append((on_host[offset : offset + stop - start], x[start:stop]))
+            offset += stop - start
         arrived = self._staging.copies.begin(pairs)
         self._staging.outgoing.release_after(arrived)
         return arrived, on_host, packed_spans
 
-    def _copy(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
+    def _copy_spans(self, x: torch.Tensor, spans: Sequence[tuple[int, int]], out: torch.Tensor) -> None:
         if out.is_cpu:
             self._staging.mesh.await_device(record_event(self.device))
         collect(x, spans, out)

@@ -142,11 +142,8 @@ class Group:
         """
         source = flat(x)
         remaining = iter(blocks)
-        with (
-            collectives.opened_for_reading(self, source)
-            if self._reads_in_place(len(source))
-            else nullcontext() as addresses
-        ):
+        is_in_place = self._reads_in_place(len(source))
+        with collectives.opened_for_reading(self, source) if is_in_place else nullcontext() as addresses:
             yield lambda out: self._reduce_scatter(x, source, addresses, out, next(remaining))
 
     @contextmanager

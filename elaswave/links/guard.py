@@ -60,7 +60,7 @@ class Guard:
         self._predecessor = predecessor
         self._links = [*mesh.links.values()]  # also to members of other groups, as ours may wait for them
         self._pending = deque[WatchedOperation]()
-        self._launched = 0
+        self._launch_count = 0
         self.last_finished: torch.Event | None = None
 
     def start(self) -> None:
@@ -69,14 +69,14 @@ class Guard:
     @contextmanager
     def launching(self) -> Iterator[None]:
         """Around the launch of an operation, and the `wait()` that orders the present stream behind it."""
-        self._launched += 1
-        exchange = WatchedOperation(self._launched, record_event(self._group.device))
-        self._pending.append(exchange)
+        self._launch_count += 1
+        operation = WatchedOperation(self._launch_count, record_event(self._group.device))
+        self._pending.append(operation)
         try:
             yield
         finally:
-            exchange.finished = record_event(self._group.device)
-            self.last_finished = exchange.finished
+            operation.finished = record_event(self._group.device)
+            self.last_finished = operation.finished
 
     def _watch(self) -> None:
         """Reads nothing from the links, so the main thread may."""
@@ -85,7 +85,7 @@ class Guard:
             closed.register(link.fd, select.POLLRDHUP)
         next_check = Deadline(REPORT_S)
         while not self._group.ended.is_set():
-            if any(link.dead for link in self._links) or closed.poll(1e3 * POLL_S):
+            if any(link.is_closed for link in self._links) or closed.poll(1e3 * POLL_S):
                 self._group.end()
             elif next_check.passed():
                 next_check = Deadline(REPORT_S)
@@ -95,26 +95,26 @@ class Guard:
                     self._group.end()
 
     def _check_progress(self) -> None:
-        exchange = self._running_exchange()
-        if exchange is None:
+        operation = self._running_operation()
+        if operation is None:
             return
         now = SYSTEM.monotonic()
-        if exchange.stalled_since_s is None:
-            exchange.stalled_since_s = now
+        if operation.stalled_since_s is None:
+            operation.stalled_since_s = now
             return
-        stalled_s = now - exchange.stalled_since_s
-        what = f"exchange {exchange.number} of an NCCL group"
+        stalled_s = now - operation.stalled_since_s
+        what = f"exchange {operation.number} of an NCCL group"
         if error := self._group.backend_error():
             self._group.fail(f"{what} has ended with {error}")
         elif stalled_s >= self._mesh.timeout_s:
             self._group.fail(f"{what} has not ended within {self._mesh.timeout_s:g} s")
-        elif unreachable := [link for link in self._links if link.unanswered]:  # a lost host closes nothing
+        elif unreachable := [link for link in self._links if link.is_host_unreachable]:  # a lost host closes nothing
             for link in unreachable:
                 link.shut_down()
         elif (watcher := self._mesh.watcher) is not None:
-            watcher.stalls(self._predecessor, what, stalled_s)
+            watcher.on_device_stalled(self._predecessor, what, stalled_s)
 
-    def _running_exchange(self) -> WatchedOperation | None:
+    def _running_operation(self) -> WatchedOperation | None:
         """The oldest operation that hasn't finished; None also if the device still computes what comes before it."""
         if self._pending:
             torch.accelerator.set_device_index(self._group.device.index)  # a new thread would begin to use device 0

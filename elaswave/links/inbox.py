@@ -68,7 +68,7 @@ class Send(PendingMessage):
             )
             self.sent_bytes += size
             link.offers += 1
-        if self.sent_bytes == total and not link.offers and not link.dead:
+        if self.sent_bytes == total and not link.offers and not link.is_closed:
             link.send(pack(FrameKind.DATA, last=True, group=group, epoch=epoch, tag=tag))
             self.done = True
 
@@ -76,7 +76,7 @@ class Send(PendingMessage):
         """Let the peer read copies: a full socket would make it wait until this worker makes progress again."""
         _, group, epoch, tag = self.key
         total = len(self.buffer)
-        while self.sent_bytes < total and len(link.loans) < OFFERS_MAX and not link.dead:
+        while self.sent_bytes < total and len(link.loans) < OFFERS_MAX and not link.is_closed:
             piece = self.buffer[self.sent_bytes : self.sent_bytes + OFFER_BYTES].copy()
             self.sent_bytes += len(piece)
             place = address_of(piece)

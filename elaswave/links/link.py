@@ -198,7 +198,7 @@ class Link:
         self.is_on_same_host = sock.family == socket.AF_UNIX
         self.peer = ""
         self.is_up = False
-        self.dead = False
+        self.is_closed = False
         self.is_write_closed = False
         self.memory: PeerMemory | None = None
         self.peer_reads_memory = False
@@ -229,11 +229,11 @@ class Link:
 
     def read_peer_memory(self, address: int, out: np.ndarray) -> bool:
         """Fill `out` from the peer's memory; false when that can't be read any more."""
-        return self.memory is not None and not self.dead and self.memory.read(address, out)
+        return self.memory is not None and not self.is_closed and self.memory.read(address, out)
 
     def send(self, header: bytes, payload: memoryview | None = None) -> None:
         """Queue a frame, and send as much as the kernel accepts; `payload` must not change until all is sent."""
-        if self.dead or self.is_write_closed:
+        if self.is_closed or self.is_write_closed:
             return
         queued = _QueuedFrame([memoryview(header)] if payload is None else [memoryview(header), payload])
         if self._queue:
@@ -254,7 +254,7 @@ class Link:
         return not self._queue and not self.is_write_closed
 
     @property
-    def unanswered(self) -> bool:
+    def is_host_unreachable(self) -> bool:
         """Whether the peer's host has stopped acknowledging; it still does when only the worker doesn't read."""
         if self.is_on_same_host:
             return False
@@ -305,7 +305,7 @@ class Link:
     def on_event(self, mask: int) -> None:
         if mask & select.EPOLLOUT:
             self.flush()
-        if mask & ~select.EPOLLOUT and not self.dead:
+        if mask & ~select.EPOLLOUT and not self.is_closed:
             try:
                 self._read()
             except BlockingIOError:
@@ -318,7 +318,7 @@ class Link:
             if not self._read_introduction():
                 return
         for _ in range(READS_MAX):
-            if self.dead:
+            if self.is_closed:
                 return
             if self._payload_missing_bytes:
                 if not self._read_payload():
@@ -350,7 +350,7 @@ class Link:
     def _parse(self, data: bytes) -> None:
         offset = 0
         end = len(data)
-        while end - offset >= HEADER_BYTES and not self.dead:
+        while end - offset >= HEADER_BYTES and not self.is_closed:
             frame = parse(data, offset)
             offset += HEADER_BYTES
             if frame.kind not in WITH_PAYLOAD:
@@ -408,7 +408,7 @@ class Link:
             self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
-        self.dead = True
+        self.is_closed = True
         self._queue.clear()
         self.sock.close()
 

@@ -27,17 +27,17 @@ from elaswave.links.listeners import Listeners
 
 NO_GROUP = 0  # in place of the id of a group
 REPORT_S = 1.0  # interval at which a wait is reported to the watcher
-LOOK_S = 1.0  # longest time between two polls while a device computes
+POLL_MAX_S = 1.0  # longest time between two polls while a device computes
 
 
-class Watcher(Protocol):
-    def waits(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
+class WaitWatcher(Protocol):
+    def on_waiting(self, peers: Iterable[str], what: str, quiet_s: float) -> None:
         """Called every second while messages of `peers` are missing; `quiet_s`: since the last message on any link."""
         ...
 
-    def goes_on(self) -> None: ...
+    def on_wait_ended(self) -> None: ...
 
-    def stalls(self, suspect: str, what: str, stalled_s: float) -> None:
+    def on_device_stalled(self, suspect: str, what: str, stalled_s: float) -> None:
         """Called every second, from another thread, while the device waits for a worker that may be `suspect`."""
         ...
 
@@ -54,7 +54,7 @@ class Mesh:
 
     Attributes:
         address: what other workers need to connect to this one; JSON-able.
-        edits: how many times the groups have changed.
+        edit_count: how many times the groups have changed.
         watcher: is notified of waits of a second or more.
         on_wait: is called whenever a wait is about to block.
     """
@@ -83,10 +83,10 @@ class Mesh:
         self._groups: dict[str, Group] = {}
         self._links_by_fd: dict[int, Link] = {}
         self._scratch = np.empty(0, np.uint8)
-        self.watcher: Watcher | None = None
+        self.watcher: WaitWatcher | None = None
         self.on_wait: Callable[[], None] = lambda: None
         self._link_event_count = 0
-        self.edits = 0
+        self.edit_count = 0
         self._view_addresses: Mapping[
             str, object
         ] = {}  # workers of this view; others may have connected from a later one
@@ -139,7 +139,7 @@ class Mesh:
             self.attach(self._notifier.fd, self._notifier.clear)
         done = self._notifier.watch(event)
         while not done():
-            self.poll(LOOK_S)
+            self.poll(POLL_MAX_S)
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Copy tensors to the host, and wait for all of them together, as in `await_device`."""
@@ -220,7 +220,7 @@ class Mesh:
         self._edit_groups(groups, [name for name in groups if groups[name] != old_specs.get(name)])
 
     def _edit_groups(self, groups: Mapping[str, GroupSpec], changed: Iterable[str]) -> None:
-        self.edits += 1
+        self.edit_count += 1
         for name in self._groups.keys() - groups.keys():
             del self._groups[name]
         for name in changed:
@@ -237,9 +237,9 @@ class Mesh:
         timeout_s: float | None = None,
         what: Callable[[], str] = lambda: "an operation",
         needs: Callable[[], Iterable[str]] = tuple,
-        look_s: float = LEFT_BEHIND_S,
+        poll_s: float = LEFT_BEHIND_S,
     ) -> None:
-        """Make progress until `done()`, which is called after every event, and every `look_s` seconds.
+        """Make progress until `done()`, which is called after every event, and every `poll_s` seconds.
 
         `what` describes the wait for reports; `needs` returns the workers whose messages are missing. Raises
         DeadlineExceeded after `timeout_s`, by default the mesh's. Raises PeerLost when a newer view interrupts, or must
@@ -264,7 +264,7 @@ class Mesh:
                 if waited_s >= limit_s:
                     raise DeadlineExceeded(f"waited {limit_s} s for {what()}")
                 self.on_wait()
-                self._progress(min(limit_s - waited_s, look_s))
+                self._progress(min(limit_s - waited_s, poll_s))
                 if done():
                     return
                 waited_s = SYSTEM.monotonic() - start
@@ -275,13 +275,13 @@ class Mesh:
                     continue
                 next_report_s = waited_s + REPORT_S
                 description = description or what()
-                self._close_unanswered()
+                self._close_unreachable()
                 self._ask_epoch(needs(), asked)
                 if self.watcher is not None:
-                    self.watcher.waits(needs(), description, waited_s - last_event_s)
+                    self.watcher.on_waiting(needs(), description, waited_s - last_event_s)
         finally:
             if description and self.watcher is not None:
-                self.watcher.goes_on()
+                self.watcher.on_wait_ended()
 
     def _ask_epoch(self, peers: Iterable[str], asked: set[Link]) -> None:
         """Ask workers, once in a wait, to tell when they are in a newer epoch, or this one might never know."""
@@ -306,9 +306,9 @@ class Mesh:
             for fd in self._listeners.overdue_fds():
                 self._drop(self._links_by_fd[fd])
 
-    def _close_unanswered(self) -> None:
+    def _close_unreachable(self) -> None:
         """Close connections to hosts that don't acknowledge; the kernel would retry for a quarter of an hour."""
-        for link in [link for link in self._links_by_fd.values() if link.unanswered]:
+        for link in [link for link in self._links_by_fd.values() if link.is_host_unreachable]:
             self.on_link_broken(link, "its host does not answer")
             if not link.is_up and link.peer:
                 self._suspect(link.peer, "its host does not answer")
@@ -358,7 +358,7 @@ class Mesh:
             self._suspect(link.peer, why)
 
     def want_write(self, link: Link, wanted: bool) -> None:
-        if not link.dead:
+        if not link.is_closed:
             self._epoll.modify(link.fd, select.EPOLLIN | (select.EPOLLOUT if wanted else 0))
 
     def _suspect(self, peer: str, why: str) -> None:
@@ -366,7 +366,7 @@ class Mesh:
             self._on_broken(peer, why)
 
     def _drop(self, link: Link) -> None:
-        if link.dead:
+        if link.is_closed:
             return
         self._links_by_fd.pop(link.fd, None)
         self._listeners.strangers.pop(link.fd, None)

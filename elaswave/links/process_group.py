@@ -57,13 +57,13 @@ class ElasticProcessGroup(dist.ProcessGroup):
             if _operation(opts) == operation:
                 for tensor in tensors:
                     _in_place(tensor, lambda x, pick=pick: self._reduce_extreme(x, pick))
-                return done(list(tensors))
+                return completed_work(list(tensors))
         average = _is_average(opts)
         for tensor in tensors:
             _in_place(tensor, self.group.all_reduce)
             if average:
                 tensor.div_(self.group.size)
-        return done(list(tensors))
+        return completed_work(list(tensors))
 
     def _reduce_extreme(self, x: torch.Tensor, pick: Callable[..., torch.Tensor]) -> None:
         whole = x.new_empty(self.group.size * x.numel())
@@ -77,7 +77,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
     def broadcast(self, tensors: Tensors, opts: Any) -> dist.Work:
         for tensor in tensors:
             _in_place(tensor, lambda x: self.group.broadcast(x, int(opts.rootRank)))
-        return done(list(tensors))
+        return completed_work(list(tensors))
 
     # pyrefly: ignore [bad-override]
     def allgather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any = None) -> dist.Work:
@@ -86,7 +86,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
             self.group.all_gather(local_part.contiguous().view(-1), whole)
             for part, got in zip(parts, whole.chunk(self.group.size), strict=True):
                 part.copy_(got.view_as(part))
-        return done([part for parts in outputs for part in parts])
+        return completed_work([part for parts in outputs for part in parts])
 
     # pyrefly: ignore [bad-override]
     def gather(self, outputs: Sequence[list[torch.Tensor]], inputs: Tensors, opts: Any) -> dist.Work:
@@ -95,7 +95,7 @@ class ElasticProcessGroup(dist.ProcessGroup):
         self.allgather(
             [[torch.empty_like(local_part) for _ in range(self.group.size)] for local_part in inputs], inputs
         )
-        return done([])
+        return completed_work([])
 
     # pyrefly: ignore [bad-override]
     def scatter(self, outputs: Tensors, inputs: Sequence[list[torch.Tensor]], opts: Any) -> dist.Work:
@@ -105,11 +105,11 @@ class ElasticProcessGroup(dist.ProcessGroup):
                 torch.stack(inputs[number], out=whole)
             self.group.broadcast(whole, int(opts.rootRank))
             output.copy_(whole[self.group.rank])
-        return done(list(outputs))
+        return completed_work(list(outputs))
 
     def _allgather_base(self, output: torch.Tensor, input: torch.Tensor, opts: Any = None) -> dist.Work:
         _in_place(output, lambda whole: self.group.all_gather(input.contiguous().view(-1), whole.view(-1)))
-        return done([output])
+        return completed_work([output])
 
     def _reduce_scatter_base(
         self, outputTensor: torch.Tensor, inputTensor: torch.Tensor, opts: Any = None
@@ -119,13 +119,13 @@ class ElasticProcessGroup(dist.ProcessGroup):
         _in_place(outputTensor, lambda local_part: self.group.reduce_scatter(x, local_part.view(-1)))
         if average:
             outputTensor.div_(self.group.size)
-        return done([outputTensor])
+        return completed_work([outputTensor])
 
     # pyrefly: ignore [bad-override]
     def reduce_scatter(self, outputs: Tensors, inputs: Sequence[list[torch.Tensor]], opts: Any = None) -> dist.Work:
         for output, parts in zip(outputs, inputs, strict=True):
             self._reduce_scatter_base(output, torch.cat([part.reshape(-1) for part in parts]), opts)
-        return done(list(outputs))
+        return completed_work(list(outputs))
 
     all_gather_single = _allgather_base  # names in newer releases of torch
     reduce_scatter_single = _reduce_scatter_base
@@ -133,17 +133,17 @@ class ElasticProcessGroup(dist.ProcessGroup):
     # pyrefly: ignore [bad-override]
     def barrier(self, opts: Any = None) -> dist.Work:
         self.group.barrier()
-        return done([])
+        return completed_work([])
 
     def send(self, tensors: Tensors, dstRank: int, tag: int = 0) -> dist.Work:
         for tensor in tensors:
             self.group.send(tensor.contiguous(), dstRank, tag & TAG_MAX)
-        return done(list(tensors))
+        return completed_work(list(tensors))
 
     def recv(self, tensors: Tensors, srcRank: int, tag: int = 0) -> dist.Work:
         for tensor in tensors:
             _in_place(tensor, lambda x: self.group.recv(x, srcRank, tag & TAG_MAX))
-        return done(list(tensors))
+        return completed_work(list(tensors))
 
 
 def _operation(opts: Any) -> Any:
@@ -189,5 +189,5 @@ class _CompletedWork(dist.Work):
         return self._future
 
 
-def done(result: list[torch.Tensor]) -> dist.Work:
+def completed_work(result: list[torch.Tensor]) -> dist.Work:
     return _CompletedWork(result)

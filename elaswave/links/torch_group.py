@@ -24,18 +24,18 @@ from elaswave.config import Collectives
 from elaswave.errors import ConfigError, DeadlineExceeded
 from elaswave.links.group import Group
 from elaswave.links.guard import Guard
-from elaswave.links.process_group import done as finished_work
+from elaswave.links.process_group import completed_work
 from elaswave.links.spans import Messages, Spans, blocks, collect, equal_spans, spread
 
-FORM_S = 60.0  # timeout for a process group to form
-OPERATION_S = 30.0  # timeout of one operation, from when all members have begun it
+FORM_TIMEOUT_S = 60.0  # timeout for a process group to form
+OPERATION_TIMEOUT_S = 30.0  # timeout of one operation, from when all members have begun it
 WATCHDOG_TIMEOUT = timedelta(days=1)
 """The timeout that NCCL's watchdog gets: it counts from when this member has begun, however long others compute."""
 FIRST_ENTRIES_S = 2.0  # timeout for this member's first entries, without which others can't connect
 POLL_S = 1e-3  # interval of checks whether an operation is complete
-BLOCK = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
+BLOCK_ELEMENTS = 1 << 21  # elements per member in one operation, which needs memory for a copy of them
 FORMING_MAX = 4
-"""Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_S`."""
+"""Limit of process groups that are forming; one that loses a member while it forms ends only after `FORM_TIMEOUT_S`."""
 GROUP_SETTINGS = {
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",  # otherwise an error ends the process, which can go on over the links
     "TORCH_NCCL_ENABLE_MONITORING": "0",  # otherwise torch's watchdog ends it when it waits for an aborted operation
@@ -43,14 +43,16 @@ GROUP_SETTINGS = {
 }
 """Read when a process group is made; groups of the script's own keep theirs."""
 NCCL_SETTINGS = {
-    "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_S)),
+    "TORCH_NCCL_NONBLOCKING_TIMEOUT": str(int(FORM_TIMEOUT_S)),
     "NCCL_RUNTIME_CONNECT": "0",  # otherwise a step's first large sum connects, and can't hear of a lost member
 }
 
 Launch = Callable[[], dist.Work]
 
-NON_BLOCKING = "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
-ALGORITHM = "NCCL_ALGO"
+NON_BLOCKING_VARIABLE = (
+    "TORCH_NCCL_USE_COMM_NONBLOCKING"  # torch's own switch, which the options of a group would override
+)
+ALGORITHM_VARIABLE = "NCCL_ALGO"
 _ENVIRONMENT_LOCK = threading.Lock()  # several groups form at once, and the environment is one
 OLDEST_TORCH = "2.10"  # before, two threads of torch ask NCCL at once how far a group is, which can hang
 
@@ -89,7 +91,7 @@ def _problem(kind: Collectives, device: torch.device) -> str:
     return ""
 
 
-def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str) -> Any:
+def _create_gloo_group(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str) -> Any:
     options = dist.ProcessGroupGloo._Options()  # pyrefly: ignore [missing-attribute]
     options._devices = [dist.ProcessGroupGloo.create_device(hostname=host)]
     options._timeout = timeout
@@ -97,7 +99,7 @@ def _gloo(store: dist.Store, rank: int, size: int, timeout: timedelta, host: str
     return dist.ProcessGroupGloo(store, rank, size, options)
 
 
-def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
+def _create_nccl_group(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
     """An NCCL process group that connects with its first operation.
 
     Non-blocking mode limits the time for this. In torch 2.13, `_reduce_scatter_base` and `_allgather_base` wait for a
@@ -107,7 +109,7 @@ def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
         os.environ.setdefault(name, value)
     torch.cuda.set_device(device)  # the current device is a setting of each thread
     options = dist.ProcessGroupNCCL.Options()
-    options.config.blocking = int(os.environ.get(NON_BLOCKING) == "0")  # pyrefly: ignore [missing-attribute]
+    options.config.blocking = int(os.environ.get(NON_BLOCKING_VARIABLE) == "0")  # pyrefly: ignore [missing-attribute]
     options._timeout = WATCHDOG_TIMEOUT
     with _ENVIRONMENT_LOCK:
         added = GROUP_SETTINGS.keys() - os.environ
@@ -115,8 +117,10 @@ def _nccl(store: dist.Store, rank: int, size: int, device: torch.device) -> Any:
         backend = dist.ProcessGroupNCCL(store, rank, size, options)
         for name in added:
             del os.environ[name]
-        if ALGORITHM not in os.environ:  # torch has excluded the fastest one; it changes sums of floats, but not ours
-            os.unsetenv(ALGORITHM)
+        if (
+            ALGORITHM_VARIABLE not in os.environ
+        ):  # torch has excluded the fastest one; it changes sums of floats, but not ours
+            os.unsetenv(ALGORITHM_VARIABLE)
     return backend
 
 
@@ -144,23 +148,29 @@ class TorchGroup(NoMemoryAccess):
         self.rank = group.rank
         self.size = group.size
         self._over_links = group
-        self._edits = group.mesh.edits
+        self._mesh_edit_count = group.mesh.edit_count
         self.device = device if kind is Collectives.NCCL else CPU
-        self._timeout_s = min(OPERATION_S, group.mesh.timeout_s / 4)  # others may wait for this member's timeout
+        self._timeout_s = min(
+            OPERATION_TIMEOUT_S, group.mesh.timeout_s / 4
+        )  # others may wait for this member's timeout
         self._store = dist.HashStore()
-        self._known = set[str]()
-        self._store.set_timeout(timedelta(seconds=FORM_S))
+        self._known_keys = set[str]()
+        self._store.set_timeout(timedelta(seconds=FORM_TIMEOUT_S))
         timeout = timedelta(seconds=self._timeout_s)
         by_nccl = kind is Collectives.NCCL
-        make = partial(_nccl, device=device) if by_nccl else partial(_gloo, timeout=timeout, host=host)
+        create_backend = (
+            partial(_create_nccl_group, device=device)
+            if by_nccl
+            else partial(_create_gloo_group, timeout=timeout, host=host)
+        )
         self._backend: Any = None
         self.state = ""
         self.failure = ""
         self.ended = threading.Event()
-        self._ending = threading.Lock()  # taken for good by whoever ends the group first
+        self._end_lock = threading.Lock()  # taken for good by whoever ends the group first
         self._guard = Guard(self, group.mesh, predecessor=group.members[group.rank - 1])
         self.thread = threading.Thread(
-            target=self._form, args=(partial(make, self._store, self.rank, self.size),), daemon=True
+            target=self._form, args=(partial(create_backend, self._store, self.rank, self.size),), daemon=True
         )
         self.thread.start()
         if by_nccl:
@@ -174,9 +184,9 @@ class TorchGroup(NoMemoryAccess):
             raise RuntimeError("the process group was aborted, as a link to a worker has closed")
         return backend
 
-    def _form(self, make: Callable[[], Any]) -> None:
+    def _form(self, create_backend: Callable[[], Any]) -> None:
         try:
-            self._backend = make()
+            self._backend = create_backend()
             sums = self._connect()
             self.state = self.READY if sums == [self.size] * self.size else f"{self.size} ones add up to {sums}"
         except Exception as error:  # after any error, the job goes on over the links
@@ -188,7 +198,7 @@ class TorchGroup(NoMemoryAccess):
         with nullcontext() if self.device == CPU else torch.Stream(self.device):
             addends = torch.ones(self.size, 1, dtype=torch.int64, device=self.device)
             sums = addends.new_empty(self.size)
-            part = self._sum(addends, lambda launch: launch().wait())
+            part = self._reduce_rows(addends, lambda launch: launch().wait())
             self._backend._allgather_base(sums, part).wait()
             if self.device == CPU:
                 return sums.tolist()
@@ -197,7 +207,7 @@ class TorchGroup(NoMemoryAccess):
             predecessor = (self.rank - 1) % self.size
             self._launch_shift([(successor, sums)], [(predecessor, shifted)]).wait()
             done = record_event(self.device)
-            self._poll_until(done.query, FORM_S, "another member has not taken part in the first sum")
+            self._poll_until(done.query, FORM_TIMEOUT_S, "another member has not taken part in the first sum")
             return shifted.tolist()
 
     def new_entries(self) -> dict[str, str]:
@@ -205,43 +215,43 @@ class TorchGroup(NoMemoryAccess):
 
         With NCCL only the first member makes some. Others would wait for the next step to hear of late ones.
         """
-        if not self._known and (self.device == CPU or self.rank == 0):
+        if not self._known_keys and (self.device == CPU or self.rank == 0):
             with suppress(DeadlineExceeded):
-                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, look_s=POLL_S)
-        new_keys = [key for key in self._store.list_keys() if key not in self._known]
-        self._known.update(new_keys)
+                self.mesh.wait(lambda: bool(self.state or self._store.list_keys()), FIRST_ENTRIES_S, poll_s=POLL_S)
+        new_keys = [key for key in self._store.list_keys() if key not in self._known_keys]
+        self._known_keys.update(new_keys)
         return {key: base64.b64encode(self._store.get(key)).decode() for key in new_keys}
 
     def add_entries(self, entries: Mapping[str, str]) -> None:
         for key, value in entries.items():
-            if key not in self._known:
-                self._known.add(key)
+            if key not in self._known_keys:
+                self._known_keys.add(key)
                 self._store.set(key, base64.b64decode(value))  # pyrefly: ignore [bad-argument-type]
 
     def reduce_scatter(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        if self._is_one_piece(x, out, spans):
+        if self._needs_no_blocks(x, out, spans):
             self._run(partial(self._live_backend._reduce_scatter_base, out, x))
             return
-        at = 0
-        for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK):
+        offset = 0
+        for cuts in blocks(spans or equal_spans(x.numel(), self.size), BLOCK_ELEMENTS):
             width = max(map(count, cuts))
             local_size = count(cuts[self.rank])
             rows = torch.empty(self.size, width, dtype=x.dtype, device=self.device)
             for row, cut in zip(rows, cuts, strict=True):
                 collect(x, cut, row)
-            part = self._sum(rows, self._run)[:local_size]
+            part = self._reduce_rows(rows, self._run)[:local_size]
             if out.device != part.device:
                 self.finish()
-            out[at : at + local_size].copy_(part)
-            at += local_size
+            out[offset : offset + local_size].copy_(part)
+            offset += local_size
 
-    def _is_one_piece(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
+    def _needs_no_blocks(self, whole: torch.Tensor, part: torch.Tensor, spans: Spans | None) -> bool:
         """Whether NCCL takes both as they are, without copies in blocks: the members' parts are equal, and in order."""
         if not (whole.device == part.device == self.device != CPU and whole.numel() == part.numel() * self.size > 0):
             return False
         return spans is None or [*map(tuple, spans)] == equal_spans(whole.numel(), self.size)
 
-    def _sum(self, rows: torch.Tensor, run: Callable[[Launch], object]) -> torch.Tensor:
+    def _reduce_rows(self, rows: torch.Tensor, run: Callable[[Launch], object]) -> torch.Tensor:
         part = rows.new_empty(rows.shape[1])
         if self.device == CPU:  # gloo doesn't report the completion of a reduction, only that of an exchange
             received = torch.empty_like(rows)
@@ -251,20 +261,20 @@ class TorchGroup(NoMemoryAccess):
         return part
 
     def all_gather(self, x: torch.Tensor, out: torch.Tensor, spans: Spans | None = None) -> None:
-        if self._is_one_piece(out, x, spans):
+        if self._needs_no_blocks(out, x, spans):
             self._run(partial(self._live_backend._allgather_base, out, x))
             return
-        at = 0
-        for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK):
+        offset = 0
+        for cuts in blocks(spans or equal_spans(out.numel(), self.size), BLOCK_ELEMENTS):
             width = max(map(count, cuts))
             local_size = count(cuts[self.rank])
             part = torch.empty(width, dtype=x.dtype, device=self.device)
-            part[:local_size].copy_(x[at : at + local_size])
+            part[:local_size].copy_(x[offset : offset + local_size])
             rows = part.new_empty(self.size, width)
             self._run(partial(self._live_backend._allgather_base, rows.view(-1), part))
             for row, cut in zip(rows, cuts, strict=True):
                 spread(row, cut, out)
-            at += local_size
+            offset += local_size
 
     @contextmanager
     def reducing(self, x: torch.Tensor, blocks: Sequence[Spans | None]) -> Iterator[Callable[[torch.Tensor], None]]:
@@ -289,7 +299,7 @@ class TorchGroup(NoMemoryAccess):
                         operation([tensor], rank, 0)
         finally:
             work = backend._end_coalescing()
-        return finished_work([]) if work is None else work  # torch makes none for an empty batch
+        return completed_work([]) if work is None else work  # torch makes none for an empty batch
 
     def finish(self) -> None:
         """Wait for all that the present stream has to do; raises RuntimeError if the group was aborted meanwhile."""
@@ -317,7 +327,7 @@ class TorchGroup(NoMemoryAccess):
         what = f"sums of {self.size} workers"
         if threading.current_thread() is threading.main_thread():
             # torch doesn't report which member is missing; the links detect a lost one
-            self.mesh.wait(done, self._timeout_s, lambda: what, look_s=POLL_S)
+            self.mesh.wait(done, self._timeout_s, lambda: what, poll_s=POLL_S)
         else:
             self._poll_until(done, self._timeout_s, what)
 
@@ -325,7 +335,7 @@ class TorchGroup(NoMemoryAccess):
         """Wait in a thread beside the main one, which alone may use the links."""
         deadline = Deadline(timeout_s)
         while not done():
-            if self.ended.wait(POLL_S) or self._edits != self.mesh.edits or deadline.passed():
+            if self.ended.wait(POLL_S) or self._mesh_edit_count != self.mesh.edit_count or deadline.passed():
                 raise DeadlineExceeded(what)
 
     def backend_error(self) -> str:
@@ -347,7 +357,7 @@ class TorchGroup(NoMemoryAccess):
 
     def end(self) -> None:
         """Abort the process group in a thread of its own, as one may finish only together with others on the device."""
-        if not self._ending.acquire(blocking=False):
+        if not self._end_lock.acquire(blocking=False):
             return
         self.ended.set()
         forming = self.thread

@@ -29,7 +29,7 @@ from elaswave.base.kernels import in_torch
 from elaswave.config import Collectives, Numerics
 from elaswave.job import Job
 from elaswave.links import guard
-from elaswave.links.torch_group import BLOCK, TorchGroup, resolve, why_slow
+from elaswave.links.torch_group import BLOCK_ELEMENTS, TorchGroup, resolve, why_slow
 from elaswave.script.kept import Kept
 from elaswave.script.loop.step import Step
 from elaswave.state.numerics.sums import Sums
@@ -175,7 +175,7 @@ def test_the_watchdog_of_nccl_lets_other_members_take_their_time(group: TorchGro
 
 def test_a_link_that_closes_aborts_the_group_while_the_main_thread_hears_nothing(members: Any):
     near, far = socket.socketpair()
-    with near, far, patch.dict(members.mesh.links, another=SimpleNamespace(fd=near.fileno(), dead=False)):
+    with near, far, patch.dict(members.mesh.links, another=SimpleNamespace(fd=near.fileno(), is_closed=False)):
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
         far.send(b"a message")
@@ -203,10 +203,12 @@ def test_an_operation_that_does_not_end_is_reported_and_an_error_of_nccl_closes_
 ):
     monkeypatch.setattr(guard, "REPORT_S", 0.01)
     suspects = queue.SimpleQueue()
-    monkeypatch.setattr(members.mesh, "watcher", SimpleNamespace(stalls=lambda suspect, *_: suspects.put(suspect)))
+    monkeypatch.setattr(
+        members.mesh, "watcher", SimpleNamespace(on_device_stalled=lambda suspect, *_: suspects.put(suspect))
+    )
     here, there = socket.socketpair()
     was_shut_down = threading.Event()
-    link = SimpleNamespace(fd=here.fileno(), dead=False, unanswered=False, shut_down=was_shut_down.set)
+    link = SimpleNamespace(fd=here.fileno(), is_closed=False, is_host_unreachable=False, shut_down=was_shut_down.set)
     with here, there, patch.dict(members.mesh.links, another=link):
         group = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         group.thread.join(30)
@@ -228,7 +230,7 @@ def test_a_group_that_forms_is_given_up_when_a_member_is_lost(hears: str, member
     try:
         found = TorchGroup(members, Collectives.NCCL, DEVICE, "127.0.0.1")
         if hears == "at once":
-            members.mesh.edits += 1
+            members.mesh.edit_count += 1
         else:
             found.end()
         found.thread.join(30)
@@ -280,7 +282,7 @@ def test_a_gradient_that_changes_unseen_is_found(changes: bool, group: TorchGrou
 
 
 def test_equal_parts_go_to_nccl_as_they_are(group: TorchGroup):
-    whole, part = torch.ones(2 * BLOCK + 2, device=DEVICE), torch.empty(BLOCK + 1, device=DEVICE)
+    whole, part = torch.ones(2 * BLOCK_ELEMENTS + 2, device=DEVICE), torch.empty(BLOCK_ELEMENTS + 1, device=DEVICE)
     before = len(Nccl.awaited_on)
     group.reduce_scatter(whole, part)
     group.all_gather(part, whole)

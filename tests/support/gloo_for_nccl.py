@@ -34,7 +34,7 @@ class Nccl:
             self.config = SimpleNamespace(blocking=1)
 
     def __init__(self, store: dist.Store, rank: int, size: int, options: Any) -> None:
-        self._gloo = torch_group._gloo(store, rank, size, timedelta(seconds=60), "127.0.0.1")
+        self._gloo = torch_group._create_gloo_group(store, rank, size, timedelta(seconds=60), "127.0.0.1")
         self._size = size
         self._batches = 0
         self._rank = rank

@@ -10,7 +10,7 @@ from elaswave.base.device import CPU, ShardSlot, copy_to_device
 from elaswave.core.carrier import Carrying, Via
 from elaswave.engines.layers.pipeline.table import BucketKey
 from elaswave.engines.layers.sharded_state import select_ranges
-from elaswave.links.device_group import block_of
+from elaswave.links.device_group import block_elements
 from elaswave.links.spans import blocks
 from elaswave.state.zero.optimizer import DeviceOptimizer
 from elaswave.state.zero.schema import MASTER
@@ -91,7 +91,7 @@ def _gather_on_host(
     if stage.device == CPU:
         carrier.all_gather(select_ranges(master, own_ranges).to(weights.dtype), weights.flat(key), spans)
         return
-    size = block_of(carrier.size)
+    size = block_elements(carrier.size)
     optimizer = shards.optimizer
     all_blocks = blocks(spans, size)
     own_blocks = blocks([own_ranges], size)

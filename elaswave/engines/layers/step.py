@@ -30,7 +30,7 @@ from elaswave.engines.layers.vote import (
     encode_renormalized_rows,
     renormalized_shard,
 )
-from elaswave.links.device_group import block_of
+from elaswave.links.device_group import block_elements
 from elaswave.links.group import Group
 from elaswave.links.spans import Messages, blocks, spread
 from elaswave.run import event_fields
@@ -241,7 +241,7 @@ def _reduce_shard(engine: "LayersEngine", other_sums: torch.Tensor | None, via: 
     is_float = gradients.dtype is shard.dtype
     pieces = dict(shards.layout.pieces(shards.index))
     for number, key, group in buckets:
-        block_size = BLOCK if engine.stage.device == CPU else block_of(group.size)
+        block_size = BLOCK if engine.stage.device == CPU else block_elements(group.size)
         all_blocks = blocks(shards.layout.spans(number), block_size)
         own_blocks = [ranges for (ranges,) in blocks([pieces[number]], block_size)]
         own_blocks += [()] * (len(all_blocks) - len(own_blocks))

@@ -14,7 +14,7 @@ from elaswave.engines.sharded.grid import ALL, ALONG
 from elaswave.engines.sharded.torch_fsdp import in_backward, name_of
 from elaswave.errors import ConfigError, PeerLost
 from elaswave.links.group import Group
-from elaswave.links.process_group import ElasticProcessGroup, done
+from elaswave.links.process_group import ElasticProcessGroup, completed_work
 
 if TYPE_CHECKING:
     from elaswave.engines.sharded.engine import ShardedEngine
@@ -105,13 +105,13 @@ class JobGroup(ElasticProcessGroup):
         """DTensor gathers by this one."""
         for output, part in zip(outputs, inputs, strict=True):
             self._allgather_base(output, part)
-        return done(list(outputs))
+        return completed_work(list(outputs))
 
     # pyrefly: ignore [bad-override]
     def reduce_scatter_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> dist.Work:
         for output, whole in zip(outputs, inputs, strict=True):
             self._reduce_scatter_base(output, whole, opts)
-        return done(list(outputs))
+        return completed_work(list(outputs))
 
     def read(self, tensors: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         return self._engine.member.mesh.read(tensors) if self._engine.is_live else fetch_all(tensors)
@@ -156,7 +156,7 @@ def _surviving_operation(name: str) -> Callable[..., dist.Work]:
             results = [] if name == "send" else tree_leaves(args[0])
             for result in results:
                 result.copy_(copies.get(result, result))
-        return done(results)
+        return completed_work(results)
 
     def method(self: JobGroup, *args: Any, **options: Any) -> dist.Work:
         self.check(name.strip("_"))

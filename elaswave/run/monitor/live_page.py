@@ -50,7 +50,7 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
         headline += datetime.fromtimestamp(run.newest_event_t, UTC).strftime("; ended at %H:%M:%S UTC on %d %B %Y")
     sections = [
         el("p", headline[:1].upper() + headline[1:], class_="state bad" if state.is_bad else "state"),
-        _tiles(run, goes_on=state.is_ongoing),
+        _tiles(run, is_ongoing=state.is_ongoing),
         section("Ranks", "", _grid(run, now_t, ended=not state.is_ongoing)),
         section("Loss", "", _curve(run.losses, lambda v: f"{v:g}", from_zero=False)),
         section("Tokens per second", "", _curve(run.rates, lambda v: f"{v:,.0f}", from_zero=True)),
@@ -64,13 +64,13 @@ def live_part(run: LiveRun, now_t: float, *, over: bool = False) -> str:
     return join(sections)
 
 
-def _tiles(run: LiveRun, *, goes_on: bool) -> Markup:
+def _tiles(run: LiveRun, *, is_ongoing: bool) -> Markup:
     step_remark = f"of {run.total_steps:,}{', finished' if run.finished else ''}" if run.total_steps else ""
     tiles = [
         ("Step", f"{run.step:,}", step_remark),
         ("Loss", "-" if run.loss is None else f"{run.loss:.4f}", ""),
         ("Workers", f"{len(run.ranks)}", f"view {run.epoch}, {len(run.spare_pids)} spares waiting")
-        if goes_on
+        if is_ongoing
         else ("Views", f"{run.epoch}", "memberships of the run"),
         ("A step takes", duration(run.step_s), ""),
         ("Goodput", "-" if run.goodput is None else percent(run.goodput), "of the time since the first step"),

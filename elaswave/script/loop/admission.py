@@ -123,7 +123,7 @@ class Admission:
                 lambda: answer.done or self._is_left_behind,
                 what=lambda: "the other workers to end their step",
                 needs=lambda: workers.ids[:1],
-                look_s=POLL_S,
+                poll_s=POLL_S,
             )
             if not answer.done:
                 raise PeerLost(member.mesh.inbox.newest_peer_epoch)

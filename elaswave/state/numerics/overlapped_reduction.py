@@ -94,7 +94,7 @@ class OverlappedReduction:
         self._buckets = buckets_of(bounds)
         self._weigh = weigh
         self._reduce_bucket = reduce_bucket
-        self._mesh_edits = workers.mesh.edits
+        self._mesh_edits = workers.mesh.edit_count
         self._parameters: Sequence[nn.Parameter] = ()
         self._hooks = list[RemovableHandle]()
         self._missing_gradients = list[set[int]]()  # by bucket
@@ -114,7 +114,7 @@ class OverlappedReduction:
     @property
     def has_other_members(self) -> bool:
         """Whether members are others now, so that there will be no results."""
-        return self.workers.mesh.edits != self._mesh_edits
+        return self.workers.mesh.edit_count != self._mesh_edits
 
     # -- while the script computes -------------------------------------------------------------------------------
 
@@ -215,7 +215,7 @@ class OverlappedReduction:
             torch.accelerator.current_stream().wait_stream(self._stream)
         if thread is not None:
             thread.join(POLL_S)
-            mesh.wait(lambda: not thread.is_alive(), what=lambda: "sums of gradients", look_s=POLL_S)
+            mesh.wait(lambda: not thread.is_alive(), what=lambda: "sums of gradients", poll_s=POLL_S)
         if isinstance(self._error, PeerLost):  # its memory can't be read any more: a new view follows
             mesh.wait(lambda: False, what=lambda: "a view without a worker that has ended")
         if self._error is not None:

@@ -34,7 +34,7 @@ class SimMesh:
         self.worker, self.patience = worker, EpochWatch()
         self.links: dict[str, End] = {}
         self.members: tuple[str, ...] = ()
-        self.newest_peer_epoch = self.edits = 0
+        self.newest_peer_epoch = self.edit_count = 0
         self.rounds: dict[tuple[int, int], dict[str, tuple[str, Any]]] = {}
         self.parcels: dict[tuple[int, str], dict[str, Any]] = {}
         self.inbox = self

@@ -57,7 +57,7 @@ class Pair:
 
     def turn(self) -> None:
         for link in self.links:
-            if not link.dead:
+            if not link.is_closed:
                 link.on_event(select.EPOLLIN | select.EPOLLOUT)
 
     def until(self, done) -> None:
@@ -138,14 +138,14 @@ def test_half_received_payload_runs_aside(pair: Pair) -> None:
 def test_a_member_that_sends_nonsense_is_hung_up_on(pair: Pair, bad: bytes) -> None:
     pair.links[0].send(bad)
     pair.until(lambda: bool(pair.owners[1].broken))
-    assert pair.links[1].dead
+    assert pair.links[1].is_closed
     assert pair.owners[1].frames == []
 
 
 def test_without_the_secret_no_frame_is_parsed() -> None:
     pair = Pair((SECRET, b"t" * 32))
     try:
-        pair.until(lambda: all(link.dead for link in pair.links))
+        pair.until(lambda: all(link.is_closed for link in pair.links))
         for owner in pair.owners:
             assert (owner.up, owner.frames) == (False, [])
             assert "does not know the job's secret" in owner.broken[0]

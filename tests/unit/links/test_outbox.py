@@ -13,7 +13,7 @@ class Wire:
     """A link to a peer that takes what it is given, as long as it is not full."""
 
     def __init__(self) -> None:
-        self.is_idle, self.dead = True, False
+        self.is_idle, self.is_closed = True, False
         self.peer_reads_memory, self.offers = False, 0
         self.loans: dict[int, np.ndarray] = {}
         self.frames: list[Frame] = []

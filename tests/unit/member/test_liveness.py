@@ -82,14 +82,14 @@ class Heard:
 def test_long_waits_are_told_with_those_that_are_waited_for():
     heard = Heard()
     liveness = Liveness(SETTINGS, heard)
-    liveness.goes_on()
+    liveness.on_wait_ended()
     liveness.note_point(4, StepPart.REDUCE)
-    liveness.waits(["a"], "group world", 1.0)
-    liveness.waits(["a"], "group world", 3.9)
+    liveness.on_waiting(["a"], "group world", 1.0)
+    liveness.on_waiting(["a"], "group world", 3.9)
     assert heard.said == [("at", 4, "reduce", 300), ("waiting", True)]
-    liveness.waits([f"{n}" for n in range(99)], "group world", 4.0)
+    liveness.on_waiting([f"{n}" for n in range(99)], "group world", 4.0)
     assert heard.said[2:] == [("awaits", f"{n}", "reduce of step 5 (group world)") for n in range(NAMED_MAX)]
-    liveness.goes_on()
+    liveness.on_wait_ended()
     assert heard.said[-1] == ("waiting", False)
 
 
@@ -134,8 +134,8 @@ def test_every_wait_is_told_anew():
     liveness = Liveness(SETTINGS, heard)
     liveness.note_loading(4)
     for _ in range(2):
-        liveness.waits(["a"], "group world", 4.0)
-        liveness.goes_on()
+        liveness.on_waiting(["a"], "group world", 4.0)
+        liveness.on_wait_ended()
     wait = [("waiting", True), ("awaits", "a", "loading of step 5 (group world)"), ("waiting", False)]
     assert heard.said[1:] == 2 * wait
 
@@ -143,5 +143,5 @@ def test_every_wait_is_told_anew():
 @pytest.mark.parametrize(("hang_factor", "stalled_s", "is_named"), [(10, 3.9, False), (10, 4.0, True), (0, 4.0, False)])
 def test_a_device_that_stands_still_for_long_only_guesses_whom_it_waits_for(hang_factor, stalled_s, is_named):
     heard = Heard()
-    Liveness(Elasticity(hang_factor=hang_factor, hang_s=8), heard).stalls("a", "all_reduce", stalled_s)
+    Liveness(Elasticity(hang_factor=hang_factor, hang_s=8), heard).on_device_stalled("a", "all_reduce", stalled_s)
     assert [said[:2] for said in heard.said] == [("waiting", False)] + [("guesses", "a")] * is_named
