@@ -216,7 +216,7 @@ REFUSED_ZERO_KEYS = (
     "zero_quantized_weights",
     "zero_quantized_gradients",
 )
-IMPLEMENTATION_PARAMS = {"adam_w_mode", "torch_adam", "fused", "foreach", "bias_correction"}  # choose a kernel
+IMPLEMENTATION_PARAMS = {"adam_w_mode", "torch_adam", "fused", "foreach"}  # choose a kernel
 
 
 def overrides_for(settings: Mapping[str, Any], batch: Batch) -> Overrides:
@@ -265,6 +265,9 @@ def _zero_overrides(block: Mapping[str, Any]) -> Overrides:
 def _optimizer_overrides(block: Mapping[str, Any]) -> Overrides:
     kind = str(block.get("type", ""))
     params = dict(block.get("params", {}))
+    if not params.pop("bias_correction", True):
+        why = "the optimizers here always correct the bias, and so would train otherwise; remove it to accept that"
+        raise ConfigError("optimizer.params.bias_correction", False, why)
     algorithm = kind.lower().removeprefix("fused").removeprefix("deepspeedcpu")
     if algorithm in ("adam", "adamw"):
         if algorithm == "adam" and not params.get("adam_w_mode", True):

@@ -85,6 +85,10 @@ def test_the_trainer_gets_the_same_settings():
         ({"fp16": {"enabled": True}}, "fp16.enabled"),
         ({"optimizer": {"type": "Lamb"}}, "optimizer.type"),
         ({"optimizer": {"type": "Adam", "params": {"amsgrad": True}}}, "optimizer.params.amsgrad"),
+        *(
+            ({"optimizer": {"type": "Adam", "params": params}}, "optimizer.params.bias_correction")
+            for params in ({"bias_correction": False}, {"bias_correction": False, "adam_w_mode": False})
+        ),
         ({"compression_training": {"weight_quantization": {"on": 1}}}, "compression_training"),
     ],
 )
@@ -92,6 +96,12 @@ def test_what_the_trainer_does_not_do_is_refused_by_name(block, key):
     with pytest.raises(ConfigError) as caught:
         overrides_for({**ADAM, **block}, Batch(train_batch_size=12, micro_batch_size=2))
     assert caught.value.key == key
+
+
+def test_asking_for_the_usual_bias_correction_changes_nothing():
+    batch = Batch(train_batch_size=12, micro_batch_size=2)
+    plain, asked = ({"optimizer": {"type": "Adam", "params": params}} for params in ({}, {"bias_correction": True}))
+    assert overrides_for(asked, batch) == overrides_for(plain, batch)
 
 
 def test_an_engine_is_elastic_with_zero_1_and_2():
