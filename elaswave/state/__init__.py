@@ -9,7 +9,7 @@ EXPORTS = {
     "is_whole_archive list_checkpoints newest_by_pointer newest_of_run of_training parse_path "
     "path_of_step prune read_manifest remove resolve run_of runs_before step_of",
     "checkpoint.kept_file": "read save weights_in write",
-    "checkpoint.tensors": "CheckpointPart MASTER Span pieces read_buffers read_into write",
+    "checkpoint.tensors": "CheckpointPart Span pieces read_buffers read_into write",
     "max_norm": "NormLimit changed_rows limit_of renormalize renormalize_in_shard",
     "numerics.audit": "SumAudit SumDigests",
     "numerics.collectives": "Collectives",

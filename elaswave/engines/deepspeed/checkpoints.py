@@ -26,9 +26,10 @@ from elaswave.errors import ConfigError
 from elaswave.links.group import Group
 from elaswave.state.checkpoint import export, folders
 from elaswave.state.checkpoint.folders import RESUME_SETTING, Outcome, is_whole_archive
-from elaswave.state.checkpoint.tensors import MASTER, pieces
+from elaswave.state.checkpoint.tensors import pieces
 from elaswave.state.zero.layout import Layout, Range, count, route
 from elaswave.state.zero.remap import Part, Remap
+from elaswave.state.zero.schema import MASTER
 
 Parameters = Sequence[tuple[str, tuple[int, ...], int]]  # as in `state.parameters_of`
 

@@ -18,8 +18,9 @@ from elaswave.script.loop import checkpoints
 from elaswave.state import states
 from elaswave.state.checkpoint import folders, kept_file
 from elaswave.state.checkpoint.folders import Outcome
-from elaswave.state.checkpoint.tensors import MASTER, CheckpointPart, Span, pieces, read_into, write
+from elaswave.state.checkpoint.tensors import CheckpointPart, Span, pieces, read_into, write
 from elaswave.state.zero.layout import Layout
+from elaswave.state.zero.schema import MASTER
 
 if TYPE_CHECKING:
     from elaswave.core.member import Member

@@ -17,7 +17,8 @@ from elaswave.base import files
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.folders import RESUME_SETTING, is_whole_archive, write_file
-from elaswave.state.checkpoint.tensors import MASTER, Piece, pieces, read_into, reader_of
+from elaswave.state.checkpoint.tensors import Piece, pieces, read_into, reader_of
+from elaswave.state.zero.schema import MASTER
 
 # DeepSpeed's universal checkpoints have a folder per parameter, `zero/<name>/`, with a file for each kind of state, and
 # two files for the rest. Format: https://www.deepspeed.ai/tutorials/universal-checkpointing/

@@ -64,7 +64,8 @@ def read(folder: Path, *, fills_marks: bool = True) -> dict[str, Any]:
 
 
 def _read_whole_tensor(folder: Path, number: int, leaf: states.ShardedLeaf) -> torch.Tensor:
-    from elaswave.state.checkpoint.tensors import MASTER, pieces, read_into  # takes a second
+    from elaswave.state.checkpoint.tensors import pieces, read_into  # takes a second
+    from elaswave.state.zero.schema import MASTER
 
     parts = []
     for partner in range(leaf.partners if leaf.is_divided else 1):

@@ -35,9 +35,9 @@ from elaswave.base.ranges import Range
 from elaswave.errors import ConfigError
 from elaswave.state.checkpoint import folders
 from elaswave.state.checkpoint.folders import METADATA, RESUME_SETTING, Manifest, write_file
+from elaswave.state.zero.schema import MASTER
 
 PATH_COLUMN = 5  # index in a row of a part's JSON file: name of the file with the tensor
-MASTER = "master"
 
 Span = tuple[str, int, int]  # name of a parameter, and its (start, stop) in global flat order
 

@@ -13,11 +13,11 @@ from elaswave.base.device import Wait, allocate
 from elaswave.engines.layers.pipeline.copies import with_same_hooks
 from elaswave.engines.layers.pipeline.table import BucketKey, Buckets
 from elaswave.state.numerics.digests import Digests
+from elaswave.state.zero.schema import MASTER
 
 Parts = Iterable[tuple[tuple[int, int], torch.Tensor]]  # global ranges of elements, and their values
 
 SPARE_DIVISOR = 4  # a new bucket gets a quarter more memory, for units that join it; unused pages cost nothing
-WEIGHTS = "master"  # name of the weights in digests, the same as that of the master weights they are made from
 
 
 class Weights:
@@ -119,7 +119,7 @@ class Weights:
                 self.await_arrival()
                 parts = ((bounds[unit], self._units[unit]),)
             for bound, part in parts:
-                digests.add(unit, (bound,), {WEIGHTS: part})
+                digests.add(unit, (bound,), {MASTER: part})  # as the master weights that they are made from
         return units
 
     @staticmethod
