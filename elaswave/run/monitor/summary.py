@@ -8,6 +8,7 @@ from statistics import fmean, median
 from typing import Any
 
 from elaswave.base.formatting import energy, for_json, size
+from elaswave.config import ENDLESS
 from elaswave.run.event_fields import COLUMNS
 from elaswave.run.events import Phase
 from elaswave.run.monitor import steps
@@ -161,7 +162,7 @@ class RunReport:
     @property
     def target_steps(self) -> int | None:
         target = self.history.setting("training", "steps")
-        return target if isinstance(target, int) else None
+        return target if isinstance(target, int) and target < ENDLESS else None
 
     @property
     def last_step(self) -> int:

@@ -6,6 +6,7 @@ import pytest
 from support.events import CONFIG, Kill, MadeUpRun, write_run
 
 from elaswave.cli.main import main
+from elaswave.config import ENDLESS
 from elaswave.errors import ConfigError
 from elaswave.faults import checker
 from elaswave.run.run_folder import describe_trainings, find_run
@@ -57,6 +58,14 @@ def test_all_trainings_of_a_script_are_named(runs, capsys, monkeypatch):
 def test_report_prints_json(runs, capsys):
     assert main(["report", str(runs / "hurt"), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["recoveries"][0]["lost_ranks"] == [2]
+
+
+def test_a_loop_over_a_stream_has_no_known_last_step(runs, capsys):
+    config = {**CONFIG, "training": {**CONFIG["training"], "steps": ENDLESS}}
+    folder = write_run(runs / "stream", MadeUpRun().events, config)
+    main(["report", str(folder)])
+    assert "20 of ?" in capsys.readouterr().out
+    assert "no target known" in (folder / "report.html").read_text()
 
 
 def test_the_torn_last_line_of_a_killed_worker_does_no_harm(runs, capsys):
