@@ -1,6 +1,7 @@
 """Serves a live job over HTTP: its page, its status as JSON, and its metrics."""
 
 import json
+import socket
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -84,6 +85,7 @@ class LiveServer(ThreadingHTTPServer):
 
     def __init__(self, pages: RunPages, address: tuple[str, int]) -> None:
         self.pages = pages
+        self.address_family = socket.AF_INET6 if ":" in address[0] else socket.AF_INET
         self._request_slots = threading.BoundedSemaphore(REQUESTS_MAX)
         try:
             super().__init__(address, _Handler)

@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import socket
 import subprocess
 import sys
 import threading
@@ -52,6 +53,18 @@ def test_numbers_and_metrics_tell_the_same(page):
     assert metrics["elaswave_mttr_seconds_count"] == 1
     assert metrics["elaswave_mttr_seconds_sum"] == pytest.approx(status["mttrs_s"][0])
     assert metrics["elaswave_goodput_ratio"] == pytest.approx(status["goodput"])
+
+
+def test_the_page_is_served_at_an_address_of_ipv6(tmp_path):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    with LiveServer(RunPages(tmp_path), ("::1", 0)) as server:
+        threading.Thread(target=server.handle_request, daemon=True).start()
+        with socket.create_connection(("::1", server.server_port), timeout=20) as connection:
+            connection.sendall(b"GET /status.json HTTP/1.0\r\n\r\n")
+            assert b" 200 " in connection.makefile("rb").readline()
 
 
 def test_a_link_is_followed_to_the_next_run(tmp_path):
