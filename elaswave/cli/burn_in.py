@@ -10,11 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import torch
-from torch.nn import functional
 
 from elaswave.base import device
 from elaswave.base.clock import Deadline
-from elaswave.state.numerics.digests import digest_of_all, flat
+from elaswave.core.recheck.entry import one_round
 from elaswave.state.numerics.threads import pin_threads
 
 SIZE_ON_CPU = 256
@@ -52,24 +51,9 @@ def _rounds_on(deadline: Deadline, place: tuple[torch.device, int]) -> list[tupl
     if own_device == device.CPU:
         os.sched_setaffinity(0, {core})  # of this thread
     device.enter(own_device)
+    size = SIZE_ON_CPU if own_device == device.CPU else SIZE_ON_DEVICE
     rounds = list[tuple[int, int]]()
     while len(rounds) < 2 or not deadline.passed():
         operands = len(rounds) // 2 % OPERANDS
-        rounds.append((operands, one_round(own_device, operands)))
+        rounds.append((operands, one_round(own_device, operands, size)))
     return rounds
-
-
-def one_round(own_device: torch.device, seed: int) -> int:
-    generator = torch.Generator(own_device).manual_seed(seed)
-    draw = partial(torch.randn, generator=generator, device=own_device)
-    size = SIZE_ON_CPU if own_device == device.CPU else SIZE_ON_DEVICE
-    inputs = draw(size, size)
-    weights = draw(size, size).requires_grad_()
-    kernels = draw(16, 16, 3, 3).requires_grad_()
-    hidden = functional.gelu(functional.layer_norm(inputs @ weights, (size,)))
-    images = functional.conv2d(hidden.view(-1, 16, 32, 32), kernels)
-    loss = images.flatten(1).log_softmax(1).mean() + hidden.tanh().exp().mean()
-    loss.backward()
-    torch.optim.AdamW([weights, kernels]).step()
-    results = [hidden, images, weights, kernels, inputs.bfloat16() @ inputs.bfloat16(), (inputs * 2**30).long().sum(0)]
-    return digest_of_all({str(number): flat(result) for number, result in enumerate(results)})

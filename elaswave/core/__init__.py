@@ -18,6 +18,7 @@ EXPORTS = {
     "liveness": "UNKNOWN_SHARE",
     "member": "Member Probe WORLD",
     "profile": "Profile SINGLE_LAYER",
+    "recheck.entry": "one_round",
     "recheck.messages": "Finding Subject",
     "recheck.operations": "OperationLog",
     "recheck.referee": "Evidence Referee Ruling",

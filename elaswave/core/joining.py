@@ -14,6 +14,7 @@ from elaswave.config import Config, Numerics
 from elaswave.control.protocol.secret import job_secret
 from elaswave.core.identity import versions
 from elaswave.core.member import Member, Probe
+from elaswave.core.recheck import entry
 from elaswave.core.stay import end_stay
 from elaswave.errors import ConfigError, DeadlineExceeded, Dismissed
 from elaswave.launch.exit_report import this_worker
@@ -110,6 +111,8 @@ def join(config: Config, *, recorder: Recorder | None = None, probe: Probe | Non
     pin_threads(config.training.threads, exactly=config.training.numerics is not Numerics.FAST)
     if (stay := end_stay()) is None:
         connections = connect(config)
+        if config.elasticity.recheck and isinstance(connections[0], NodeClient):
+            entry.burn_in()  # now, while a spare has time
         this_worker.has_finished = False
         return Member(config, *connections, recorder or Recorder(), probe)
     this_worker.has_finished = False
@@ -171,11 +174,13 @@ def take_rank(member: Member) -> None:
     mesh = member.mesh
     recorder = member.recorder
     config = member.config
-    if member.view is None:
+    is_new_member = member.view is None
+    if is_new_member:
         config_digest, facts = member.prepare_offer()
         facts = {**versions(member.device_kind), **facts}
         deadline = Deadline(patience_for_others_s(config))
-        client.join(address=mesh.address, config_digest=config_digest, versions=facts, deadline=deadline)
+        address = {**mesh.address, **entry.address_entries(member)}
+        client.join(address=address, config_digest=config_digest, versions=facts, deadline=deadline)
     else:
         mesh.timeout_s = config.elasticity.collective_timeout_s
     member.has_committed_step = has_begun(member.run_folder)  # perhaps while this worker waited as a spare
@@ -197,3 +202,5 @@ def take_rank(member: Member) -> None:
         memory=client.memory_inode,
         listeners=mesh.listeners(),
     )
+    if is_new_member:
+        entry.check_entry(member, view)

@@ -23,7 +23,7 @@ from elaswave.core.identity import cpu_limits, digest_of, readable_settings
 from elaswave.core.liveness import Liveness
 from elaswave.core.replacements import Timings
 from elaswave.core.views import WorkerViews
-from elaswave.errors import ConfigError, Dismissed
+from elaswave.errors import ConfigError, Dismissed, Faulty
 from elaswave.launch import arrival, on_host, seal
 from elaswave.launch.bootstrap import EXIT_DIFFERS, EXIT_FENCED, EXIT_REFUSED
 from elaswave.launch.exit_report import exit_status_of, report_of, this_worker
@@ -215,7 +215,7 @@ class Member:
         self.recorder.emit(Error, message=f"{type(error).__name__}: {error}")
         status = exit_status_of(error)
         is_own_failure = this_worker.lacks_state and status is None  # the others have passed this place of the script
-        if status == EXIT_DIFFERS and not this_worker.lacks_state:
+        if isinstance(error, Faulty) or (status == EXIT_DIFFERS and not this_worker.lacks_state):
             self.client.report_error(report_of(error).error, bars_place=True)
         elif status not in (EXIT_FENCED, EXIT_DIFFERS) and not is_own_failure:
             self.client.report_error(report_of(error).error, lasting=status == EXIT_REFUSED)

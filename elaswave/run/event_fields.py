@@ -439,7 +439,7 @@ class Wrong(Event):
 
     step: int
     what: str
-    """`gradients`, `weights` or `sums`."""
+    """`gradients`, `weights`, `sums`, or `burn-in`: the round that a worker computes before it joins."""
     cause: str
     """`processor` and `new worker`: the worker leaves. `once`: the step is computed anew. `undecided`: the job ends.
     `script`, `kernel` and `machine`: batches aren't compared any more."""

@@ -93,6 +93,13 @@ def describe(finding: Finding, suspects: Sequence[Profile], others: Sequence[Pro
             )
 
 
+def describe_failed_burn_in(rank: int, host: str, num_agreeing: int) -> str:
+    return (
+        f"rank {rank} (host {host}) has computed a wrong round of the burn-in; {num_agreeing} others with the same "
+        f"kind of CPU agree. It doesn't join, and no other worker gets its place. Test the host: {BURN_IN}"
+    )
+
+
 def describe_second_fault(finding: Finding, suspect: Profile, first_step: int) -> str:
     return (
         f"{suspect} has computed wrong {_result_of(finding)}, and another worker had to leave in step {first_step}. So "

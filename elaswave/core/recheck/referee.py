@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from elaswave.base import device
 from elaswave.core.member import Member
 from elaswave.core.recheck import schedule
+from elaswave.core.recheck.entry import are_checks_on, bar_device
 from elaswave.core.recheck.going_back import GoingBack, StepDigests
 from elaswave.core.recheck.machine import describe_machine
 from elaswave.core.recheck.messages import Finding, Profile, Subject, describe, describe_second_fault, tell_user
@@ -112,9 +113,9 @@ class Referee:
 
     @property
     def share(self) -> float:
-        """Of the batches that are computed twice; the default holds where all is known to repeat its bits."""
+        """Of the batches that are computed twice."""
         member = self._member
-        is_on = self.is_asked_for or (member.is_exact and member.device == device.CPU)
+        is_on = are_checks_on(member, is_on_cpu=member.device == device.CPU)
         return member.config.elasticity.recheck if is_on and not self.docket.is_stopped else 0.0
 
     def checks_of(self, seed: int, step: int, num_batches: int, num_workers: int) -> schedule.Checks:
@@ -328,6 +329,7 @@ class Referee:
             self._wait_for_all(workers, ruling)
         if finding is not None and member.client.worker_id in leaving:
             if finding.verdict.cause is Cause.PROCESSOR:
+                bar_device(member)
                 raise Faulty(f"has computed wrong {finding.subject} in step {finding.step}")
             raise Differs(f"has other {finding.subject} than the others in step {finding.step}")
         if finding is not None and finding.subject is Subject.WEIGHTS and speaks and workers.ids[0] in leaving:

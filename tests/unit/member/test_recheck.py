@@ -8,6 +8,7 @@ import torch
 
 from elaswave.cli import burn_in
 from elaswave.core.recheck import verdict
+from elaswave.core.recheck.entry import one_round
 from elaswave.core.recheck.operations import OperationLog
 from elaswave.core.recheck.schedule import checks_of
 from elaswave.core.recheck.search import Search
@@ -124,10 +125,10 @@ def test_records_of_operations_tell_a_processor_from_a_script(faulty):
 
 
 def test_a_burn_in_names_the_core_that_differs(faulty):
-    right = [(seed, burn_in.one_round(torch.device("cpu"), seed)) for seed in (0, 0, 1)]
+    right = [(seed, one_round(torch.device("cpu"), seed, 64)) for seed in (0, 0, 1)]
     assert burn_in.count_wrong({"a": right, "b": right}) == {}
     faulty()
-    wrong = [(0, burn_in.one_round(torch.device("cpu"), 0))]
+    wrong = [(0, one_round(torch.device("cpu"), 0, 64))]
     assert burn_in.count_wrong({"a": right, "b": wrong}) == {"b": 1}
 
 

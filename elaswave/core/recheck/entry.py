@@ -1,0 +1,135 @@
+"""What a worker must pass to take part: a round of the burn-in, and the list of devices that were left out.
+
+The round is computed when the script joins, so a spare has it ready. Its digest travels with the worker's address, and
+each worker judges itself by its first view: that takes no message, and nobody waits.
+"""
+
+import json
+import socket
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+from urllib.parse import quote
+
+import torch
+from torch.nn import functional
+
+from elaswave.base import device
+from elaswave.base.files import write_file
+from elaswave.base.topology import View
+from elaswave.core.recheck.machine import fingerprint_of_host
+from elaswave.core.recheck.messages import describe_failed_burn_in, tell_user
+from elaswave.core.recheck.verdict import Cause, outvoted
+from elaswave.errors import Faulty
+from elaswave.run.event_fields import Wrong
+from elaswave.run.run_folder import of_first_training
+from elaswave.state.numerics.digests import digest_of_all, flat
+
+if TYPE_CHECKING:
+    from elaswave.core.member import Member
+
+BARRED = "barred"  # a folder in the run folder, with a file for each device
+BURN_IN = "burn-in"  # key in a worker's address
+SIZE_AT_ENTRY = 64
+CHANNELS = 4
+
+
+def one_round(own_device: torch.device, seed: int, size: int) -> int:
+    """The digest of a training's operations on fixed operands; `size` is a multiple of 64.
+
+    It leaves nothing behind that a fork would lack, as autograd's threads, and imports no optimizer.
+    """
+    generator = torch.Generator(own_device).manual_seed(seed)
+    inputs, weights = torch.randn(2, size, size, generator=generator, dtype=torch.float32, device=own_device)
+    hidden = functional.gelu(functional.layer_norm(inputs @ weights, (size,)))
+    kernels = weights.flatten()[: CHANNELS * CHANNELS * 9].view(CHANNELS, CHANNELS, 3, 3)
+    scores = functional.conv2d(hidden.view(-1, CHANNELS, 32, 32), kernels).flatten(1).log_softmax(1)
+    gradients = inputs.T @ hidden.tanh().exp()
+    updated = weights.addcdiv(gradients, gradients.square().lerp(hidden.abs(), 0.5).sqrt() + 1e-8, value=-1e-3)
+    results = [
+        hidden,
+        scores,
+        gradients,
+        updated,
+        inputs.bfloat16() @ weights.bfloat16(),
+        (inputs * 2**30).long().sum(0),
+    ]
+    return digest_of_all({str(number): flat(result) for number, result in enumerate(results)})
+
+
+@cache
+def burn_in() -> str:
+    """The kind of this host, and the digest of its round; a spare doesn't know its accelerator yet."""
+    return f"{fingerprint_of_host()} {one_round(device.CPU, 0, SIZE_AT_ENTRY):016x}"
+
+
+def are_checks_on(member: "Member", *, is_on_cpu: bool) -> bool:
+    """The default of `elasticity.recheck` holds where all is known to repeat its bits."""
+    elasticity = member.config.elasticity
+    return elasticity.recheck > 0 and ("recheck" in elasticity.model_fields_set or (member.is_exact and is_on_cpu))
+
+
+def address_entries(member: "Member") -> dict[str, str]:
+    is_compared = member.client.fileno() is not None and are_checks_on(member, is_on_cpu=member.device_kind == "cpu")
+    return {BURN_IN: burn_in()} if is_compared else {}
+
+
+def check_entry(member: "Member", view: View) -> None:
+    """This worker has got a rank in a view; raises Faulty if it must leave again."""
+    if (path := _bar_against(member)) is not None:
+        raise Faulty(f"has computed wrong results earlier in this run; to use it again, delete {path}")
+    rounds = {peer.worker_id: str(peer.address.get(BURN_IN, "")).partition(" ") for peer in view.members}
+    own_kind = rounds[member.client.worker_id][0]
+    digests = {worker_id: digest for worker_id, (kind, _, digest) in rounds.items() if kind == own_kind}
+    suspect = outvoted([*digests.values()])
+    if suspect is None or [*digests][suspect] != member.client.worker_id:
+        return
+    host = socket.gethostname()
+    message = describe_failed_burn_in(member.rank, host, len(digests) - 1)
+    member.recorder.emit(
+        Wrong,
+        message=message,
+        cause=str(Cause.PROCESSOR),
+        what=BURN_IN,
+        step=member.step,
+        target_rank=member.rank,
+        target_worker_id=member.client.worker_id,
+        host=host,
+        device=str(device.CPU),
+    )
+    tell_user(message)
+    bar_device(member)
+    raise Faulty("has computed a wrong round of the burn-in")
+
+
+def bar_device(member: "Member") -> None:
+    """This worker's agent knows already; the file is for those that are started later.
+
+    It names the other agents of the job: on CPUs, one on the same host has the same local ranks.
+    """
+    if member.run_folder is None:
+        return
+    other_nodes = {peer.node_id for peer in member.client.newest_view.members} - {member.client.node_id}
+    path = _path_of_bar(member, member.run_folder)
+    with suppress(OSError):  # a full disk must not keep the worker from leaving
+        path.parent.mkdir(exist_ok=True)
+        write_file(path, json.dumps({"other_nodes": sorted(other_nodes)}))
+
+
+def _bar_against(member: "Member") -> Path | None:
+    if member.run_folder is None or not (of_first_training(member.run_folder) / BARRED).is_dir():
+        return None
+    path = _path_of_bar(member, member.run_folder)
+    with suppress(OSError, ValueError, LookupError, TypeError):  # a file without this list holds for all agents
+        if member.client.node_id in json.loads(path.read_text())["other_nodes"]:
+            return None
+    return path if path.exists() else None
+
+
+def _path_of_bar(member: "Member", run_folder: Path) -> Path:
+    """A GPU is known by its serial number, as another agent may count GPUs otherwise."""
+    local_rank, _ = member.client.wait_for_local_rank()
+    serial = device.serial(device.choose(member.config.training.device, local_rank))
+    name = serial or f"{socket.gethostname()}-local-rank-{local_rank}"
+    return of_first_training(run_folder) / BARRED / quote(name, safe="")
