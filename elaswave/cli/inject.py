@@ -1,5 +1,6 @@
-"""`elaswave inject`: injects the faults of a scenario into a live job; 0 when all have happened."""
+"""`elaswave inject`: injects a fault, or those of a scenario, into a live job; 0 when all have happened."""
 
+import argparse
 import os
 import time
 from collections.abc import Iterable, Sequence
@@ -10,10 +11,12 @@ from elaswave.cli.arguments import RUNS_HELP, Parser
 from elaswave.cli.preflight import read_scenario
 from elaswave.config import from_mapping
 from elaswave.errors import ConfigError
+from elaswave.faults.fault import KINDS
 from elaswave.faults.hosts import find_router
+from elaswave.faults.kinds import Wrong
 from elaswave.faults.nemesis import Nemesis
 from elaswave.faults.orders import claim, send_order
-from elaswave.faults.scenario import Scenario, check_limits, limits_of
+from elaswave.faults.scenario import Scenario, check_limits, from_values, limits_of
 from elaswave.run.event_files import Follower, JsonlSink
 from elaswave.run.event_reading import RawEvent
 from elaswave.run.events import Kind, Recorder
@@ -26,6 +29,7 @@ Steps count from the job's current one: step = 12 is the twelfth from now.
 Lasting faults end with this command, also after Ctrl-C.
 
   elaswave inject configs/faults/kill_one.toml --run latest --seed 7
+  elaswave inject wrong 2 --rate 0.1
 
 Exit status: 0 all faults have happened, 1 the job ended before, 2 wrong use, or
 a fault is impossible for this job."""
@@ -33,24 +37,43 @@ a fault is impossible for this job."""
 
 def run(argv: Sequence[str]) -> int:
     parser = Parser("inject", "Inject faults into a live job, to test whether it survives them.", EPILOG)
-    parser.add_argument("scenario", metavar="SCENARIO", help="TOML file, such as configs/faults/kill_one.toml")
+    about = "TOML file, such as configs/faults/kill_one.toml; or a kind of fault, such as kill or wrong"
+    parser.add_argument("scenario", metavar="SCENARIO", help=about)
+    parser.add_argument("ranks", nargs="*", type=int, metavar="RANK", help="whom a kind of fault hits, from now on")
+    parser.add_argument("--rate", type=float, metavar="SHARE", help="wrong: of the operations (default 1)")
+    parser.add_argument("--values", type=float, metavar="SHARE", help="wrong: of their results (default 0.01)")
+    parser.add_argument("--operations", metavar="KIND", help="wrong: products (default) or optimizer")
     parser.add_argument("--run", default="latest", metavar="RUN", help="run folder, or its name in --runs")
     parser.add_argument("--runs", default="runs", metavar="FOLDER", help=RUNS_HELP)
     parser.add_argument("--seed", type=int, default=0, metavar="N", help="seed of random victims, times and bits")
     arguments = parser.parse_args(argv)
+    scenario = _scenario_of(arguments)
     folder = find_run(arguments.run, arguments.runs)
     follower = Follower(folder)
     run_state = RunState()
     run_state.observe_all(follower.stream())
     if not (agents := _count_live_agents(run_state)):
         raise ConfigError("--run", arguments.run, "has ended; name a live run")
-    scenario = read_scenario(arguments.scenario, "SCENARIO").moved(steps=run_state.step, seed=arguments.seed)
+    scenario = scenario.moved(steps=run_state.step, seed=arguments.seed)
     router = find_router(folder)
     config = from_mapping(read_config(folder))
     workers = max((member.rank for member in run_state.members), default=0) + 1
     limits = limits_of(config, folder, workers, agents, hosts=0 if router is None else router.hosts)
     check_limits(arguments.scenario, scenario.fault, limits)
     return Injection(folder, follower, run_state, scenario).run()
+
+
+def _scenario_of(arguments: argparse.Namespace) -> Scenario:
+    keys = {key: value for key in Wrong.own_keys() if (value := getattr(arguments, key)) is not None}
+    kind = arguments.scenario
+    if arguments.ranks:
+        if kind not in KINDS:
+            raise ConfigError("SCENARIO", kind, f"before ranks, give a kind of fault: {', '.join(KINDS)}")
+        fault = {"what": kind, "ranks": arguments.ranks, **keys}
+        return from_values({"fault": [fault]}, kind)
+    if keys or (kind in KINDS and not Path(kind).is_file()):
+        raise ConfigError("RANK", "missing", "name a kind of fault and its victims, as in: inject wrong 2 --rate 0.1")
+    return read_scenario(arguments.scenario, "SCENARIO")
 
 
 def _count_live_agents(run_state: RunState) -> int:

@@ -2,7 +2,7 @@
 
 import json
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import Any
@@ -54,14 +54,19 @@ class Scenario(Section):
 
 
 def load(path: str | Path) -> Scenario:
+    return from_values(read_toml(Path(path), "--faults"), str(path))
+
+
+def from_values(values: Mapping[str, Any], source: str) -> Scenario:
+    """Raises ConfigError, which names the `source` of the values."""
     try:
-        scenario = Scenario.model_validate(read_toml(Path(path), "--faults"))
+        scenario = Scenario.model_validate(values)
     except ValidationError as error:
         problem = error.errors()[0]
         key = ".".join(str(part) for part in problem["loc"])
         remedy = _unknown(str(problem["loc"][-1])) if problem["type"] == "extra_forbidden" else problem["msg"]
-        raise ConfigError(f"{path}: {key}", problem["input"], remedy) from error
-    check_keys(str(path), scenario.fault)
+        raise ConfigError(f"{source}: {key}", problem["input"], remedy) from error
+    check_keys(source, scenario.fault)
     return scenario
 
 

@@ -11,6 +11,7 @@ from rich.console import Console
 from support import warm
 from support.torchrun_job import ROOT, TrainJob
 
+from elaswave.cli import inject
 from elaswave.faults.checker import check, digests, violations
 from elaswave.run.event_files import Follower
 from elaswave.run.monitor.live_run import LiveRun
@@ -39,12 +40,12 @@ def wrong(rank: int, step: int, **more: object) -> dict[str, object]:
     return {"what": "wrong", "ranks": [rank], "step": step, **more}
 
 
-def start(job: TrainJob, faults: list[dict[str, object]], *settings: str, workers: int = 3, **environment: str):
+def start(job: TrainJob, faults: list[dict[str, object]], *settings: str, workers=3, nodes="1", **environment: str):
     entries = ["".join(f"{key} = {json.dumps(value)}\n" for key, value in fault.items()) for fault in faults]
     scenario = job.folder / "faults.toml"
     scenario.write_text("".join(f"[[fault]]\n{entry}" for entry in entries))
     environment = {"ELASWAVE_SPARES": "1", **environment, **({"ELASWAVE_FAULTS": str(scenario)} if faults else {})}
-    return job.torchrun(workers, command=[SCRIPT, *settings], environment=environment)
+    return job.torchrun(workers, nodes, command=[SCRIPT, *settings], environment=environment)
 
 
 def train(job: TrainJob, faults: list[dict[str, object]], *settings: str, status: int = 0, **options) -> str:
@@ -134,6 +135,42 @@ def test_of_tensor_parallel_partners_the_faulty_one_is_named(job: TrainJob, tmp_
     assert findings(job) == [("processor", "gradients", 3)]
     assert "step 15 was the first wrong one; all steps are right now" in shown
     assert bits(shown) == expected != []
+
+
+def test_a_worker_whose_burn_in_is_wrong_does_not_join(job: TrainJob):
+    shown = train(job, [], HABIT="faulty")
+    check_healed(job, shown)
+    assert findings(job) == [("processor", "burn-in", 1)]
+    assert not [commit for commit in job.history().commits if commit.rank == 1]
+
+
+@slow
+def test_another_kind_of_machine_is_no_fault_of_the_burn_in(job: TrainJob):
+    train(job, [], HABIT="other kernels")
+    assert "burn-in" not in [what for _, what, _ in findings(job)]
+    assert len([commit for commit in job.history().commits if commit.step == 24]) == 3
+
+
+@slow
+def test_a_device_stays_barred_when_its_agent_is_started_anew(job: TrainJob):
+    hurry = job.folder / "no-more-waiting"
+    options = {"STEPS": "2000", "SLOW_UNTIL": str(hurry), "workers": 2, "nodes": "1:2"}
+    start(job, [], **options)
+    job.wait_running(1, 2)
+    agent = start(job, [], **options)
+    job.wait_running(1, 4)
+    assert inject.run(["wrong", "3", "--operations=optimizer", "--rate=0.5", f"--run={job.run_folder}"]) == 0
+    assert job.wait("wrong")["target_rank"] == 3
+    job.wait_output(agent, "is not replaced any more")
+    agent.terminate()
+    job.ended(agent)
+    since = job.poll()
+    agent = start(job, [], **options)
+    job.wait_output(agent, "earlier in this run; to use it again, delete")
+    job.wait_running(job.wait("joined", since)["epoch"], 3, since)
+    hurry.touch()
+    assert [job.ended(job.agents[0]), job.ended(agent)] == [0, 0], job.story()
+    assert len([commit for commit in job.history().commits if commit.step == 2000]) == 3
 
 
 @slow

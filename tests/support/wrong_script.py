@@ -7,6 +7,9 @@ import sys
 import time
 from pathlib import Path
 
+if os.environ.get("HABIT") == "other kernels" and os.environ.get("LOCAL_RANK") == "1":
+    os.environ["MKL_CBWR"] = "COMPATIBLE"
+
 import torch
 from torch import nn
 from torch.nn import functional as F
@@ -29,6 +32,12 @@ if HABIT == "sums" and os.environ.get("LOCAL_RANK") == "1":
 
     add_total = SumAudit.add_total
     SumAudit.add_total = lambda audit, ranges, sums: add_total(audit, ranges, sums.bitwise_xor_(sums.sign() << 40))
+
+if HABIT == "faulty" and os.environ.get("LOCAL_RANK") == "1":
+    from elaswave.faults.kinds import Wrong
+    from elaswave.faults.wrong_results import set_faults
+
+    set_faults(torch.device("cpu"), [Wrong()])
 
 torch.manual_seed(0)
 inputs = torch.randn(512, 16)
