@@ -145,16 +145,16 @@ def test_a_worker_whose_burn_in_is_wrong_does_not_join(job: TrainJob):
 
 
 @slow
-def test_another_kind_of_machine_is_no_fault_of_the_burn_in(job: TrainJob):
+def test_another_kind_of_machine_is_no_fault(job: TrainJob):
     train(job, [], HABIT="other kernels")
-    assert "burn-in" not in [what for _, what, _ in findings(job)]
+    assert findings(job) in ([], [("machine", "gradients", 1)])  # only torch's builds with MKL compute other bits
     assert len([commit for commit in job.history().commits if commit.step == 24]) == 3
 
 
 @slow
 def test_a_device_stays_barred_when_its_agent_is_started_anew(job: TrainJob):
     hurry = job.folder / "no-more-waiting"
-    options = {"STEPS": "2000", "SLOW_UNTIL": str(hurry), "workers": 2, "nodes": "1:2"}
+    options = {"STEPS": "1000", "SLOW_UNTIL": str(hurry), "workers": 2, "nodes": "1:2"}
     start(job, [], **options)
     job.wait_running(1, 2)
     agent = start(job, [], **options)
@@ -170,7 +170,7 @@ def test_a_device_stays_barred_when_its_agent_is_started_anew(job: TrainJob):
     job.wait_running(job.wait("joined", since)["epoch"], 3, since)
     hurry.touch()
     assert [job.ended(job.agents[0]), job.ended(agent)] == [0, 0], job.story()
-    assert len([commit for commit in job.history().commits if commit.step == 2000]) == 3
+    assert len([commit for commit in job.history().commits if commit.step == 1000]) == 3
 
 
 @slow

@@ -12,15 +12,21 @@ from elaswave.base import device
 
 CPU_INFO = Path("/proc/cpuinfo")
 NVIDIA_DRIVER = Path("/sys/module/nvidia/version")
-OF_SINGLE_CORES = ("processor", "cpu mhz", "bogomips", "apicid", "initial apicid", "core id", "physical id")
-KERNEL_VARIABLES = ("ATEN_", "DNNL_", "MKL_", "ONEDNN_", "OPENBLAS_", "TORCH_MKLDNN_")
+FEATURES = ("cpu family", "model", "cache size", "flags", "cpu part", "features")  # of x86 and ARM, in `CPU_INFO`
+KERNEL_VARIABLES = (
+    "ATEN_",
+    "DNNL_",
+    "MKL_",
+    "ONEDNN_",
+    "OPENBLAS_",
+    "TORCH_MKLDNN_",
+)  # by which libraries choose kernels
 
 
 def describe_machine(own_device: torch.device) -> str:
     """As it is now, as scripts may change these settings at any time."""
-    cpu = _first_core()
-    model = cpu.get("model name") or cpu.get("cpu part", "")
-    facts = [model, torch.backends.cpu.get_cpu_capability(), f"{torch.get_num_threads()} threads"]
+    facts = [_describe_cpu(), torch.backends.cpu.get_cpu_capability(), f"{torch.get_num_threads()} threads"]
+    facts += [f"{name}={value}" for name, value in sorted(os.environ.items()) if name.startswith(KERNEL_VARIABLES)]
     if own_device != device.CPU:
         facts.append(device.kind(own_device))
         with suppress(OSError):
@@ -33,11 +39,17 @@ def describe_machine(own_device: torch.device) -> str:
 
 
 def fingerprint_of_host() -> str:
-    """Differs if anything does by which libraries choose a CPU's kernels; clouds give many CPUs the same name."""
-    cpu = {name: value for name, value in _first_core().items() if name not in OF_SINGLE_CORES}
-    variables = sorted(item for item in os.environ.items() if item[0].startswith(KERNEL_VARIABLES))
-    facts = [describe_machine(device.CPU), cpu, variables, torch.__config__.show(), torch.backends.mkldnn.enabled]
-    return hashlib.blake2b(repr(facts).encode(), digest_size=8).hexdigest()
+    return _short_digest([describe_machine(device.CPU), torch.__config__.show()])
+
+
+def _describe_cpu() -> str:
+    """Clouds give many kinds of CPUs the same name."""
+    core = _first_core()
+    return f"{core.get('model name', 'CPU')} (features {_short_digest([*map(core.get, FEATURES)])})"
+
+
+def _short_digest(facts: object) -> str:
+    return hashlib.blake2b(repr(facts).encode(), digest_size=4).hexdigest()
 
 
 def _first_core() -> dict[str, str]:
